@@ -1,14 +1,14 @@
-"""Drafts of a cluster for an engine that generates by itself, such as vLLM: it never waits for them.
+"""Supply a cluster's draft tokens to an engine with its own decoding loop, such as vLLM, without blocking it.
 
 ::
 
-    engine's worker                     process of its own
-    Drafts.step(...)  -- what was said --> leader, engine seat --- TLS --> draft nodes
-                      <-- the Board -----  the best chain of each session, published ahead
+    engine's worker                        node subprocess
+    Drafts.step(...)  -- sampled tokens --> leader, verifier proxy --- TLS --> draft nodes
+                      <-- the Board ------  the best draft chain of each session, published in advance
 
-:class:`Drafts` is what the engine holds. A step posts what was said, reads chains that are there already, and returns:
-microseconds, whatever the cluster does. Where the process is slow, full or dead there are no drafts, and the engine
-decodes as without it.
+The engine holds a :class:`Drafts`. Each step sends the sampled tokens, reads the chains that are already published, and
+returns within microseconds, whatever the cluster does. If the subprocess is slow, full or dead, there are no drafts and
+the engine decodes normally.
 """
 
 from __future__ import annotations

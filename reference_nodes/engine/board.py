@@ -7,16 +7,16 @@ from pathlib import Path
 import numpy as np
 
 WIDTH = 64
-"""Tokens of a chain at most: what an engine may have said since the chain was published, and its next drafts."""
+"""Maximum tokens in a chain. Covers what the engine sampled since the chain was published, plus its next drafts."""
 SERIAL, BASE, COUNT, TOKENS = 0, 1, 2, 3
-"""Columns: which session the row belongs to, the position of its chain's first token, how many tokens there are."""
+"""Column indices: the session's serial number, the position of the chain's first token, the token count, the tokens."""
 
 
 class Board:
-    """A row of int32 for each session slot.
+    """A shared-memory table with one int32 row per session slot.
 
-    A reader may see a row while it is written. That costs a draft and never a token: what is taken from it is a guess
-    that the engine checks.
+    A reader may see a half-written row. That can waste a draft but never changes the output, because the engine
+    verifies every draft.
     """
 
     def __init__(self, path: Path, slots: int, *, create: bool = False) -> None:
@@ -24,7 +24,7 @@ class Board:
         self.rows = np.asarray(mapped)  # the same memory, without the checks of a memmap at each access
 
     def publish(self, slot: int, serial: int, base: int, tokens: tuple[int, ...]) -> None:
-        """Put a chain into its row; the count last, so that a reader rather sees nothing than something old."""
+        """Write a chain to its row. The count is written last, so a reader sees no tokens rather than stale ones."""
         row = self.rows[slot]
         row[COUNT] = 0
         row[SERIAL], row[BASE] = serial, base
@@ -33,19 +33,19 @@ class Board:
         row[COUNT] = count
 
     def chains(self, slots: np.ndarray, serials: np.ndarray) -> np.ndarray:
-        """Rows of several sessions, int32 [R, TOKENS + WIDTH]; a slot that is negative or another's has no tokens."""
+        """Return the rows of R sessions, int32 [R, TOKENS + WIDTH]. A negative or reassigned slot has no tokens."""
         rows = self.rows.take(slots, 0, mode="clip")
         rows[:, COUNT] *= (rows[:, SERIAL] == serials) & (slots >= 0)
         return rows
 
 
 def drafts_in(rows: np.ndarray, ends: np.ndarray, history: np.ndarray, most: int) -> tuple[np.ndarray, np.ndarray]:
-    """Drafts for several sessions at once: (tokens int32 [R, most], how many of each count [R]).
+    """Return drafts for R sessions: (tokens int32 [R, most], number of valid tokens per row [R]).
 
     :param rows: [R], from :meth:`Board.chains`.
-    :param ends: [R], tokens of each stream so far, prompt included.
-    :param history: [R, H], the last tokens of each stream, the newest in the last column. A chain counts only if what
-        was said since its base is what it has there.
+    :param ends: [R], current length of each sequence, prompt included.
+    :param history: [R, H], the last tokens of each sequence, the newest in the last column. A chain is valid only if
+        it matches the tokens sampled since its base position.
     """
     lengths = history.shape[1]
     said = ends - rows[:, BASE]

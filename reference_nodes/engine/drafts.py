@@ -1,4 +1,4 @@
-"""The engine's side: posts what was said, reads the board, waits for nobody."""
+"""Engine-side client: sends sampled tokens to the node subprocess and reads drafts from shared memory. Never blocks."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from reference_nodes.engine.board import BASE, SERIAL, Board, drafts_in
 log = logging.getLogger("dsdp.engine")
 
 HISTORY = 32
-"""Tokens that a stream may be ahead of its published chain and still get drafts."""
+"""Maximum tokens by which a sequence may be ahead of its published chain and still get drafts."""
 MAX_BACKLOG = 1 << 25
-"""Bytes that may wait for the process, long prompts among them: beyond it is too slow, and goes."""
+"""Maximum bytes queued for the subprocess, including long prompts. Beyond this it is too slow and is terminated."""
 REFUSED = 3
-"""The process's exit status where it cannot run as configured: it has said why, and would again."""
+"""Exit status of the subprocess for an unusable configuration. It has logged the reason, and a restart would fail."""
 BEGIN, SAID, END = 1, 2, 3
 HEAD = 16
 """Bytes before each message: kind and length of the rest, int64 each."""
@@ -36,7 +36,7 @@ HEAD = 16
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """What drafters are told of one request of the engine."""
+    """The description of one engine request that drafters receive."""
 
     prompt: Sequence[int]
     max_tokens: int
@@ -46,25 +46,25 @@ class Request:
     top_p: float = 1.0
     seed: int = 0
     coupled: bool = True
-    """the engine chooses by the coupled rule (SPEC.md, section 17); False: by a rule of its own, and drafters guess
-    greedily (clause S-22)"""
+    """Whether the engine samples by the coupled rule (SPEC.md, section 17). If False, it uses its own sampler and
+    drafters draft greedily (clause S-22)."""
     max_drafters: int = 8
     weighs: Mapping[str, Any] = field(default_factory=dict)
-    """bias and penalties that the engine applies, for :func:`dsdproto.sampling.adjust.parameters_from_floats`"""
+    """Logit bias and penalties that the engine applies, for :func:`dsdproto.sampling.adjust.parameters_from_floats`."""
     grammar: tuple[int, str] | None = None
-    """that the engine keeps to: its :class:`~dsdproto.registry.GrammarKind` and its text"""
+    """The grammar that the engine enforces: its :class:`~dsdproto.registry.GrammarKind` and its text."""
 
 
 class Drafts:
-    """A node that leads the engine's sessions, in a process of its own.
+    """Handle to a subprocess running a node that leads the engine's sessions.
 
-    :param config: of the node, as :func:`reference_nodes.config.config_of` takes it; its roles are given.
-    :param offer: of the engine's model: ``name``, ``max_context``, and either ``vocabulary_size`` and
+    :param config: node configuration for :func:`reference_nodes.config.config_of`. The roles are overridden.
+    :param offer: the engine's model: ``name``, ``max_context``, and either ``vocabulary_size`` and
         ``vocabulary_digest`` (hexadecimal) or ``tokenizer``, the directory of its tokenizer.json.
-    :param most: drafts that a step of the engine takes for one request.
-    :param slots: requests with drafts at one time; further ones go without.
+    :param most: maximum draft tokens per request in one engine step.
+    :param slots: maximum concurrent requests with drafts; further requests get none.
 
-    Not thread-safe: the engine's own thread calls it. Nothing here raises once it is made, and nothing waits.
+    Not thread-safe: call it from the engine's thread. After construction, no method raises or blocks.
     """
 
     def __init__(self, config: Mapping[str, Any], offer: Mapping[str, Any], most: int, slots: int = 32) -> None:
@@ -87,7 +87,7 @@ class Drafts:
         _ALL.add(self)
 
     def begin(self, request: Request) -> int | None:
-        """A slot for a new request; None: it goes without drafts."""
+        """Register a request and return its slot, or None if it gets no drafts."""
         if not self.alive or not self._free:
             return None
         slot = self._free.pop()
@@ -99,14 +99,14 @@ class Drafts:
     def step(
         self, slots: np.ndarray, said: Sequence[Sequence[int]], ends: np.ndarray, history: np.ndarray
     ) -> tuple[np.ndarray, np.ndarray]:
-        """After a forward: tell what was chosen, get the next drafts.
+        """Report the tokens sampled in a forward pass, and return the next drafts.
 
-        :param slots: int64 [R], as :meth:`begin` gave them.
-        :param said: new tokens of each.
-        :param ends: int64 [R], tokens of each stream, prompt and ``said`` included.
-        :param history: int64 [R, :data:`HISTORY`], the last tokens of each stream, the newest last.
+        :param slots: int64 [R], from :meth:`begin`.
+        :param said: the new tokens of each request.
+        :param ends: int64 [R], length of each sequence, prompt and ``said`` included.
+        :param history: int64 [R, :data:`HISTORY`], the last tokens of each sequence, the newest last.
 
-        Returns drafts, int64 [R, most], and how many of each row count, int64 [R].
+        Returns drafts, int64 [R, most], and the number of valid drafts in each row, int64 [R].
         """
         if self.alive and len(slots):
             self.tell(slots, said)
@@ -115,13 +115,13 @@ class Drafts:
         return np.zeros((len(slots), self.most), np.int64), np.zeros(len(slots), np.int64)
 
     def tell(self, slots: np.ndarray, said: Sequence[Sequence[int]]) -> None:
-        """The first half of :meth:`step`: post what was chosen."""
+        """Send the sampled tokens to the node. This is the first half of :meth:`step`."""
         counts = np.fromiter(map(len, said), np.int64, len(said))
         tokens = np.fromiter(chain.from_iterable(said), np.int64, int(counts.sum()))
         self._post(SAID, np.concatenate(([len(slots)], slots, self._serials[slots], counts, tokens)).tobytes())
 
     def chains(self, slots: np.ndarray) -> np.ndarray:
-        """What its second half looks into: rows for :func:`reference_nodes.engine.board.drafts_in`. Any thread may ask.
+        """Return the published rows for :func:`reference_nodes.engine.board.drafts_in`. Safe to call from any thread.
 
         A negative slot has no tokens.
         """
@@ -133,27 +133,27 @@ class Drafts:
         return self._board.rows, self._serials
 
     def behind(self, slots: np.ndarray, ends: np.ndarray) -> np.ndarray:
-        """Tokens of each stream that the node has not worked off, int64 [R]; 0 for one that it has not begun with."""
+        """Return the node's lag behind each sequence in tokens, int64 [R]; 0 for a session it has not started."""
         rows = self._board.rows.take(slots, 0)
         return np.where(rows[:, SERIAL] == self._serials[slots], ends - rows[:, BASE], 0)
 
     def end(self, slot: int) -> None:
-        """The request is over, for whatever reason."""
+        """End a request, for whatever reason, and free its slot."""
         self._post(END, np.array([slot, self._serials[slot]], np.int64).tobytes())
         self._free.append(slot)
 
     @property
     def refused(self) -> bool:
-        """The process has ended since it cannot run as configured, and has said why."""
+        """Whether the subprocess exited because its configuration is unusable. It has logged the reason."""
         return self.process.poll() == REFUSED
 
     def close(self) -> None:
-        """End the process. More calls are fine, and give no drafts."""
+        """Terminate the subprocess. Later calls are allowed and return no drafts."""
         if self.alive:
             self._give_up("")
 
     def _post(self, kind: int, body: bytes) -> None:
-        """Write without waiting; what does not fit now goes with the next message."""
+        """Write without blocking. Bytes that do not fit in the pipe are sent with the next message."""
         if not self.alive:
             return
         self._backlog += kind.to_bytes(8, "little") + len(body).to_bytes(8, "little") + body
@@ -162,16 +162,16 @@ class Drafts:
                 del self._backlog[: os.write(self._pipe, self._backlog)]
         except BlockingIOError:
             if len(self._backlog) > MAX_BACKLOG:
-                self._give_up("it does not keep up")
+                self._give_up("it cannot keep up")
         except OSError as error:
-            self._give_up(f"it is gone ({error.strerror})")
+            self._give_up(f"it has exited ({error.strerror})")
 
     def _give_up(self, why: str) -> None:
         """Decode without drafts from now on."""
         self.alive = False
         self._backlog.clear()
         if why:
-            log.warning("DSDP: no more drafts, the node's process ends: %s. Decoding goes on without", why)
+            log.warning("DSDP: stopping the node subprocess: %s. Decoding continues without drafts", why)
         assert self.process.stdin is not None
         with contextlib.suppress(OSError):
             self.process.stdin.close()
@@ -179,7 +179,7 @@ class Drafts:
         self._clean_up()
 
     def _leave_to_parent(self) -> None:
-        """In a process that the engine forked off: the node is not its own, and ends with the engine alone."""
+        """Detach from the subprocess in a forked child of the engine, so that its lifetime follows the parent only."""
         self.alive = False
         self._backlog.clear()
         self._clean_up.detach()
@@ -195,5 +195,5 @@ def _leave_all() -> None:
         drafts._leave_to_parent()
 
 
-if hasattr(os, "register_at_fork"):  # which Windows has not
+if hasattr(os, "register_at_fork"):  # not available on Windows
     os.register_at_fork(after_in_child=_leave_all)

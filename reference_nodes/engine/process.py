@@ -1,7 +1,7 @@
 """The process behind :class:`reference_nodes.engine.Drafts`: a node that leads an engine's sessions.
 
-``python -m reference_nodes.engine.process JSON`` reads what the engine says from stdin, and ends with it. It ends with
-the status :data:`reference_nodes.engine.drafts.REFUSED` where it cannot run as it is configured, and says why.
+``python -m reference_nodes.engine.process JSON`` reads the engine's messages from stdin and exits at EOF. If its
+configuration is unusable, it logs why and exits with :data:`reference_nodes.engine.drafts.REFUSED`.
 """
 
 from __future__ import annotations
@@ -44,25 +44,25 @@ from reference_nodes.running import Node
 log = logging.getLogger("dsdp.engine")
 
 GRAMMARS = "engine"
-"""What the offer calls the engine's own grammars. Drafters read the text with whatever they have."""
+"""Grammar engine name in the model offer. Drafters interpret the grammar text with whichever library they have."""
 LOOK = 0.001
-"""Least seconds between two looks at what drafters have brought: well below a forward of any engine."""
+"""Minimum seconds between checks for new drafts; well below any engine's forward pass."""
 ROLES = ("client", "leader", "verifier")
 
 
 @dataclass(slots=True)
 class Service:
-    """What one engine's node knows of its sessions."""
+    """Session state of the node that serves one engine. ``seats`` stands in for the verifier, which is the engine."""
 
     seats: EngineSeats
     board: Board
     sessions: dict[int, bytes] = field(default_factory=dict)
-    """by slot"""
+    """Session id by slot."""
     serials: dict[int, int] = field(default_factory=dict)
     published: dict[int, tuple[int, tuple[int, ...]]] = field(default_factory=dict)
 
     def take(self, kind: int, body: bytes, machine: NodeMachine, now: float) -> list[Effect]:
-        """One message of the engine."""
+        """Handle one message from the engine."""
         clients = machine.roles[Role.CLIENT]
         assert isinstance(clients, Clients)
         if kind == BEGIN:
@@ -88,7 +88,7 @@ class Service:
             contract = contract_of(told, self.seats.offer)
             chain_of(contract)  # an engine may have more tokens than its tokenizer, and longer prompts
         except DsdpError as error:
-            log.warning("a request goes without drafts: %s", error)
+            log.warning("a request runs without drafts: %s", error)
             return []
         session = told["serial"].to_bytes(8, "big") + told["slot"].to_bytes(SESSION_ID_BYTES - 8, "big")
         slot = told["slot"]
@@ -109,7 +109,7 @@ class Service:
         return effects
 
     def publish(self, machine: NodeMachine) -> None:
-        """Put up the best chain of each session that has a new one."""
+        """Publish the best chain of each session whose chain has changed."""
         leader = machine.roles[Role.LEADER]
         assert isinstance(leader, Leader)
         for slot, session in self.sessions.items():
@@ -125,7 +125,7 @@ class Service:
 
 
 def contract_of(told: Mapping[str, Any], offer: ModelOffer) -> Contract:
-    """From a :class:`reference_nodes.engine.Request`, as it came."""
+    """Build a session contract from a JSON-decoded :class:`reference_nodes.engine.Request`."""
     asked = dict(told["weighs"])
     asked["bias"] = {int(token): value for token, value in asked.get("bias", {}).items()}
     parameters = parameters_from_floats(**asked)
@@ -148,7 +148,7 @@ def contract_of(told: Mapping[str, Any], offer: ModelOffer) -> Contract:
 
 
 def offer_of(told: Mapping[str, Any]) -> ModelOffer:
-    """The engine's model, as :class:`reference_nodes.engine.Drafts` takes it. Raises ModelError."""
+    """Build a model offer from the ``offer`` argument of :class:`reference_nodes.engine.Drafts`. Raises ModelError."""
     offer = dict(told)
     if folder := offer.pop("tokenizer", None):
         offer["vocabulary_size"], offer["vocabulary_digest"] = vocabulary(Path(folder))
@@ -158,8 +158,8 @@ def offer_of(told: Mapping[str, Any]) -> ModelOffer:
 
 
 def leader_config(most: int, slots: int) -> LeaderConfig:
-    """Of an engine whose steps take ``most`` drafts for each of ``slots`` requests."""
-    # Chains reach past what is being verified: that is the engine's next step, and the one after it.
+    """Return leader settings for an engine that verifies ``most`` drafts per step for each of ``slots`` requests."""
+    # Chains extend beyond the tokens being verified, to cover the engine's next step and the one after it.
     return LeaderConfig(
         max_sessions=slots,
         credit=WIDTH,
@@ -200,9 +200,9 @@ def _taken(service: Service, kind: int, body: bytes, machine: NodeMachine, now: 
 
 
 async def _watch(service: Service, node: Node) -> None:
-    """Publish what drafters bring between two steps of the engine.
+    """Publish drafts that arrive between two engine steps.
 
-    Only a message wakes it: each time that this process wakes up, it may take the processor from the engine.
+    Wakes only on a message, because every wake-up of this process may preempt the engine.
     """
     seen = 0
     while True:
@@ -214,11 +214,11 @@ async def _watch(service: Service, node: Node) -> None:
 
 def main() -> None:
     begin_log(logging.WARNING, "DSDP %(levelname)s %(name)s: %(message)s")
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the engine's own end is ours, by the end of stdin
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # exit together with the engine, when stdin closes
     try:
         trio.run(serve, json.loads(sys.argv[1]))
     except DsdpError as error:
-        log.error("the engine goes without drafts: %s", error)
+        log.error("the engine runs without drafts: %s", error)
         sys.exit(REFUSED)
 
 

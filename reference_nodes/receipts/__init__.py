@@ -1,4 +1,4 @@
-"""Answers that anybody can check: the file, who signed it, and the text computed once more."""
+"""Receipts: signed responses that anyone can verify. Covers the file format, signature checks and replay."""
 
 from reference_nodes.receipts.document import BadReceipt, NoReceipt, Receipt, receipt_of
 from reference_nodes.receipts.replay import CannotCheck, Difference, check_profile, forced_tokens, replay

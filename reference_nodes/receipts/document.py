@@ -1,4 +1,4 @@
-"""What a receipt holds, and its file: JSON with `format: 1`, byte strings in hexadecimal, certificates in PEM."""
+"""The receipt and its file format: JSON with `format: 1`, byte strings in hexadecimal, certificates in PEM."""
 
 from __future__ import annotations
 
@@ -18,43 +18,43 @@ from reference_nodes.sessions import Session
 
 FORMAT = 1
 BYTES = ("vocabulary_digest", "profile", "parameters")
-"""Fields of a contract that are in hexadecimal."""
+"""Contract fields that are stored in hexadecimal."""
 LISTS = ("prompt", "stop_tokens")
 EXACT = (1 << 53) - 1
-"""The largest whole number that every reader of JSON keeps (RFC 8259, section 6)."""
+"""The largest integer that every JSON parser represents exactly (RFC 8259, section 6)."""
 
 
 class NoReceipt(NodeError):
-    """An answer came without one."""
+    """The leader returned no receipt for a response."""
 
     code = "no-receipt"
 
 
 class BadReceipt(NodeError):
-    """What the file says cannot be true."""
+    """The receipt is malformed or fails verification."""
 
     code = "bad-receipt"
 
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """An answer, with all that is needed to check it."""
+    """A response with everything needed to verify it."""
 
     contract: Contract
-    """prompt, seed and parameters"""
+    """The prompt, seed and sampling parameters."""
     tokens: tuple[int, ...]
-    """of the answer"""
+    """The response's tokens."""
     model: str
     profile: bytes
-    """32 bytes: the numeric profile"""
+    """The 32-byte digest of the numeric profile."""
     profile_text: str
     stretches: tuple[Stretch, ...]
-    """what the verifiers signed"""
+    """The verifiers' signatures, each over a consecutive range of tokens."""
     authority: x509.Certificate
-    """of their cluster"""
+    """The certificate of the cluster's certificate authority (CA)."""
 
     def document(self) -> dict[str, Any]:
-        """As JSON has it."""
+        """Return the receipt as a JSON object."""
         contract, seed = asdict(self.contract), self.contract.sampling.seed
         contract |= {name: value.hex() for name in BYTES if (value := contract[name]) is not None}
         contract |= {name: list(contract[name]) for name in LISTS}
@@ -64,7 +64,7 @@ class Receipt:
             "profile": self.profile.hex(),
             "profile_text": self.profile_text,
             "contract": contract,
-            # The number in the contract stays for the readers of version 0.3.0.
+            # The contract keeps its numeric seed for version 0.3.0 readers.
             **({"seed": str(seed)} if seed > EXACT else {}),
             "tokens": list(self.tokens),
             "signed": [
@@ -81,17 +81,17 @@ class Receipt:
 
     @classmethod
     def parse(cls, document: Any) -> Receipt:
-        """The inverse of :meth:`document`. Raises :class:`BadReceipt`."""
+        """Parse the output of :meth:`document`. Raises :class:`BadReceipt`."""
         if not isinstance(document, Mapping) or document.get("format") != FORMAT:
             found = document.get("format") if isinstance(document, Mapping) else None
-            raise BadReceipt(f"this is no receipt of format {FORMAT}: its format is {found!r}.")
+            raise BadReceipt(f"this is not a receipt of format {FORMAT}: its format is {found!r}.")
         try:
             document = _whole_numbers(document)
             contract = _contract(document["contract"], document.get("seed"))
             stretches = tuple(_stretch(each) for each in document["signed"])
             tokens = document["tokens"]
             if not all(type(token) is int and 0 <= token < contract.vocabulary_size for token in tokens):
-                raise ValueError("`tokens` holds what is no token of the vocabulary")
+                raise ValueError("`tokens` contains a value that is not a token of the vocabulary")
             return cls(
                 contract,
                 tuple(tokens),
@@ -108,13 +108,13 @@ class Receipt:
 
 
 def receipt_of(session: Session, authority: x509.Certificate | None) -> Receipt:
-    """Of a session that is over, which asked for one. Raises :class:`NoReceipt`.
+    """Return the receipt of a finished session that requested one. Raises :class:`NoReceipt`.
 
-    :param authority: of the cluster.
+    :param authority: the cluster's CA certificate.
     """
     result, started = session.result, session.started
     if result is None or started is None or result.receipt is None or authority is None:
-        raise NoReceipt("the leader gave no receipt for this answer.")
+        raise NoReceipt("the leader returned no receipt for this response.")
     return Receipt(
         session.contract,
         session.tokens,
@@ -127,7 +127,7 @@ def receipt_of(session: Session, authority: x509.Certificate | None) -> Receipt:
 
 
 def _whole_numbers(value: Any) -> Any:
-    """Programs that have only binary64 numbers may write 5 as 5.0."""
+    """Recursively convert integral floats to int. Programs with only binary64 numbers may write 5 as 5.0."""
     if isinstance(value, Mapping):
         return {name: _whole_numbers(each) for name, each in value.items()}
     if isinstance(value, list):
@@ -136,7 +136,7 @@ def _whole_numbers(value: Any) -> Any:
 
 
 def _contract(document: Mapping[str, Any], seed: Any) -> Contract:
-    """``seed``: its decimal digits, which the file has for a seed above :data:`EXACT`.
+    """Parse a contract. ``seed`` is the decimal string that the file has for a seed above :data:`EXACT`.
 
     Raises KeyError, ValueError, TypeError, OverflowError, DsdpError.
     """
@@ -158,7 +158,7 @@ def _contract(document: Mapping[str, Any], seed: Any) -> Contract:
 
 
 def _stretch(document: Mapping[str, Any]) -> Stretch:
-    """Raises KeyError, ValueError, TypeError, DsdpError."""
+    """Parse one signed token range. Raises KeyError, ValueError, TypeError, DsdpError."""
     certificate = x509.load_pem_x509_certificate(document["certificate"].encode())
     stretch = Stretch(
         certificate=certificate.public_bytes(Encoding.DER),
@@ -166,14 +166,14 @@ def _stretch(document: Mapping[str, Any]) -> Stretch:
         signed_at=document["signed_at"],
         signature=bytes.fromhex(document["signature"]),
     )
-    encode_payload(End(finish=0, position=0, digest=bytes(32), receipt=(stretch,)))  # within the bounds of the table
+    encode_payload(End(finish=0, position=0, digest=bytes(32), receipt=(stretch,)))  # checks the wire format's limits
     return stretch
 
 
 def _text(value: Any) -> str:
     if not isinstance(value, str):
-        raise ValueError(f"{value!r} is no text")
-    value.encode()  # JSON can spell half of a character, which raises a ValueError here
+        raise ValueError(f"{value!r} is not a string")
+    value.encode()  # JSON can contain a lone surrogate, which raises a ValueError here
     return value
 
 

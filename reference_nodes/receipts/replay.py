@@ -1,4 +1,4 @@
-"""An answer computed once more, with itself as the draft: as many tokens in a forward as a verifier takes."""
+"""Recompute a receipt's response on a local target. The response is its own draft, so each pass checks many tokens."""
 
 from __future__ import annotations
 
@@ -18,47 +18,48 @@ from reference_nodes.receipts.document import Receipt
 from reference_nodes.runtime.offers import LoadedTarget
 
 DRAFTS = 63
-"""Tokens of the answer in one forward."""
+"""Maximum response tokens checked in one forward pass."""
 PIECE = 256
-"""Positions of the prompt that are read at once."""
+"""Prompt tokens per prefill chunk."""
 SESSION = "receipt"
 
 
 class CannotCheck(NodeError):
-    """Whether the text is the model's cannot be found out, or not here."""
+    """The response cannot be recomputed, either at all or on this machine."""
 
     code = "cannot-check"
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """The first token that the model does not say."""
+    """The first token at which the model disagrees with the receipt."""
 
     number: int
-    """in the answer, from 1 on"""
+    """The token's 1-based position in the response."""
     answered: int
-    """what the receipt has there"""
+    """The token in the receipt."""
     own: int
-    """what the model says"""
+    """The token that the model chooses."""
     margin: int
-    """how far that was ahead of the next one: 2^-24 bits, at temperature 0 of a logit (clause S-SAMP-9)"""
+    """Its lead over the runner-up, in 2^-24 bits, or 2^-24 of a logit at temperature 0 (clause S-SAMP-9)."""
 
 
 def check_profile(receipt: Receipt) -> None:
-    """Raises :class:`CannotCheck` for answers that no machine could repeat for certain."""
+    """Raise :class:`CannotCheck` if no machine could reproduce the response reliably."""
     if receipt.contract.sampling.method != Method.COUPLED:
-        raise CannotCheck("the model chose by a rule of its own, which cannot be repeated here.")
+        raise CannotCheck("the engine used its own sampler, which cannot be reproduced here.")
     if not any(receipt.profile) or not promises_bits(receipt.profile_text):
-        raise CannotCheck("the answer was computed by an engine that does not promise equal bits.")
+        raise CannotCheck("the response was computed by an engine that does not guarantee bit-identical results.")
 
 
 def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], None] | None = None) -> Difference | None:
-    """Have ``target`` judge the answer; None: it says the same. The receipt must have passed
-    :func:`~reference_nodes.receipts.signatures.check_signatures`.
+    """Recompute the response with ``target``. Return the first difference, or None if all tokens match.
 
-    :param progress: called with the number of tokens that are checked.
+    The receipt must have passed :func:`~reference_nodes.receipts.signatures.check_signatures`.
 
-    Raises :class:`CannotCheck` where the target is another one, or fails.
+    :param progress: called with the number of tokens checked so far.
+
+    Raises :class:`CannotCheck` if the target has another numeric profile, or fails.
     """
     check_profile(receipt)
     contract, offer = receipt.contract, target.offer
@@ -66,9 +67,9 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
         here = (offer.profile_text or "").splitlines()
         other = [line for line in receipt.profile_text.splitlines() if line not in here]
         raise CannotCheck(
-            f"{offer.name} has another numeric profile on this machine, so its text may differ by right. "
-            f"The answer's has {', '.join(other)}.",
-            "Check it on a machine like the one that answered, or name the same model with --model.",
+            f"{offer.name} has another numeric profile on this machine, so its output may legitimately differ. "
+            f"The receipt's profile has {', '.join(other)}.",
+            "Check it on a machine like the one that generated it, or select the same model with --model.",
         )
     asked = parameters_of(contract)
     try:
@@ -124,9 +125,9 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
 
 
 def forced_tokens(receipt: Receipt, target: LoadedTarget, count: int) -> int:
-    """For how many of the first ``count`` tokens, which :func:`replay` agreed with, the grammar allowed no other one.
+    """Return how many of the first ``count`` tokens, already matched by :func:`replay`, the grammar forced.
 
-    A grammar may dictate a text and force few tokens, as the same letters can be cut into tokens in many ways.
+    A grammar can dictate the text yet force few tokens, because the same text has many tokenizations.
     Raises :class:`CannotCheck`.
     """
     matcher = _matcher(receipt, parameters_of(receipt.contract), target)
@@ -135,7 +136,7 @@ def forced_tokens(receipt: Receipt, target: LoadedTarget, count: int) -> int:
     try:
         return sum(int(matcher.allowed(receipt.tokens[:at]).sum()) == 1 for at in range(count))
     except GrammarError as error:
-        raise CannotCheck(f"the grammar of the answer fails here: {error}.") from error
+        raise CannotCheck(f"the response's grammar fails here: {error}.") from error
 
 
 def _matcher(receipt: Receipt, asked: Parameters | None, target: LoadedTarget) -> GrammarMatcher | None:
@@ -144,5 +145,5 @@ def _matcher(receipt: Receipt, asked: Parameters | None, target: LoadedTarget) -
     work = GrammarWork(asked.engine, asked.kind, asked.grammar, receipt.contract.stop_tokens)
     done = target.executor.run(work)
     if done.matcher is None:
-        raise CannotCheck(f"the grammar of the answer is not taken here: {done.error}.")
+        raise CannotCheck(f"the response's grammar is not supported here: {done.error}.")
     return done.matcher

@@ -1,4 +1,4 @@
-"""Who signed an answer: certificates up to the cluster's authority, and signatures over the very tokens."""
+"""Verify a receipt's certificates against the cluster's certificate authority, and its signatures over the tokens."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NO_LIMIT = 1 << 62
 
 @dataclass(frozen=True, slots=True)
 class Signer:
-    """A verifier, and the tokens of the answer that it vouches for: numbers ``first`` to ``last``, from 1 on."""
+    """A verifier and the response tokens that it signed: ``first`` to ``last``, 1-based and inclusive."""
 
     node_id: bytes
     first: int
@@ -31,17 +31,17 @@ class Signer:
 
 
 def check_signatures(receipt: Receipt) -> list[Signer]:
-    """Everything that can be checked without the model. Raises :class:`BadReceipt`."""
+    """Check everything that does not need the model, and return the signers. Raises :class:`BadReceipt`."""
     if not receipt.stretches:
-        raise BadReceipt("nobody signed this receipt.")
+        raise BadReceipt("this receipt is not signed.")
     if any(receipt.profile) and sha256(receipt.profile_text.encode()).digest() != receipt.profile:
-        raise BadReceipt("the text of the numeric profile is not that of its digest.")
+        raise BadReceipt("the text of the numeric profile does not match its digest.")
     contract, prompt = receipt.contract, len(receipt.contract.prompt)
     for number, token in enumerate(receipt.tokens[:-1], 1):
         if finish_at(contract, prompt + number, token, NO_LIMIT) is not None:
-            raise BadReceipt(f"the answer goes on behind token {number}, which ends it.")
+            raise BadReceipt(f"the response continues after token {number}, which should have ended it.")
     authority = receipt.authority
-    _check_issued(authority, authority, "the certificate of the authority")
+    _check_issued(authority, authority, "the CA certificate")
     chain, start, signers = chain_of(contract, receipt.tokens), prompt, []
     for stretch in receipt.stretches:
         if not start < stretch.position <= chain.position:
@@ -51,22 +51,22 @@ def check_signatures(receipt: Receipt) -> list[Signer]:
         _check_issued(certificate, authority, f"the certificate for {covered}")
         check_node_certificate(certificate)
         if (roles := certified_roles(certificate)) is not None and Role.VERIFIER not in roles:
-            raise BadReceipt(f"{covered} were signed by a node that may not verify.")
+            raise BadReceipt(f"{covered} were signed by a node that is not certified as a verifier.")
         signed_at = _time(stretch.signed_at)
         if not certificate.not_valid_before_utc <= signed_at <= certificate.not_valid_after_utc:
             raise BadReceipt(f"{covered} were signed on {signed_at:%Y-%m-%d}, when the certificate was not valid.")
         digests = chain.digest_at(0), receipt.profile, start, stretch.position, chain.digest_at(stretch.position)
         payload = stretch_payload(*digests) + stretch.signed_at.to_bytes(8, "big")
         try:
-            key = load_spki(spki_of(certificate.public_key()))  # type: ignore[arg-type]  # which says what it is not
+            key = load_spki(spki_of(certificate.public_key()))  # type: ignore[arg-type]  # rejects other key types
         except DsdpError as fault:
             raise BadReceipt(f"the certificate for {covered}: {fault}.") from fault
         if not verify(key, RECEIPT_CONTEXT, payload, stretch.signature):
-            raise BadReceipt(f"the signature of {covered} is not of this prompt, these parameters and these tokens.")
+            raise BadReceipt(f"the signature of {covered} does not match this prompt, parameters and tokens.")
         signers.append(Signer(node_id_of(key), start - prompt + 1, stretch.position - prompt, signed_at))
         start = stretch.position
     if start != chain.position:
-        raise BadReceipt(f"nobody signed the tokens from number {start - prompt + 1} on.")
+        raise BadReceipt(f"the tokens from number {start - prompt + 1} on are not signed.")
     return signers
 
 
@@ -74,11 +74,11 @@ def _check_issued(certificate: x509.Certificate, authority: x509.Certificate, wh
     try:
         certificate.verify_directly_issued_by(authority)
     except (InvalidSignature, ValueError, TypeError) as fault:
-        raise BadReceipt(f"{what} was not issued by the cluster's authority.") from fault
+        raise BadReceipt(f"{what} was not issued by the cluster's certificate authority.") from fault
 
 
 def _time(seconds: int) -> datetime:
     try:
         return datetime.fromtimestamp(seconds, UTC)
     except (OverflowError, ValueError, OSError) as fault:
-        raise BadReceipt(f"it was signed {seconds} seconds after 1970, which is no time.") from fault
+        raise BadReceipt(f"the signing time, {seconds} seconds after 1970, is out of range.") from fault

@@ -1,17 +1,18 @@
-"""Draft nodes of a cluster draft for vLLM (docs/vllm.md).
+"""A vLLM plugin that gets draft tokens from a cluster's draft nodes (docs/vllm.md).
 
-vLLM calls :func:`register` in each of its processes, whether the method is used or not: nothing else is imported here.
+vLLM calls :func:`register` in each of its processes, even if the plugin is unused, so nothing else is imported here.
+The *coupled rule* is DSDP's deterministic sampler (SPEC.md, section 17), whose random numbers drafters share.
 
 =================  =========================================  ==========================
-module             what                                       where it is loaded
+module             purpose                                    where it is loaded
 =================  =========================================  ==========================
-``options``        what the user may say                      every process
+``options``        user options and their validation          every process
 ``method``         the speculative method, vLLM >= 0.35       every process
-``coupled``        the coupled rule as logits processor       every process
-``speculator``     the drafts of a step, vLLM >= 0.35         worker
+``coupled``        the coupled rule as a logits processor     every process
+``speculator``     drafts for each step, vLLM >= 0.35         worker
 ``custom_class``   the same for vLLM 0.32                     worker
 ``drafting``       the node behind both, and its thread       worker
-``requests``       vLLM's requests in the protocol's terms    worker
+``requests``       converts vLLM requests for the protocol    worker
 ``choice``         the coupled rule in torch integers         worker
 =================  =========================================  ==========================
 """
@@ -20,7 +21,7 @@ from __future__ import annotations
 
 
 def register() -> None:
-    """Make ``--speculative-config '{"method": "dsdp", ...}'`` known. Entry point of group ``vllm.general_plugins``."""
+    """Register ``--speculative-config '{"method": "dsdp", ...}'``. Entry point of group ``vllm.general_plugins``."""
     try:
         from vllm.v1.worker.gpu.spec_decode.speculator_config import register_speculative_method
     except ImportError:  # up to 0.33 there is `custom_class`, which needs no registration

@@ -1,6 +1,6 @@
-"""The coupled rule (SPEC.md, section 17) in torch integers: many rows at once, on the logits' own device.
+"""Batched coupled sampling (SPEC.md, section 17) in torch integer arithmetic, on the logits' device.
 
-Bit for bit what :class:`dsdproto.sampling.CoupledSampler` chooses.
+The results are bit-identical to those of :class:`dsdproto.sampling.CoupledSampler`.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from dsdproto.sampling.parameters import Q16
 from dsdproto.sampling.philox import DOMAIN_COUPLED, M0, M1, MASK32, ROUNDS, W0, W1
 
 CHUNK = 1 << 22
-"""Logits that are looked at together: some ten int64 tensors of that size live at one time."""
+"""Logits processed per chunk. About ten int64 tensors of this size are alive at once."""
 OUT = -(1 << 62)
-"""The score of what cannot be chosen."""
+"""The score of an excluded token."""
 
 
 class Choice:
-    """The rule for rows of ``vocabulary`` logits on ``device``."""
+    """A coupled sampler for rows of ``vocabulary`` logits on ``device``."""
 
     def __init__(self, vocabulary: int, device: torch.device | str = "cpu") -> None:
         tables = (fixed.LOG2_TABLE, fixed.TAIL_TABLE, fixed.EXP2_TABLE)
@@ -27,12 +27,12 @@ class Choice:
         self._ids = torch.arange(vocabulary, dtype=torch.int64, device=device)
 
     def choose(self, logits: torch.Tensor, terms: torch.Tensor, positions: torch.Tensor, cut: bool) -> torch.Tensor:
-        """The token of each row, int64 [R].
+        """Return the sampled token of each row, int64 [R].
 
         :param logits: float32 [R, V]; -inf masks a token out.
-        :param terms: int64 [R, 4 or 5] in a contract's units: temperature above 0, top-k, top-p, the seed, which from
-            2^63 on comes as its two's complement, and min-p.
-        :param positions: int64 [R], tokens before the one that is chosen.
+        :param terms: int64 [R, 4 or 5] in a contract's units: temperature (above 0), top-k, top-p, the seed (as two's
+            complement from 2^63 on), and optionally min-p.
+        :param positions: int64 [R], the number of tokens before the sampled one.
         :param cut: whether any row has a top-k or a top-p.
         """
         step = max(1, CHUNK // logits.shape[1])
@@ -52,7 +52,7 @@ class Choice:
         return torch.where(score == best, self._ids, len(self._ids)).amin(1)  # ties go to the lowest id
 
     def _words(self, seed: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
-        """[R, V] words of Philox4x32-10 (S-RNG)."""
+        """Return [R, V] random words from Philox4x32-10 (S-RNG)."""
         c0 = self._blocks.expand(len(seed), -1)
         c1 = torch.full_like(c0, DOMAIN_COUPLED)
         c2, c3 = (half[:, None].expand_as(c0) for half in (positions & MASK32, positions >> 32))
@@ -64,7 +64,7 @@ class Choice:
         return torch.stack((c0, c1, c2, c3), 2).flatten(1)[:, : len(self._ids)]
 
     def _noise(self, words: torch.Tensor) -> torch.Tensor:
-        """:func:`dsdproto.sampling.fixed.noise_q24`."""
+        """Vectorized :func:`dsdproto.sampling.fixed.noise_q24`."""
         odd = 2 * words + 1
         upper = words >= 1 << 31
         z = (1 << 33) - odd
@@ -75,7 +75,7 @@ class Choice:
         return torch.where(upper, tail, (24 << 24) - self._log(torch.where(upper, fixed.ONE, inner)))
 
     def _log(self, n: torch.Tensor) -> torch.Tensor:
-        """:func:`dsdproto.sampling.fixed.log2_q24`."""
+        """Vectorized :func:`dsdproto.sampling.fixed.log2_q24`."""
         exponent = torch.frexp(n.double()).exponent.long() - 1  # exact: n is below 2^53
         fraction = (n << (36 - exponent)) - (1 << 36)
         j, r = fraction >> 24, fraction & 0xFF_FFFF
@@ -83,7 +83,7 @@ class Choice:
         return (exponent << 24) + low + (((self._log2[j + 1] - low) * r) >> 24)
 
     def _drops(self, logits: torch.Tensor, temperature: torch.Tensor) -> torch.Tensor:
-        """[R, V] bits that each token starts below the best one, Q24."""
+        """Return how far each token's scaled logit is below the best one, in Q24 bits, [R, V]."""
         units = torch.floor(logits.double().clamp(-fixed.LOGIT_MAX, fixed.LOGIT_MAX) * fixed.ONE).long()
         below = units.amax(1, keepdim=True) - units
         factor = ((fixed.LOG2E_Q32 << 16) // temperature.clamp(min=1))[:, None]
@@ -93,13 +93,13 @@ class Choice:
         )
 
     def _deepest(self, min_p: torch.Tensor) -> torch.Tensor:
-        """[R] bits below the best one at which min-p takes a token out (S-PAR-6)."""
+        """Return the min-p cutoff of each row, in bits below the best token, [R] (S-PAR-6)."""
         return torch.where(min_p > 0, (16 << 24) - self._log(min_p.clamp(min=1)), fixed.DROP_MAX)
 
     def _cut(
         self, logits: torch.Tensor, drops: torch.Tensor, out: torch.Tensor, top_k: torch.Tensor, top_p: torch.Tensor
     ) -> torch.Tensor:
-        """[R, V] what top-k or top-p takes out (S-SAMP-7)."""
+        """Return the mask of tokens that top-k or top-p excludes, [R, V] (S-SAMP-7)."""
         order = torch.sort(logits, dim=1, descending=True, stable=True).indices
         gone = (top_k > 0) & (self._ids >= top_k)
         weights = self._weights(drops.gather(1, order)).masked_fill(gone | out.gather(1, order), 0)
@@ -109,13 +109,13 @@ class Choice:
         return torch.zeros_like(out).scatter(1, order, gone)
 
     def _weights(self, drops: torch.Tensor) -> torch.Tensor:
-        """:func:`dsdproto.sampling.fixed.weight_q40`."""
+        """Vectorized :func:`dsdproto.sampling.fixed.weight_q40`."""
         j, r = (drops >> 12) & 0xFFF, drops & 0xFFF
         high = self._exp2[j]
         return ((high - (((high - self._exp2[j + 1]) * r) >> 12)) << fixed.WEIGHT_SHIFT) >> (drops >> 24).clamp(max=63)
 
 
 def _product(a: int, b: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """(upper, lower) 32 bits of ``a * b``, both below 2^32: the whole would not fit into an int64."""
+    """Return the (upper, lower) 32 bits of ``a * b``, for factors below 2^32. The product would overflow int64."""
     upper, lower = a * (b >> 16), a * (b & 0xFFFF)
     return (upper + (lower >> 16)) >> 16, (a * b) & MASK32

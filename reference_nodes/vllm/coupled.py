@@ -1,8 +1,8 @@
-"""The coupled rule as vLLM's logits processor, 0.35 and later: text is a function of seed and prompt, whoever drafts.
+"""Coupled sampling as a logits processor for vLLM >= 0.35, so the output for a seed does not depend on the drafts.
 
-In each row of logits it leaves the one token that the rule chooses. vLLM's sampler then has no choice, and its check of
-drafts accepts those that the rule would have said. Loaded in every process of vLLM, so torch comes in when there is one
-to serve.
+In each row of logits it masks all tokens but the one that the coupled rule chooses. vLLM's sampler must then pick that
+token, and accepts exactly the drafts that match it. This module is loaded in every vLLM process, so torch is imported
+only when a processor is created.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class CoupledRule(LogitsProcessor):  # type: ignore[misc]
-    """Greedy requests are left to vLLM. What its own processors did before, such as penalties, this one sees."""
+    """The logits processor. It skips greedy requests, and sees the effect of vLLM's processors, such as penalties."""
 
     def __init__(self, vllm_config: Any, req_states: Any) -> None:
         import torch
@@ -36,11 +36,11 @@ class CoupledRule(LogitsProcessor):  # type: ignore[misc]
 
     @classmethod
     def validate_params(cls, sampling_params: Any) -> None:
-        """Raises ValueError for a request that the plugin would misunderstand."""
+        """Raise ValueError if a request's DSDP arguments are invalid."""
         max_drafters_of(sampling_params.extra_args, 0)
 
     def add_request(self, req_idx: int, sampling_params: Any) -> bool:
-        """Note what the rule needs; whether it changes this request's logits."""
+        """Record a request's sampling parameters, and return whether this processor changes its logits."""
         from reference_nodes.vllm.requests import by_the_rule, rule_of, seed_at
 
         self._mine[req_idx] = mine = by_the_rule(sampling_params)
@@ -54,7 +54,7 @@ class CoupledRule(LogitsProcessor):  # type: ignore[misc]
         return mine
 
     def apply_staged_writes(self) -> None:
-        """Before the forward of a step with new requests."""
+        """Copy the parameters to the device. Called before the forward pass of a step with new requests."""
         self._terms.copy_(self._host)
 
     def apply(self, logits: torch.Tensor, ctx: Any) -> torch.Tensor:

@@ -1,4 +1,4 @@
-"""The same for vLLM 0.32 and 0.33 (V1 model runner), whose door is ``custom_class``.
+"""The draft proposer for vLLM 0.32 and 0.33 (V1 model runner), loaded through the ``custom_class`` method.
 
 ::
 
@@ -37,14 +37,14 @@ MORE = (
     *("presence_penalty", "frequency_penalty", "min_tokens", "logit_bias", "allowed_token_ids"),
     *("structured_outputs", "logprobs", "bad_words"),
 )
-"""Of SamplingParams: with these vLLM's sampler does more than the coupled rule."""
+"""SamplingParams fields that make vLLM's sampler do more than the coupled rule does."""
 
 
 class Worker(Base):  # type: ignore[misc]
-    """The platform's own, which shows its runner to the proposer: requests have no names otherwise."""
+    """The platform's worker, extended to give the proposer its model runner, the only source of request ids."""
 
     def init_device(self) -> None:
-        """Make the runner, and let the coupled rule choose where it is asked for."""
+        """Create the model runner, and install the coupled sampler if it is configured."""
         super().init_device()
         runner = self.model_runner
         proposer = getattr(runner, "drafter", None)
@@ -52,16 +52,16 @@ class Worker(Base):  # type: ignore[misc]
             proposer.runner = runner
         if (self.vllm_config.additional_config or {}).get("dsdp", {}).get("coupled"):
             if self.vllm_config.scheduler_config.async_scheduling:
-                raise ValueError("the coupled rule needs the tokens of the step before: add --no-async-scheduling")
+                raise ValueError("coupled sampling needs the previous step's tokens: add --no-async-scheduling")
             runner._sample = partial(sample, runner, runner._sample)
 
 
 class Proposer:
-    """vLLM calls these methods by name."""
+    """The draft proposer. vLLM calls these methods by name."""
 
     def __init__(self, vllm_config: Any) -> None:
         self.runner: Any = None
-        """set by :class:`Worker`"""
+        """The model runner, set by :class:`Worker`."""
         most = vllm_config.speculative_config.num_speculative_tokens
         self._options = options_of((vllm_config.additional_config or {}).get("dsdp"), most)
         self._most: int = most
@@ -71,10 +71,10 @@ class Proposer:
         self._known: set[str] = set()
         self._batch: list[str] = []
         self._rows = np.zeros(0, np.int64)
-        """of the batch, those with drafts"""
+        """Indices of the batch rows that get drafts."""
 
     def load_model(self, *args: Any, **kwargs: Any) -> None:
-        """There is no draft model here, but code to compile: not while requests wait."""
+        """Compile the matching kernel now, before requests arrive. There is no draft model to load."""
         compile_match()
 
     def propose(
@@ -84,25 +84,25 @@ class Proposer:
         token_ids_cpu: np.ndarray,
         slot_mappings: Any = None,
     ) -> list[list[int]]:
-        """Drafts for each row of the batch, up to as many as a step takes."""
+        """Return up to ``num_speculative_tokens`` drafts for each row of the batch."""
         if self._drafting is not None:
             try:
                 return self._propose(sampled_token_ids, num_tokens_no_spec, token_ids_cpu)
             except Exception:
-                log.exception("DSDP: a fault of the plugin; decoding goes on without drafts")
+                log.exception("DSDP: internal error in the plugin; decoding continues without drafts")
                 self._drafting.close(0)
                 self._drafting = None
         return [[] for _ in sampled_token_ids]
 
     def close(self) -> None:
-        """Let the draft nodes go. vLLM does not call it: the node ends with the worker."""
+        """Disconnect from the draft nodes. vLLM does not call this: the node exits with the worker."""
         if self._drafting is not None:
             self._drafting.close()
 
     def _propose(self, sampled: list[list[int]], ends: np.ndarray, tokens: np.ndarray) -> list[list[int]]:
         assert self._drafting is not None
         requests, batch = self.runner.requests, self.runner.input_batch.req_ids[: len(sampled)]
-        if batch != self._batch or len(requests) != len(self._known):  # which is rare, and takes time
+        if batch != self._batch or len(requests) != len(self._known):  # rare, and slow
             self._follow(requests)
             followed = self._drafting.followed
             self._batch, self._rows = batch, np.array([at for at, name in enumerate(batch) if name in followed], int)
@@ -118,11 +118,11 @@ class Proposer:
             found = np.empty((len(rows), 2 + self._most), np.int64)
             for row, count, *drafts in found[: match(*published, lengths, rows, tokens, found)].tolist():
                 out[row] = drafts[:count]
-        self._drafting.say(lambda: (batch, lengths.tolist(), sampled))  # last: the thread would take its turn now
+        self._drafting.say(lambda: (batch, lengths.tolist(), sampled))  # last, since it wakes the background thread
         return out
 
     def _follow(self, requests: dict[str, Any]) -> None:
-        """Begin what is new, end what is gone."""
+        """Start drafting for new requests, and stop for finished ones."""
         assert self._drafting is not None
         if self._known == requests.keys():
             return
@@ -141,9 +141,9 @@ class Proposer:
 
 
 def sample(runner: Any, original: Any, logits: torch.Tensor, spec_decode_metadata: Any) -> SamplerOutput:
-    """In place of the runner's ``_sample``: chooses rows of the coupled rule (S-SAMP-12); vLLM does the others.
+    """Replace the runner's ``_sample``: sample coupled rows here (S-SAMP-12), and leave the others to vLLM.
 
-    0.32 refuses logits processors of users beside speculative decoding.
+    This is needed because vLLM 0.32 rejects custom logits processors together with speculative decoding.
     """
     batch = runner.input_batch
     mine = [row for row, name in enumerate(batch.req_ids) if _by_the_rule_alone(runner.requests[name].sampling_params)]
@@ -177,7 +177,7 @@ def sample(runner: Any, original: Any, logits: torch.Tensor, spec_decode_metadat
 
 
 def _walk(sampler: CoupledSampler, rows: np.ndarray, position: int, drafts: Sequence[int]) -> list[int]:
-    """Tokens down a chain of drafts, up to the first that is the target's own."""
+    """Sample along a chain of drafts, up to and including the first token that differs from its draft."""
     said: list[int] = []
     for row, draft in zip(rows, [*drafts, None]):
         said.append(sampler.choose(row, position + len(said)).token)

@@ -1,7 +1,7 @@
-"""The node behind an engine's worker: a thread tells it what is said, and the engine reads what drafters bring.
+"""Manage the DSDP node behind a vLLM worker: a thread sends it sampled tokens, and the engine reads its drafts.
 
-The engine's own thread puts a note into a queue and looks into shared memory. Whatever takes longer, from starting the
-node's process to waiting for the device, is done by the thread here.
+The engine's thread only enqueues jobs and reads shared memory. Everything slower, from starting the node subprocess to
+waiting for the device, runs in a background thread.
 """
 
 from __future__ import annotations
@@ -25,28 +25,28 @@ from reference_nodes.vllm.options import Options
 log = logging.getLogger("vllm.dsdp")
 
 PAUSE = 10.0
-"""Seconds before a node that died is started again; each time that it dies young, twice as many."""
+"""Initial seconds before restarting a dead node. The delay doubles each time the node dies soon after starting."""
 LONGEST_PAUSE = 600.0
 TOO_FAR = 256
-"""Tokens that the node may be behind a stream. Then it has more requests than it can keep up with."""
+"""Maximum tokens that the node may lag behind a sequence before it counts as overloaded."""
 RELIEF = 1.0
-"""Seconds between two requests that are given up for that."""
+"""Minimum seconds between two requests that lose their drafts because of overload."""
 NO_SLOT = -1
 
 Said = tuple[Sequence[str], Sequence[int], Sequence[Sequence[int]]]
-"""Of several requests at once: their ids, tokens of each stream with what is new, and what is new."""
+"""One step's output: request ids, sequence lengths including the new tokens, and the new tokens."""
 
 
 class Drafting:
-    """Which requests of an engine have drafts. No method raises or waits.
+    """Tracks which of an engine's requests get drafts, and runs the node. No method raises or blocks.
 
-    :param start: makes the node. Called by the thread.
-    :param most: requests with drafts at one time.
+    :param start: starts the node. Called in the background thread.
+    :param most: maximum concurrent requests with drafts.
     """
 
     def __init__(self, start: Callable[[], Drafts], most: int, clock: Callable[[], float] = time.monotonic) -> None:
         self.followed: set[str] = set()
-        """requests that the engine's thread has asked drafts for"""
+        """Requests for which the engine's thread has asked for drafts."""
         self.drafts: Drafts | None = None
         self._last: Drafts | None = None
         self._most = most
@@ -56,11 +56,11 @@ class Drafting:
         self._relieved = -RELIEF
         self._pause = PAUSE
         self._slots: dict[str, int] = {}
-        """by request; only the thread writes"""
+        """Slot by request id. Only the background thread writes it."""
         self._ends: dict[str, int] = {}
-        """tokens of each stream, as told so far"""
+        """Length of each sequence, as reported to the node so far."""
         self._changes = 0
-        """how often ``_slots`` changed"""
+        """Number of changes to ``_slots``."""
         self._asked: tuple[int, list[str], np.ndarray] = (0, [], np.zeros(0, np.int64))
         self._jobs: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         self._thread = Thread(target=self._run, name="dsdp", daemon=True)
@@ -70,62 +70,62 @@ class Drafting:
     # ------------------------------------------------------------ the engine's thread
 
     def begin(self, request: str, make: Callable[[], Request | None]) -> None:
-        """A request comes, or comes back with more tokens than it had. None from ``make``: no drafts for it."""
+        """Start drafting for a new or resumed request. If ``make`` returns None, the request gets no drafts."""
         self.end((request,))
         if len(self.followed) < self._most:
             self.followed.add(request)
             self._jobs.put(partial(self._begin, request, make))
 
     def say(self, what: Callable[[], Said]) -> None:
-        """The engine has chosen tokens. ``what`` is called by the thread and may wait for the device."""
+        """Report sampled tokens. ``what`` is called in the background thread and may wait for the device."""
         self._jobs.put(partial(self._say, what))
 
     def end(self, requests: Iterable[str]) -> None:
-        """They are over, or will go on without drafts."""
+        """Stop drafting for these requests."""
         for request in requests:
             if request in self.followed:
                 self.followed.discard(request)
                 self._jobs.put(partial(self._end, request))
 
     def chains(self, requests: Sequence[str]) -> np.ndarray | None:
-        """Rows for :func:`reference_nodes.engine.board.drafts_in`; None: there are no drafts for anybody."""
+        """Return rows for :func:`reference_nodes.engine.board.drafts_in`, or None if no request has drafts."""
         drafts = self.drafts
         return None if drafts is None or not self._slots else drafts.chains(self._slots_of(requests))
 
     def published(self, requests: Sequence[str]) -> tuple[np.ndarray, np.ndarray, np.ndarray] | None:
-        """The first arguments of :func:`reference_nodes.vllm.matching.match`; None: there are no drafts for anybody."""
+        """Return the first three arguments of :func:`reference_nodes.vllm.matching.match`, or None without drafts."""
         drafts = self.drafts
         return None if drafts is None or not self._slots else (*drafts.published, self._slots_of(requests))
 
     def _slots_of(self, requests: Sequence[str]) -> np.ndarray:
         now, (then, asked, slots) = self._changes, self._asked
-        if then != now or asked != requests:  # which is rare: a batch is mostly that of the step before
+        if then != now or asked != requests:  # rare: the batch is usually the same as in the previous step
             slots = np.array([self._slots.get(request, NO_SLOT) for request in requests], np.int64)
             self._asked = now, list(requests), slots
         return slots
 
     def close(self, patience: float = 2.0) -> None:
-        """End the node. Waits for the thread no longer than ``patience`` seconds."""
+        """Stop the node. Waits up to ``patience`` seconds for the background thread."""
         self._jobs.put(None)
         self._thread.join(patience)
 
-    # ------------------------------------------------------------ the thread
+    # ------------------------------------------------------------ the background thread
 
     def _run(self) -> None:
         while (job := self._jobs.get()) is not None:
             try:
                 job()
             except Exception:
-                log.exception("DSDP: a fault of the plugin; decoding goes on without drafts")
+                log.exception("DSDP: internal error in the plugin; decoding continues without drafts")
                 self._lose()
             if self.drafts is not None and not self.drafts.alive:
                 self._lose()
         self._lose()
 
     def _ready(self) -> bool:
-        """Start the node if there is none and its time has come."""
+        """Start the node if it is not running and the backoff has elapsed. Return whether it is running."""
         if self.drafts is None and self._clock() >= self._again:
-            if self._last is not None and self._last.refused:  # it would again: not every few seconds
+            if self._last is not None and self._last.refused:  # a bad configuration would fail again: back off fully
                 self._last, self._again = None, self._clock() + LONGEST_PAUSE
                 return False
             self._begun = self._clock()
@@ -160,7 +160,7 @@ class Drafting:
         for request, end, new in zip(*what()):
             if not new or request not in self._slots:
                 continue
-            if self._ends[request] + len(new) != end:  # something was said that nobody told: guesses would be wrong
+            if self._ends[request] + len(new) != end:  # some tokens were never reported, so drafts would be wrong
                 self._end(request)
                 continue
             self._ends[request] = end
@@ -174,11 +174,11 @@ class Drafting:
             self._relieve(self.drafts.behind(places, np.array([self._ends[request] for request in told])), told)
 
     def _relieve(self, behind: np.ndarray, requests: Sequence[str]) -> None:
-        """Drafts that come too late for all are worth less than some in time: the last one goes on without."""
+        """Shed load: drop the request that lags most, since timely drafts for some beat late drafts for all."""
         worst = int(behind.argmax())
         if behind[worst] > TOO_FAR and self._clock() >= self._relieved + RELIEF:
             self._relieved = self._clock()
-            log.info("DSDP: the node cannot keep up with %d requests; one goes on without drafts", len(self._slots))
+            log.info("DSDP: the node cannot keep up with %d requests; one continues without drafts", len(self._slots))
             self._end(requests[worst])
 
     def _end(self, request: str) -> None:
@@ -191,7 +191,7 @@ class Drafting:
 
 
 def drafting_for(vllm_config: Any, options: Options, drafts: int) -> Drafting:
-    """The node for one engine. ``drafts``: of one step."""
+    """Create the :class:`Drafting` for one engine. ``drafts`` is the maximum per request and step."""
     whose = "the coupled rule: text is a function of seed and prompt" if options.coupled else "vLLM's own sampler"
     log.info("DSDP: up to %d drafts a step from the cluster's draft nodes; tokens are chosen by %s", drafts, whose)
     return Drafting(partial(_start, vllm_config.model_config, options, drafts), options.requests)
@@ -199,7 +199,7 @@ def drafting_for(vllm_config: Any, options: Options, drafts: int) -> Drafting:
 
 def _start(model: Any, options: Options, drafts: int) -> Drafts:
     offer = {
-        "name": f"vllm-{secrets.token_hex(6)}",  # nobody else's: no other target of the cluster takes these sessions
+        "name": f"vllm-{secrets.token_hex(6)}",  # unique, so that no other target in the cluster gets these sessions
         "tokenizer": str(_tokenizer_folder(model)),
         "max_context": model.max_model_len,
     }
@@ -207,17 +207,17 @@ def _start(model: Any, options: Options, drafts: int) -> Drafts:
 
 
 def node_config(options: Options) -> dict[str, Any]:
-    """For :func:`reference_nodes.config.config_of`."""
+    """Return the node configuration for :func:`reference_nodes.config.config_of`."""
     config: dict[str, Any] = {"name": "vllm", "peers": options.peers, "plain_loopback": options.plain_loopback}
     if not options.plain_loopback:
         config |= {"identity": options.identity, "home": options.home or str(home())}
     if options.discovers:
-        config |= {"interfaces": [], "follow": []}  # the usual ones
+        config |= {"interfaces": [], "follow": []}  # the default interfaces
     return config
 
 
 def _tokenizer_folder(model: Any) -> Path:
-    """Where vLLM has the tokenizer's files."""
+    """Return the directory that contains the model's tokenizer files."""
     folder = Path(model.tokenizer)
     if folder.is_dir():
         return folder

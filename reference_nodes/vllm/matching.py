@@ -1,4 +1,4 @@
-"""Drafts for a whole batch in one pass over vLLM's own arrays, compiled by numba, which vLLM brings along."""
+"""Look up drafts for a whole batch in one pass over vLLM's arrays. Compiled with numba, a vLLM dependency."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ def match(
     tokens: np.ndarray,
     found: np.ndarray,
 ) -> int:
-    """What :func:`reference_nodes.engine.board.drafts_in` gives, for those that have drafts; returns how many have.
+    """Like :func:`reference_nodes.engine.board.drafts_in`. Fills one row per request with drafts; returns their count.
 
-    :param board: int32 [slots of the board, TOKENS + WIDTH].
-    :param serials: int64 [slots of the board], the session that each belongs to.
-    :param slots: int64 [R], of the sessions asked for; negative: no drafts.
-    :param ends: int64 [R], tokens of each stream so far, prompt included.
-    :param places: int64 [R], the row of ``tokens`` with each stream, from its first token on.
-    :param found: int64 [R, 2 + most], the result: place, number of drafts, drafts.
+    :param board: int32 [board slots, TOKENS + WIDTH].
+    :param serials: int64 [board slots], the serial number of the session that owns each slot.
+    :param slots: int64 [R], the slot of each request; negative for no drafts.
+    :param ends: int64 [R], current length of each sequence, prompt included.
+    :param places: int64 [R], the row of ``tokens`` that holds each whole sequence.
+    :param found: int64 [R, 2 + most], the output: row of ``tokens``, number of drafts, drafts.
     """
     filled = 0
     for row in range(len(slots)):
         slot = slots[row]
         if slot < 0 or board[slot, SERIAL] != serials[slot]:
             continue
-        # Each is read once: the node may write meanwhile, which costs a draft and never an index beyond the row.
+        # Read each field once: a concurrent write by the node can then waste a draft but not overrun the row.
         base, there = board[slot, BASE], min(board[slot, COUNT], WIDTH)
         said = ends[row] - base
         if base < 0 or said < 0 or said >= there or said > HISTORY:
@@ -51,6 +51,6 @@ def match(
 
 
 def compile_match() -> None:
-    """Takes a second the first time; then the machine code lies in a file."""
+    """Compile :func:`match`. This takes a second the first time; afterwards the code is cached on disk."""
     nobody, row = np.zeros(0, np.int64), np.zeros((1, TOKENS + WIDTH), np.int32)
     match(row, np.zeros(1, np.int64), nobody, nobody, nobody, row, np.zeros((0, 2), np.int64))

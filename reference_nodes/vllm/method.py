@@ -1,4 +1,4 @@
-"""The speculative method ``dsdp`` of vLLM 0.35 and later. Loaded in every process of vLLM: no model runner in here."""
+"""The ``dsdp`` speculative method for vLLM >= 0.35. Loaded in every process, so it must not import a model runner."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ PROCESSOR = "reference_nodes.vllm.coupled:CoupledRule"
 
 
 class Method(SpeculatorConfig):  # type: ignore[misc]
-    """What vLLM knows of it before there is a worker."""
+    """The method's configuration, which vLLM reads before any worker exists."""
 
     speculator_class = "reference_nodes.vllm.speculator.Speculator"
     supported_options = frozenset({"speculator_options"})
 
     @classmethod
     def apply_options(cls, spec: Any) -> None:
-        """Check them, and put the coupled rule into the sampler where it is asked for. Raises ValueError."""
+        """Validate the options, and add the coupled logits processor if requested. Raises ValueError."""
         options = options_of(spec.speculator_options, spec.num_speculative_tokens)
         model = spec.target_model_config
         if not options.coupled or model is None:

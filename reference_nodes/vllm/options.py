@@ -1,4 +1,4 @@
-"""What a user of vLLM may say about drafts: read in every process of vLLM, so no other package is loaded for it."""
+"""User options of the vLLM plugin. Loaded in every vLLM process, so this module avoids heavy imports."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 from reference_nodes.addresses import peer_address
 
 MAX_DRAFTS = 12
-"""Drafts of one step: with these an engine may be two steps ahead of what the node has heard, and still get some."""
+"""Maximum drafts per step. At this size, an engine two steps ahead of the node can still get drafts."""
 MAX_DRAFTERS = 0xFFFF
 MAX_REQUESTS = 256
 PER_REQUEST = "dsdp_max_drafters"
@@ -22,30 +22,30 @@ class Options:
     """``speculator_options`` of the speculative config."""
 
     peers: tuple[str, ...] = ()
-    """HOST:PORT of draft nodes, or of any node of the cluster that drafts"""
+    """HOST:PORT of draft nodes, or of any cluster node that drafts."""
     discover: bool | None = None
-    """look for draft nodes on the local network, which takes the package zeroconf; None: if no peers are named"""
+    """Whether to discover draft nodes on the local network (needs zeroconf). None: only if ``peers`` is empty."""
     home: str | None = None
-    """directory of DSDP's identities; None: ``$DSDP_HOME``, or the user's own"""
+    """Directory of DSDP's identities. None: ``$DSDP_HOME``, or the user's default directory."""
     identity: str = "default"
-    """which of them, as ``dsdp join --name`` made it"""
+    """Name of the identity to use, as given to ``dsdp join --name``."""
     coupled: bool = False
-    """choose tokens by the coupled rule, so that text is a function of seed and prompt; False: by vLLM's own sampler"""
+    """Whether to use coupled sampling, which makes the output a function of seed and prompt, or vLLM's sampler."""
     max_drafters: int = 8
-    """draft nodes that see a request and draft for it, where the request does not say; 0: none"""
+    """Default maximum number of draft nodes that see a request and draft for it; 0 disables drafting."""
     requests: int = 32
-    """requests with drafts at one time; further ones go without"""
+    """Maximum concurrent requests with drafts; further requests get none."""
     plain_loopback: bool = False
-    """no TLS and no identity: for tests on one machine"""
+    """Whether to run without TLS and identity, for tests on one machine."""
 
     @property
     def discovers(self) -> bool:
-        """Whether it looks for draft nodes by itself."""
+        """Whether draft nodes are discovered automatically."""
         return not self.peers if self.discover is None else self.discover
 
 
 def options_of(said: Mapping[str, Any] | None, drafts: int | None) -> Options:
-    """Checked options; ``drafts``: of one step. Raises ValueError, which says what to write instead."""
+    """Validate and return the options. ``drafts`` is ``num_speculative_tokens``. Raises ValueError with a hint."""
     said = dict(said or {})
     if drafts is None or not 1 <= drafts <= MAX_DRAFTS:
         raise ValueError(f"num_speculative_tokens is {drafts}; with the method dsdp write 1 to {MAX_DRAFTS}, such as 6")
@@ -66,7 +66,7 @@ def options_of(said: Mapping[str, Any] | None, drafts: int | None) -> Options:
     if not options.peers and not options.discovers:
         raise ValueError("speculator_options: without discover, name draft nodes in peers, as HOST:PORT")
     if options.discovers and find_spec("zeroconf") is None:
-        from dsdpsystem._install import pip_command  # here: every process of vLLM loads this module
+        from dsdpsystem._install import pip_command  # imported lazily: every vLLM process loads this module
 
         raise ValueError(
             "speculator_options: name draft nodes in peers, as HOST:PORT, or install zeroconf, with which they are "
@@ -76,7 +76,7 @@ def options_of(said: Mapping[str, Any] | None, drafts: int | None) -> Options:
 
 
 def max_drafters_of(extra: Mapping[str, Any] | None, default: int) -> int:
-    """How many drafters a request allows. Raises ValueError where its ``vllm_xargs`` say no number."""
+    """Return how many drafters a request allows. Raises ValueError if its ``vllm_xargs`` value is invalid."""
     value = (extra or {}).get(PER_REQUEST, default)
     if type(value) is not int or not 0 <= value <= MAX_DRAFTERS:
         raise ValueError(f"vllm_xargs.{PER_REQUEST} is {value!r}; write a whole number from 0 (no drafts) on")
@@ -85,12 +85,12 @@ def max_drafters_of(extra: Mapping[str, Any] | None, default: int) -> int:
 
 def _check(said: Mapping[str, Any], name: str, kinds: tuple[type, ...]) -> None:
     if name in said and type(said[name]) not in kinds:
-        wanted = "true or false" if bool in kinds else "a text"
+        wanted = "true or false" if bool in kinds else "a string"
         raise ValueError(f"speculator_options.{name} is {said[name]!r}; write {wanted}")
 
 
 def _peers(said: Any) -> tuple[str, ...]:
-    """The addresses as they are. A host name is looked up by the node."""
+    """Validate the peer addresses and return them unchanged. The node resolves host names."""
     if not isinstance(said, (list, tuple)):
         raise ValueError(f'speculator_options.peers is {said!r}; write a list, such as ["192.168.1.7:7171"]')
     for peer in said:

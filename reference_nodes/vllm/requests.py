@@ -1,4 +1,4 @@
-"""vLLM's requests in the terms of the protocol."""
+"""Convert vLLM requests and sampling parameters to their DSDP equivalents."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ from reference_nodes.vllm.options import Options, max_drafters_of
 log = logging.getLogger("vllm.dsdp")
 
 MAX_STOP_TOKENS = 64
-"""Of a contract. The engine ends its requests itself: with more of them a session is closed, not finished."""
+"""Maximum stop tokens in a contract. If a request ends at an omitted one, the engine closes its session anyway."""
 
 
 DRAWN: dict[int, int] = {}
-"""Seeds of requests that came without one, by the slot of vLLM's runner: drafters and sampler need the same."""
+"""Generated seeds of unseeded requests, by vLLM runner slot. Drafters and the sampler must use the same seed."""
 
 
 def by_the_rule(params: Any) -> bool:
-    """Whether the coupled rule chooses for these SamplingParams: greedy rows need none."""
+    """Return whether coupled sampling applies to these SamplingParams. Greedy requests do not need it."""
     return bool(params.temperature > 0)
 
 
 def rule_of(params: Any) -> SamplingParameters:
-    """What the coupled rule goes by. Never raises for what vLLM takes: a fault would end its engine for everybody."""
+    """Convert SamplingParams for the coupled rule. Never raises for values vLLM accepts: that would kill the engine."""
     top_k = min(max(params.top_k, 0), TOP_K_MAX)
     return SamplingParameters.from_floats(params.temperature, top_k, params.top_p, params.min_p or 0.0)
 
 
 def engine_of(config: Any) -> str:
-    """What sets this engine's seeds apart from another's, and is the same in all of its processes (VllmConfig).
+    """Return an id for deriving seeds, unique to this engine and equal in all its processes. Takes a VllmConfig.
 
-    Processes that somebody starts by hand, on each machine or by torchrun, make configurations of their own.
+    Processes started manually, on each machine or by torchrun, each build their own configuration and instance id.
     """
     parallel: Any = getattr(config, "parallel_config", None)
     if getattr(parallel, "nnodes", 1) > 1:
@@ -51,14 +51,14 @@ def engine_of(config: Any) -> str:
 
 
 def seed_of(params: Any, request: str, engine: str) -> int:
-    """u64: the user's seed, else one that is the request's own, on every rank of the engine and after a preemption."""
+    """Return the user's seed, or one derived from the request id that is stable across ranks and preemption (u64)."""
     if params.seed is not None:
         return int(params.seed) & (2**64 - 1)
     return int.from_bytes(hashlib.sha256(f"{engine} {request}".encode()).digest()[:8], "big")
 
 
 def seed_at(slot: int, params: Any) -> int:
-    """:func:`seed_of` for the sampler, which is not told the request's id."""
+    """Like :func:`seed_of`, for the sampler, which knows only the request's slot and not its id."""
     if params.seed is not None:
         return int(params.seed) & (2**64 - 1)
     return DRAWN[slot] if slot in DRAWN else secrets.randbits(64)
@@ -67,16 +67,16 @@ def seed_at(slot: int, params: Any) -> int:
 def request_of(
     params: Any, prompt: Sequence[int], seed: int, options: Options, max_context: int, done: int = 0
 ) -> Request | None:
-    """What drafters are told; None: nothing, and the request goes without drafts.
+    """Return the request as drafters see it, or None if it gets no drafts.
 
-    :param params: vLLM's SamplingParams. What a contract cannot say (stop strings, some grammars) changes what the
-        engine says, and so how many drafts are right, never the text.
-    :param done: tokens at the end of ``prompt`` that the engine said itself, before a preemption.
+    :param params: vLLM's SamplingParams. Features that a contract cannot express (stop strings, some grammars) lower
+        the acceptance rate but never change the output.
+    :param done: number of tokens at the end of ``prompt`` that the engine generated before a preemption.
     """
     try:
         drafters = max_drafters_of(params.extra_args, options.max_drafters)
     except ValueError as error:
-        log.warning("DSDP: %s. The request goes without drafts", error)
+        log.warning("DSDP: %s. The request runs without drafts", error)
         return None
     room = max_context - len(prompt)
     if not drafters or not prompt or room < 1:
@@ -98,7 +98,7 @@ def request_of(
 
 
 def weighed(params: Any) -> dict[str, Any]:
-    """Bias and penalties of these SamplingParams, as near as a contract can say them."""
+    """Return the logit bias and penalties of these SamplingParams, clamped to what a contract can express."""
     said = {
         "frequency": min(max(params.frequency_penalty or 0.0, -2.0), 2.0),
         "presence": min(max(params.presence_penalty or 0.0, -2.0), 2.0),
@@ -112,14 +112,14 @@ def weighed(params: Any) -> dict[str, Any]:
 
 
 def grammar_of(asked: Any) -> tuple[int, str] | None:
-    """What vLLM's StructuredOutputsParams hold the answer to. None: nothing, or what drafters do not read."""
+    """Convert vLLM's StructuredOutputsParams to (grammar kind, text). None if absent or unsupported by drafters."""
     if asked is None:
         return None
     if asked.json is not None or asked.json_object:
         schema = json.loads(asked.json) if isinstance(asked.json, str) else asked.json or {"type": "object"}
         if not isinstance(schema, dict):
             return None
-        # vLLM leaves white space to the model. What is left out here only costs drafts.
+        # vLLM leaves whitespace to the model. A constraint that is ignored here only wastes drafts.
         reading = {"whitespace_flexible": not asked.disable_any_whitespace, "lenient": True, "coerce_one_of": True}
         return int(GrammarKind.JSON_SCHEMA), json.dumps({**schema, "x-guidance": reading})
     if asked.regex:

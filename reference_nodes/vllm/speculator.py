@@ -1,8 +1,8 @@
-"""Drafts for a step of vLLM 0.35 and later (V2 model runner).
+"""The draft proposer for vLLM 0.35 and later (V2 model runner).
 
-The runner prepares a step while the device still computes the one before. So nothing here waits for the device: chains
-of drafts go there, are matched there with what was just said, and the new tokens come back to the plugin's thread when
-the device has them. An engine is therefore up to two steps ahead of what the drafters have heard.
+The runner prepares each step while the device still computes the previous one, so nothing here waits for the device.
+Draft chains are copied to the device and matched there against the newly sampled tokens, which reach the plugin's
+thread asynchronously. The engine can therefore be up to two steps ahead of what the drafters have received.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ log = logging.getLogger("vllm.dsdp")
 
 
 class Speculator(BaseSpeculator):  # type: ignore[misc]
-    """What :data:`reference_nodes.vllm.method.Method.speculator_class` names.
+    """The speculator class that :data:`reference_nodes.vllm.method.Method.speculator_class` refers to.
 
-    Ranks of a tensor-parallel engine must draft alike: the first asks the cluster and tells the others.
+    All ranks of a tensor-parallel engine need the same drafts: rank 0 gets them from the cluster and broadcasts them.
     """
 
     def __init__(self, vllm_config: Any, device: torch.device, req_states: Any) -> None:
@@ -47,13 +47,13 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
         self._window = torch.arange(-HISTORY, self._most, device=device)
 
     def init_cudagraph_manager(self, cudagraph_mode: Any) -> None:
-        """There is no draft model to record."""
+        """Do nothing: there is no draft model to capture in a CUDA graph."""
 
     def capture(self) -> None:
-        """There is no draft model to record."""
+        """Do nothing: there is no draft model to capture in a CUDA graph."""
 
     def add_request(self, req_index: int, new_req_data: Any) -> None:
-        """A new request, or one that comes back after a preemption, with what it had said as part of its prompt."""
+        """Start drafting for a new request, or a preempted one whose earlier output is now part of its prompt."""
         params, request = new_req_data.sampling_params, new_req_data.req_id
         if params is None:
             return
@@ -61,7 +61,7 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
         if self._drafting is None:
             return
         if new_req_data.lora_request is not None or new_req_data.mm_features or new_req_data.prompt_token_ids is None:
-            self._drafting.end((request,))  # drafters know the model alone, and text
+            self._drafting.end((request,))  # drafters support only the base model and token ids
             return
         prompt = new_req_data.prefill_token_ids
         done = len(prompt) - len(new_req_data.prompt_token_ids)
@@ -69,16 +69,16 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
         self._drafting.begin(request, make)
 
     def on_requests_finished(self, finished_req_ids: set[str]) -> None:
-        """They are over."""
+        """Stop drafting for finished requests."""
         if self._drafting is not None:
             self._drafting.end(finished_req_ids)
 
     def update_max_model_len(self, max_model_len: int) -> None:
-        """vLLM found that less fits."""
+        """Record the smaller context length that vLLM found to fit in memory."""
         self._max_context = max_model_len
 
     def shutdown(self) -> None:
-        """Let the draft nodes go."""
+        """Stop the node and disconnect from the draft nodes."""
         if self._drafting is not None:
             self._drafting.close()
         super().shutdown()
@@ -100,7 +100,7 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
         dummy_run: bool = False,
         **other: Any,
     ) -> torch.Tensor:
-        """int64 [requests, drafts]. vLLM knows no "none": the last token again is valid, and refused as a rule."""
+        """Return int64 [requests, drafts]. vLLM needs full rows: the last token is the filler, usually rejected."""
         if dummy_run:
             return torch.zeros((input_batch.num_reqs, self._most), dtype=torch.int64, device=self._device)
         slots = input_batch.idx_mapping[: input_batch.num_reqs].long()
@@ -109,7 +109,7 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
             try:
                 drafts = self._drafts(input_batch, slots, num_sampled, drafts)
             except Exception:
-                log.exception("DSDP: a fault of the plugin; decoding goes on without drafts")
+                log.exception("DSDP: internal error in the plugin; decoding continues without drafts")
                 self._drafting.close(0)
                 self._drafting = None
         return self._ranks.broadcast(drafts, src=0) if self._ranks.world_size > 1 else drafts
@@ -132,11 +132,11 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
                 chains = chains.pin_memory()
             chains = chains.to(self._device, non_blocking=True).long()
             fillers = drafts_on_device(chains, ends, history, fillers, self._window)
-        self._drafting.say(told)  # last: the thread would take its turn in the middle of this
+        self._drafting.say(told)  # last, so that the background thread does not wake up in the middle of this
         return fillers
 
     def _fetched(self, values: torch.Tensor) -> tuple[torch.Tensor, Any]:
-        """A copy for the host, and what to wait for before it is looked at."""
+        """Start a copy to the host. Return it, and the event to wait for before reading it (None on the CPU)."""
         if values.device.type == "cpu":
             return values, None
         copy = torch.empty_like(values, device="cpu", pin_memory=True).copy_(values, non_blocking=True)
@@ -146,7 +146,7 @@ class Speculator(BaseSpeculator):  # type: ignore[misc]
 
 
 def _said(requests: Sequence[str], news: torch.Tensor, ready: Any) -> Said:
-    """For :meth:`Drafting.say`. ``news``: how many tokens are new, how many there are, and the last ones."""
+    """Build a result for :meth:`Drafting.say`. Each row of ``news``: new token count, length, the last tokens."""
     if ready is not None:
         ready.synchronize()
     rows = news.tolist()
@@ -156,9 +156,9 @@ def _said(requests: Sequence[str], news: torch.Tensor, ready: Any) -> Said:
 def drafts_on_device(
     chains: torch.Tensor, ends: torch.Tensor, history: torch.Tensor, fillers: torch.Tensor, window: torch.Tensor
 ) -> torch.Tensor:
-    """What :func:`reference_nodes.engine.board.drafts_in` gives, on the device; all int64.
+    """Like :func:`reference_nodes.engine.board.drafts_in`, but on the device. All tensors are int64.
 
-    :param window: from -HISTORY to the number of drafts. What a chain does not have comes from ``fillers``.
+    :param window: the offsets from -HISTORY to the number of drafts. Missing drafts are taken from ``fillers``.
     """
     said = (ends - chains[:, BASE])[:, None]
     reaches = (said >= 0) & (said <= HISTORY)
