@@ -1,8 +1,8 @@
-"""Attention over the slots of each row's path, in the order of operations that `kernels` states.
+"""Emit attention kernels over the KV cache slots of each row's path, in the operation order that `kernels` specifies.
 
-Behind a long text, attention waits for memory. So each key and value is loaded once for as many queries as can use it:
-for query heads that share a kv head, or else for a *bundle*, neighbouring rows whose paths begin alike. A row gets the
-same bits either way, since only the order between rows changes.
+With a long context, attention is memory-bound. So each key and value is loaded once for as many queries as can use it:
+for query heads that share a KV head, or else for a *bundle*, a run of adjacent rows whose paths share a prefix. A row's
+result is bit-identical either way, since only the order between rows changes.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from .shape import Shape
 from .team import Part, share
 
 AHEAD = 24
-"""Positions between the key or value that attention has the processor load and the one that it computes with."""
+"""Prefetch distance for keys and values, in positions."""
 SPAN = 16
-"""Positions whose values all rows of a bundle weigh before any goes on: they stay in the nearest cache meanwhile."""
+"""Positions whose values all rows of a bundle process before moving on, so that they stay in the L1 cache."""
 OWN = 32
-"""Positions of a bundle's first row that a further row may lack."""
+"""Maximum positions of a bundle's first row that another row in the bundle may not share."""
 LINE = 64
 
 
 def _length(e: Emitter, positions: ir.Value, row: ir.Value) -> ir.Value:
-    """Of a row's path."""
+    """Return the length of a row's path."""
     return e.b.add(e.b.sext(e.b.load(e.at(positions, row)), i64), i64(1))
 
 
 class _Cells:
-    """One kv head's keys or values along a path of `length` positions, whose slots may lie anywhere."""
+    """Accessor for one KV head's keys or values along a path of `length` positions, whose slots may be scattered."""
 
     def __init__(self, e: Emitter, shape: Shape, cells: ir.Value, path: ir.Value, length: ir.Value) -> None:
         self._e, self._width, self._cells, self._path, self._length = e, shape.head_dim, cells, path, length
@@ -43,12 +43,12 @@ class _Cells:
         return e.at(self._cells, b.mul(b.sext(b.load(e.at(self._path, position)), i64), i64(self._width)))
 
     def vectors(self, position: ir.Value) -> Callable[[int], ir.Value]:
-        """Loads a position's vectors by their number, as float32."""
+        """Return a function that loads a position's vectors by index, as float32."""
         e, cell = self._e, self._at(position)
         return lambda j: (e.load8_bf16 if self._short else e.load8)(e.at(cell, j * LANES))
 
     def fetch(self, position: ir.Value, part: Sequence[int]) -> None:
-        """Have the processor load some vectors of the position that lies `AHEAD` of this one."""
+        """Prefetch the vectors `part` of the position that is `AHEAD` positions after this one."""
         e, b = self._e, self._e.b
         cell = self._at(least(b, b.add(position, i64(AHEAD)), b.sub(self._length, i64(1))))
         in_line = LINE // (2 if self._short else 4)
@@ -56,7 +56,7 @@ class _Cells:
             e.prefetch(e.at(cell, line * in_line))
 
     def for_many(self, first: ir.Value, count: int) -> Callable[[ir.Value], Callable[[int], ir.Value]]:
-        """`vectors` of `count` positions, counted from `first`, that several rows will read: each is widened once."""
+        """Like `vectors`, for `count` positions from `first` that several rows read. Each is widened only once."""
         e, b = self._e, self._e.b
         if not self._short:
             return lambda i: self.vectors(b.add(first, i))
@@ -68,7 +68,7 @@ class _Cells:
         return lambda i: lambda j: e.load8(e.at(wide, b.mul(i, i64(self._width)), j * LANES))
 
     def fetch_share(self, first: ir.Value, count: int, row: ir.Value, rows: ir.Value) -> None:
-        """`fetch` one row's share of `count` positions, so that memory works while the rows compute."""
+        """Prefetch one row's share of `count` positions, to overlap memory access with the rows' computation."""
         e, b = self._e, self._e.b
         each = b.sdiv(b.add(rows, i64(count - 1)), rows)
         begin = b.mul(row, each)
@@ -77,7 +77,7 @@ class _Cells:
 
 
 def _dots(e: Emitter, shape: Shape, queries: ir.Value, keys: Sequence[Callable[[int], ir.Value]]) -> list[ir.Value]:
-    """Each head's query times each key, head by head, not yet summed."""
+    """Return the dot product of each head's query with each key, head by head, with the lanes not yet summed."""
     dots: dict[tuple[int, int], ir.Value] = {}
     for j in range(shape.head_dim // LANES):
         loaded = [key(j) for key in keys]
@@ -89,15 +89,15 @@ def _dots(e: Emitter, shape: Shape, queries: ir.Value, keys: Sequence[Callable[[
 
 
 def _parts(e: Emitter, shape: Shape) -> list[range]:
-    """A head's vectors, so many at a time that their sums fit the registers."""
+    """Split a head's vectors into groups whose accumulators fit in registers."""
     vectors, at_once = shape.head_dim // LANES, max(1, (6 if e.wasm else 12) // shape.together)
     return [range(first, min(first + at_once, vectors)) for first in range(0, vectors, at_once)]
 
 
 def _weights(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Function:
-    """One row's scores from position `first` on, a multiple of eight, and then the softmax of all but its division.
+    """Emit one row's scores from position `first` (a multiple of 8) on, then its softmax except for the division.
 
-    `norms` gets the divisors. The queries make room for the weighted sums, which begin at zero.
+    The divisors are written to `norms`. The queries are overwritten with zeros, to accumulate the weighted sums.
     """
     e = Emitter(module, "attention_weights", [f32p, i32p, i64, i64, cell, f32p, i64, f32p])
     queries, path, first, length, all_keys, scores, lds, norms = e.fn.args
@@ -139,7 +139,7 @@ def _weights(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Function:
 
 
 def _weighted(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Function:
-    """Add one row's weighted values from position `first` on to its sums, and divide these by `norms`."""
+    """Emit a function that adds one row's weighted values from position `first` on, then divides by `norms`."""
     e = Emitter(module, "attention_sums", [f32p, i32p, i64, i64, cell, f32p, i64, f32p])
     sums, path, first, length, all_values, scores, lds, norms = e.fn.args
     b, heads, values = e.b, range(shape.together), _Cells(e, shape, all_values, path, length)
@@ -160,7 +160,7 @@ def _weighted(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Function:
 
 
 def _shared_scores(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Function:
-    """The scores of a bundle's rows at the `shared` positions that they have in common."""
+    """Emit a function that scores a bundle's rows at the `shared` positions that they have in common."""
     e = Emitter(module, "attention_shared_scores", [f32p, i64, i64, i32p, i64, cell, f32p, i64])
     queries, ldw, rows, path, shared, all_keys, scores, lds = e.fn.args
     b, keys = e.b, _Cells(e, shape, all_keys, path, shared)
@@ -174,7 +174,7 @@ def _shared_scores(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Functio
 
 
 def _shared_sums(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Function:
-    """Add the weighted values of those positions to each row's sums."""
+    """Emit a function that adds the weighted values of the shared positions to each row's sums."""
     e = Emitter(module, "attention_shared_sums", [f32p, i64, i64, i32p, i64, cell, f32p, i64])
     sums, ldw, rows, path, shared, all_values, scores, lds = e.fn.args
     b, values = e.b, _Cells(e, shape, all_values, path, shared)
@@ -195,10 +195,10 @@ def _shared_sums(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Function:
 
 
 class Attention:
-    """Emits attention into a forward. `short`: the KV cache holds bfloat16."""
+    """Emits attention into a forward pass. `short` means that the KV cache holds bfloat16."""
 
     def __init__(self, e: Emitter, shape: Shape, short: bool, rows: Sequence[ir.Value]) -> None:
-        """`rows`: their number, positions, paths, and their stride. They are bundled here, once for all layers."""
+        """`rows` is (count, positions, paths, path stride). Rows are bundled here, once for all layers."""
         self._e, self._shape, self._rows = e, shape, rows
         # A browser has too few registers for bundles.
         self._most = 1 if e.wasm else shape.bundle
@@ -207,16 +207,16 @@ class Attention:
         self._bundles = self._bundle()
 
     def emit(self, team: ir.Value, wide: ir.Value, ldw: int, room: Sequence[ir.Value]) -> None:
-        """One layer's attention, written over the queries in `wide`.
+        """Emit one layer's attention. The output overwrites the queries in `wide`.
 
-        `room`: keys, values, the places from one head's to the next one's; then room for scores, and its stride.
+        `room` is (keys, values, slot stride between heads, score buffer, score buffer stride).
         """
         given = [self._bundles, self._tops, self._shared, wide, i64(ldw), *self._rows[1:], *room]
         units = self._e.b.mul(self._bundles, i64(self._shape.heads // self._shape.together))
         share(self._e, team, self._part, given, units)
 
     def _bundle(self) -> ir.Value:
-        """Note each bundle's first row, and how many positions its rows share. Returns the number of bundles."""
+        """Record each bundle's first row and number of shared positions. Returns the number of bundles."""
         e, b, (rows, positions, paths, ldp) = self._e, self._e.b, self._rows
         count = e.var(i64(0))
         b.store(i64(0), self._tops)
@@ -241,7 +241,7 @@ class Attention:
         return e.get(count)
 
     def _common(self, one: ir.Value, other: ir.Value, most: ir.Value) -> ir.Value:
-        """How many of their first `most` slots two paths have in common before they part."""
+        """Return the length of the common prefix of two paths, up to `most` slots."""
         e, b = self._e, self._e.b
         same = e.var(most)
         with e.loop(i64(0), most) as p:
@@ -250,9 +250,9 @@ class Attention:
         return e.get(same)
 
     def _attend(self, cell: ir.Type) -> ir.Function:
-        """Attention for some of (heads that go together, bundle).
+        """Emit attention for a range of work units, each a (group of query heads, bundle) pair.
 
-        All bundles of one kv head come before the next: they may share keys too, which then stay in the cache.
+        All bundles of one KV head run before the next head: they may share keys, which then stay in the CPU cache.
         """
         module, shape, together = self._e.module, self._shape, self._shape.together
         e = Part(module, "attend", [i64, i64p, i64p, f32p, i64, i32p, i32p, i64, cell, cell, i64, f32p, i64])

@@ -1,4 +1,4 @@
-"""Guesses of a target's own draft head: which rows the head has yet to read, and how one guess leads to the next."""
+"""Draft tokens ("guesses") with a target's built-in draft head: catch up its KV cache, then chain predictions."""
 
 from __future__ import annotations
 
@@ -13,34 +13,34 @@ from .engine import Engine
 
 
 class ComputesGuesses(Protocol):
-    """A draft head with `MAX_GUESSES` slots more than its target."""
+    """A draft head with `MAX_GUESSES` more cache slots than its target."""
 
     def forward(
         self, tokens: np.ndarray, before: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
     ) -> np.ndarray:
-        """As `ComputesRows.forward`. `before`, float32 [rows, hidden]: the hidden state of the position before each."""
+        """Like `ComputesRows.forward`. `before`, float32 [rows, hidden], is each row's preceding hidden state."""
         ...
 
 
 class Guessing:
-    """A draft head beside the engine of its target."""
+    """Runs a draft head alongside its target's engine."""
 
     def __init__(self, engine: Engine, head: ComputesGuesses, logits: Callable[[np.ndarray], np.ndarray]) -> None:
-        """`logits`: the target's output head."""
+        """`logits` is the target's output head."""
         self._engine, self._head, self._logits = engine, head, logits
 
     def read(self, key: Hashable, prefix: Sequence[int]) -> None:
-        """Have the head read what the target has computed of a text, so that its first guess does not take long."""
+        """Prefill the head on the positions that the target has computed, so that its first draft is fast."""
         path = self._engine.path(key, prefix)
         self._compute(prefix, path, self._unread(path))
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
-        """See `Guesses`."""
+        """Return up to `count` draft tokens that follow `prefix`; see `Guesses`."""
         engine, known = self._engine, len(prefix) - 1
         count, computed = min(count, MAX_GUESSES, engine.model.max_context - len(prefix)), engine.path(key, prefix[:-1])
         if count < 1 or not 0 < len(computed) == known:
             return []
-        # The target has no slots yet for the last token and for guesses. The head has some of its own for them.
+        # The target has no slots yet for the last token and the drafts, so the head uses its extra slots.
         path = np.concatenate([computed, engine.capacity + np.arange(count, dtype=np.int32)])
         hidden, guesses = self._compute(prefix, path, np.append(self._unread(computed), known)), list[int]()
         while (token := choose(self._logits(hidden)[0], guesses)) is not None:
@@ -52,13 +52,13 @@ class Guessing:
         return guesses
 
     def _unread(self, path: np.ndarray) -> np.ndarray:
-        """The positions of a path that the head has not read. They count as read from now on."""
+        """Return the positions of a path that the head has not processed, and mark them as processed."""
         positions = np.flatnonzero(self._engine.unread[path])
         self._engine.unread[path[positions]] = False
         return positions
 
     def _compute(self, text: Sequence[int], path: np.ndarray, positions: np.ndarray) -> np.ndarray:
-        """The head's rows at some positions, from the target's hidden states. Returns the last one's: [1, hidden]."""
+        """Run the head at `positions` on the target's hidden states. Returns the last output, [1, hidden]."""
         found = np.empty(0, np.float32)
         for start in range(0, len(positions), self._engine.max_rows):
             at = positions[start : start + self._engine.max_rows].astype(np.int32)

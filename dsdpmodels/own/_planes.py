@@ -1,10 +1,10 @@
-"""Weights of three, five and six bits, as the K-quants of GGUF files have them, in one bit more than that.
+"""Packing and matmul kernel for GGUF K-quant weights of 3, 5 and 6 bits. Scales add one bit per weight.
 
-Rows are rounded to bytes as for four bits (see `quantised`), and a block's products are exact sums of integers too.
+Activations are quantized to bytes as for 4-bit weights (see `quantised`), and a block's sums are exact integers too.
 
-Layout of 8 columns x 32 k: two half-precision scales of each column (see `KQuant`), then the *planes* of q, its low
-bits first. A plane of w bits takes w vectors of eight 32-bit words, a column per lane. Byte b of a word holds the
-fields of k = 4j + b for 8 / w values of j, so that a shift and a mask give the factors of four k.
+Layout of 8 columns x 32 k: two float16 scales per column (see `KQuant`), then the bit *planes* of q, low bits first.
+A plane of w bits takes w vectors of eight 32-bit words, one column per lane. Byte b of a word holds the fields of
+k = 4j + b for 8 / w values of j, so that one shift and mask yield the weights of four k.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from .quantised import BLOCK, RECORD, Nibbles
 from .rounding import part_by_part
 
 PLANES = {3: (2, 1), 5: (4, 1), 6: (4, 2)}
-"""The bits of each plane, by those of a weight."""
+"""Bit widths of the planes, by bits per weight."""
 STEPS = BLOCK // 4
-"""Words of a rounded row's block. Each meets one vector of weights."""
+"""Words in a quantized row's block. Each is multiplied by one vector of weights."""
 EACH_BYTE = 0x01010101
 
 
 def _fields(bits: int, step: int) -> Iterator[tuple[int, int, int, int]]:
-    """For each plane: the vector that holds a step's field, its place in a byte, its place in q, and its mask."""
+    """Yield for each plane: the vector with a step's field, its shift in a byte, its shift in q, and its mask."""
     below = 0
     for width in PLANES[bits]:
         yield 1 + below + step * width // 8, step * width % 8, below, EACH_BYTE * ((1 << width) - 1)
@@ -40,14 +40,14 @@ def _fields(bits: int, step: int) -> Iterator[tuple[int, int, int, int]]:
 
 
 def planes_bytes(bits: int, n: int, k: int) -> int:
-    """The size of a packed matrix [N, K]."""
+    """Return the size in bytes of a packed matrix [N, K]."""
     return 4 * (bits + 1) * padded(n) * k // BLOCK
 
 
 def pack_planes(bits: int, weights: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
-    """Pack K-quants of so many bits that lie one below the other: uint32 [padded(N) / 8, K / 32, bits + 1, 8].
+    """Pack vertically stacked K-quant matrices of `bits` bits into uint32 [padded(N) / 8, K / 32, bits + 1, 8].
 
-    N of all but the last are multiples of 8. Raises UnsupportedModel for a scale that is no number.
+    N must be a multiple of 8 for all but the last matrix. Raises UnsupportedModel for a non-finite scale.
     """
     n, blocks = sum(weight.shape[0] for weight in weights), weights[0].shape[1] // BLOCK
     packed = allocate((padded(n) // LANES, blocks, bits + 1, LANES), np.uint32)
@@ -71,8 +71,9 @@ def pack_planes(bits: int, weights: Sequence[Matrix], allocate: Allocate) -> np.
 
 
 class Planes(Kind):
-    """Weights of `bits`, values of eight. Behind a row's block as `Nibbles` has it lie two more words: what the zero of
-    the weights takes from the sum of each 16 products.
+    """The kernel for `bits`-bit weights and 8-bit activations.
+
+    A row's block has the layout of `Nibbles` plus two words: the zero-point correction for each 16 products.
     """
 
     block, record = BLOCK, RECORD + 2
@@ -140,7 +141,7 @@ class Planes(Kind):
                     e.set(total, e.fma(scales[1], sum_of_row, e.get(total)))
 
     def _weights(self, e: Emitter, panel: ir.Value, step: int) -> ir.Value:
-        """i32x8: four neighbouring q of each column, a byte each."""
+        """Return i32x8 with four consecutive q of each column, one byte each."""
         b, fields = e.b, []
         for vector, shift, below, mask in _fields(self._bits, step):
             word = e.load8(e.at(panel, vector * LANES), i32x8)

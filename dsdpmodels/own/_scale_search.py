@@ -21,19 +21,19 @@ from .rounding import GROUP, in_panels, part_by_part
 LEVELS = 15.0
 """Steps between the ends of a grid."""
 STARTS = ((0, 0), (0.35, 0), (0, 0.35), (0.35, 0.35), (0.8, 0), (0, 0.8), (0.8, 0.8), (-0.3, -0.3))
-"""For each lane, how far the ends of its first grid lie inside the group's range, in steps. More gain under 2 %."""
+"""Per lane, how far the ends of its starting grid lie inside the group's range, in steps. More starts gain < 2%."""
 ROUNDS = 2
 EXACT = 1 / 16
-"""An RMS error, in steps, below which a group is not searched: it was quantised before."""
+"""RMS error, in steps, below which a group is assumed to be already quantized and is not searched."""
 MAX_IMPORTANCE = 256.0
-"""Relative to an ordinary channel. It bounds what a wrong estimate costs."""
+"""Maximum importance relative to an ordinary channel. It bounds the cost of a wrong estimate."""
 
 Load = Callable[[Emitter, ir.Value, ir.Value], ir.Value]
 """Emits a load of eight weights as float32, from a matrix and an index."""
 
 
 def importance_of(gains: np.ndarray) -> np.ndarray:
-    """Estimate the activation energy of each input channel from the gain of what feeds it: float32 [K], from 1 up.
+    """Estimate each input channel's activation energy from the gain that feeds it. Returns float32 [K], at least 1.
 
     Calibration would be more exact, but a pipeline stage has only its own layers and must round them as a machine with
     the whole model does. The fourth power was chosen by KL divergence on SmolLM2-360M.
@@ -44,7 +44,7 @@ def importance_of(gains: np.ndarray) -> np.ndarray:
 
 
 def row_norms(matrix: Matrix, scales: np.ndarray) -> np.ndarray:
-    """The length of each row of a matrix [N, K] whose columns are multiplied with `scales`, float32 [K]."""
+    """Return the L2 norm of each row of a matrix [N, K], after multiplying its columns by `scales`, float32 [K]."""
     scales = np.ascontiguousarray(scales, np.float32)
 
     def squares(_: int, rows: Matrix) -> np.ndarray:
@@ -62,7 +62,7 @@ def search(
 ) -> tuple[np.ndarray, np.ndarray]:
     """Improve on `step` and `low`, float16 [N, K / 32]. No group's weighted squared error grows.
 
-    `weight`: [N, K] as `in_panels` gives it; `importance`: positive float32 [K].
+    `weight` is [N, K] as returned by `in_panels`; `importance` is positive float32 [K].
     """
     groups = importance.reshape(-1, GROUP)
     shares = groups / groups.cumsum(1)[:, -1:]  # unlike `sum`, `cumsum` has a fixed order
@@ -102,7 +102,7 @@ def emit_kernels(module: ir.Module, bfloat16: bool) -> None:
 
 
 def _nearest(e: Emitter, x: ir.Value) -> ir.Value:
-    """The nearest whole number from 0 to 15 in each lane; 0 for NaN."""
+    """Round each lane to the nearest integer from 0 to 15. NaN becomes 0."""
     for relation, bound in ((">", e.const8(0.0)), ("<", e.const8(LEVELS))):
         x = e.b.select(e.b.fcmp_ordered(relation, x, bound), x, bound)
     return e.unary("llvm.rint", x)
@@ -122,7 +122,7 @@ def _squares(module: ir.Module, load: Load) -> None:
 
 
 def _errors(module: ir.Module, load: Load) -> None:
-    """Each group's weighted squared error."""
+    """Emit `errors`, which computes each group's weighted squared error."""
     e = Emitter(module, "errors", [f32p, i64, i64, f32p, f32p, f32p, f32p], public=True)
     x, rows, depth, shares, steps, lows, out = e.fn.args
     b = e.b
@@ -140,7 +140,7 @@ def _errors(module: ir.Module, load: Load) -> None:
 
 
 def _fit(module: ir.Module, load: Load) -> None:
-    """Overwrite each positive step, and its offset, with the best fit."""
+    """Emit `fit`, which overwrites each positive step and its offset with the best fit."""
     e = Emitter(module, "fit", [f32p, i64, i64, f32p, f32p, f32p], public=True)
     x, rows, depth, shares, steps, lows = e.fn.args
     b = e.b
@@ -177,7 +177,7 @@ def _fit(module: ir.Module, load: Load) -> None:
 def _refit(
     e: Emitter, values: ir.Value, shares: ir.Value, d: ir.Value, m: ir.Value
 ) -> tuple[ir.Value, ir.Value, ir.Value]:
-    """Round a centred group to each lane's grid d * q + m, and regress it on q: the variance explained, d and m."""
+    """Round a centered group to each lane's grid d * q + m and regress on q. Returns (variance explained, d, m)."""
     b = e.b
     inverse = b.fdiv(e.const8(1.0), d)
     offset = b.fneg(b.fmul(m, inverse))

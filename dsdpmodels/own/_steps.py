@@ -1,4 +1,4 @@
-"""What a forward does to its rows between two products, each as work that a team can share."""
+"""Emit the per-row operations between matrix multiplications (RoPE, activations, norms) as parallelizable work."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _rope(module: ir.Module, shape: Shape, short: bool) -> ir.Function:
     plane = b.mul(slots, i64(width))  # elements between one kv head's slots and the next one's
 
     def rotate(source: ir.Value) -> Iterator[tuple[ir.Value, ir.Value]]:
-        """Vectors and their places in a head."""
+        """Yield the rotated vectors of a head with their offsets."""
         with e.loop(i64(0), i64(half), LANES) as i:
             c, s = e.load8(e.at(cos, i)), e.load8(e.at(sin, i))
             low, high = e.load8(e.at(source, i)), e.load8(e.at(source, i, half))
@@ -54,12 +54,12 @@ def _rope(module: ir.Module, shape: Shape, short: bool) -> ir.Function:
 
 
 def silu(e: Emitter, x: ir.Value) -> ir.Value:
-    """x / (1 + exp(-x)) of each lane."""
+    """Compute x / (1 + exp(-x)) in each lane."""
     return e.b.fdiv(x, e.b.fadd(e.const8(1.0), e.exp8(e.b.fneg(x))))
 
 
 def sigmoid(e: Emitter, x: ir.Value) -> ir.Value:
-    """1 / (1 + exp(-x)) of each lane."""
+    """Compute 1 / (1 + exp(-x)) in each lane."""
     return e.b.fdiv(e.const8(1.0), e.b.fadd(e.const8(1.0), e.exp8(e.b.fneg(x))))
 
 
@@ -77,7 +77,7 @@ def _silu(module: ir.Module, inner: int) -> ir.Function:
 
 
 def norm_rows(module: ir.Module, norm: ir.Function) -> ir.Function:
-    """A function of `norms.rmsnorm`, for some rows."""
+    """Wrap a `norms.rmsnorm` function as a `Part` over a range of rows."""
     e = Part(module, "norm_rows", [f32p, i64, f32p, f32p, i64])
     x, ldx, weight, out, ldo = e.given
     b = e.b
@@ -87,7 +87,7 @@ def norm_rows(module: ir.Module, norm: ir.Function) -> ir.Function:
 
 
 def silu_rows(module: ir.Module, inner: int) -> ir.Function:
-    """The activation of an MLP of this width, for some rows."""
+    """Emit the activation of an MLP of width `inner`, as a `Part` over a range of rows."""
     activation = _silu(module, inner)
     e = Part(module, module.get_unique_name("silu_rows"), [f32p, i64])
     x, ldx = e.given
@@ -96,7 +96,7 @@ def silu_rows(module: ir.Module, inner: int) -> ir.Function:
 
 
 def rope_rows(module: ir.Module, shape: Shape, short: bool) -> ir.Function:
-    """Queries, keys and values of some rows."""
+    """Emit a `Part` that applies RoPE to a range of rows and writes their keys and values to the cache."""
     prepare, rope, cell = before_rope(module, shape), _rope(module, shape, short), i16p if short else f32p
     e = Part(module, "rope_rows", [f32p, i64, i32p, i32p, f32p, f32p, cell, cell, i64, f32p, f32p, f32p])
     wide, ldw, positions, slots, cos, sin, keys, values, pool, *prepared = e.given

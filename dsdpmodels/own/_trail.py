@@ -1,13 +1,13 @@
-"""Recurrent layers behind the interface of rows: any slot may be a parent, as it may with keys and values.
+"""A cache for recurrent layer states that lets a row continue from any slot, as it can with a KV cache.
 
-If every position is one and the same step, a recurrent state is a function of a row's path. So nothing here is rolled
-back. What is kept only saves time, and any of it may be lost:
+Since every position applies the same step, a recurrent state is a function of a row's path, and nothing ever needs to
+be rolled back. The cached data only saves time, and any of it may be evicted:
 
-- a *mark* has the states of all recurrent layers behind one slot. It is large, so there are few.
-- the *tape* has what the steps of the latest rows took in. It leads on from a mark without a matrix product.
+- A *mark* is a checkpoint of all recurrent layers' states after one slot. It is large, so there are few.
+- The *tape* holds the step inputs of the latest rows. It advances a state from a mark without matrix multiplications.
 
-Where the tape has a gap, rows are computed again from what entered the model there. This module keeps the books for
-any engine: it knows no session, no tensor and no kind of layer.
+Where the tape has a gap, rows are recomputed from the model's input at those positions. This module only does the
+bookkeeping, for any engine: it knows nothing about sessions, tensors or layer types.
 """
 
 from __future__ import annotations
@@ -19,85 +19,85 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 import numpy as np
 
 START = -1
-"""In the place of a slot: before the first position."""
+"""Pseudo-slot for the state before the first position."""
 STAYING, FOLLOWING, PASSED, SPACED = "staying", "following", "passed", "spaced"
 MARKS = {STAYING: 2, FOLLOWING: 2, PASSED: 1, SPACED: 2}
-"""Of each kind, for each session. Nobody tells when a text is over, so some are left for those that are."""
+"""Marks per session, by kind (see `Trail`). The cache is not told when a session ends, so this includes spares."""
 TAPE = 64
-"""Rows on the tape, for each session: the largest tree of a request."""
+"""Tape rows per session, equal to the largest draft tree of a request."""
 GRID = 64
-"""Positions between two marks near the end of a text. Further back they thin out."""
+"""Positions between spaced marks near the end of a sequence. They get sparser further back."""
 PIECE = 32
-"""Rows that are computed again at once."""
+"""Rows recomputed per forward pass."""
 
 Compute = Callable[["Route", np.ndarray, np.ndarray, np.ndarray, np.ndarray], np.ndarray]
-"""One forward along a route: what enters, positions, slots, paths."""
+"""Runs one forward pass. Arguments: route, inputs, positions, slots, paths."""
 
 
 class Advice(NamedTuple):
-    """What a forward's caller knows of the texts, [rows] each. It decides where marks lie, and changes no result."""
+    """The caller's hints about the sequences, [rows] each. They decide where marks are placed and change no result."""
 
     committed: np.ndarray
-    """length of the committed text that the row belongs to, or hangs below"""
+    """Length of the committed sequence that the row belongs to or extends."""
     parts: np.ndarray
-    """whether other texts are likely to part from this one at the row's position"""
+    """Whether other sequences are likely to diverge from this one at the row's position."""
 
     @staticmethod
     def behind(rows: np.ndarray, advice: Advice | None) -> np.ndarray:
-        """Rows for a pipeline stage, with the advice in two more columns: float32 [rows, width + 2]."""
+        """Append the hints to rows for a pipeline stage as two more columns: float32 [rows, width + 2]."""
         return np.column_stack([rows, *(advice or np.zeros((2, len(rows))))]).astype(np.float32)
 
     @classmethod
     def told(cls, columns: np.ndarray, slots: int) -> Advice:
-        """From those two columns, whatever another machine has written there."""
+        """Parse those two columns. They come from another machine, so any values are tolerated."""
         return cls(np.nan_to_num(columns[:, 0]).clip(0, slots).astype(np.int64), columns[:, 1] == 1)
 
 
 @dataclass(slots=True)
 class Mark:
-    """The recurrent states behind the first `length` positions of a path, by layer."""
+    """A checkpoint: the recurrent states, by layer, after the first `length` positions of a path."""
 
     length: int
     made: int = 0
-    """its number among all marks that were made on the grid"""
+    """Sequence number among all marks created on the grid."""
     states: dict[Hashable, Any] = field(default_factory=dict)
 
 
 class Step(NamedTuple):
-    """One position of a recurrent layer, from the state behind `parent` to that behind `slot`."""
+    """One position of a recurrent layer, from the state after slot `parent` to the state after `slot`."""
 
     slot: int
     parent: int
     row: int | None
-    """of this forward; None: an earlier row, of which only the state is needed"""
+    """The row index in this forward pass, or None for a replayed position whose output is not needed."""
     taken: dict[Hashable, Any]
-    """its place on the tape, by layer"""
+    """The step's tape entry: its input, by layer."""
 
 
 @dataclass(slots=True)
 class Route:
-    """What each recurrent layer does in one forward."""
+    """The plan that each recurrent layer follows in one forward pass."""
 
     steps: list[Step] = field(default_factory=list)
-    """parents first"""
+    """The steps, parents first."""
     starts: dict[int, Mark] = field(default_factory=dict)
-    """by slot: the parents that are no steps, but for `START`"""
+    """Marks to start from, by slot: all parents that are not steps, except `START`."""
     marks: dict[int, Mark] = field(default_factory=dict)
-    """by slot: those to be filled"""
+    """Marks to fill in, by slot."""
 
     def scan(
         self, layer: Hashable, step: Callable[[Any, Any], tuple[Any, Any]], empty: Any, inputs: Callable[[int], Any]
     ) -> Iterator[tuple[int, Any]]:
-        """Each row with its output, by `state, output = step(state, inputs(row))` along the route.
+        """Run `state, output = step(state, inputs(row))` along the route, and yield (row, output) for each row.
 
-        `empty` is the state before the first position. States and inputs are kept, so a step changes neither.
+        `empty` is the state before the first position. States and inputs are cached, so `step` must not modify them.
         """
         states = {START: empty} | {slot: mark.states[layer] for slot, mark in self.starts.items()}
         last_child = {each.parent: each.slot for each in self.steps}
         for slot, parent, row, taken in self.steps:
             if row is not None:
                 taken[layer] = inputs(row)
-            # A state is missing only where a head builds on slots that it has overwritten. No row is right then.
+            # A state is missing only if the first stage builds on slots that it overwrote. No row is valid then.
             before = states.pop(parent, empty) if last_child[parent] == slot else states.get(parent, empty)
             state, output = step(before, taken[layer])
             if slot in last_child:
@@ -109,38 +109,38 @@ class Route:
 
 
 class Trail:
-    """Which slots have a mark, and which are on the tape.
+    """Tracks which slots have a mark (state checkpoint) and which are on the tape.
 
-    Each kind of mark has its own limit, so that a long prompt takes nobody's place:
+    Each kind of mark has its own limit, so that a long prompt cannot evict the other kinds:
 
-    - *staying* where texts part: behind a shared system prompt, and shortly before the end of a prompt;
-    - *following* the committed end of a text;
-    - *passed*: where that one was before, for a small step back;
-    - *spaced* along a grid, which bounds the way back to any other position.
+    - *staying*: where sequences diverge, such as after a shared system prompt or shortly before the end of a prompt;
+    - *following*: at the committed end of a sequence;
+    - *passed*: the previous *following* mark, for a short rollback;
+    - *spaced*: on a regular grid, which bounds the recomputation for any other position.
     """
 
     def __init__(self, sessions: int) -> None:
-        """With room for so many sessions: :func:`session_bytes` each."""
+        """Size the cache for `sessions` sessions, each of which takes :func:`session_bytes`."""
         self.sessions = sessions
         self.advice: Advice | None = None
-        """for the next forward; None: all its rows are drafts"""
+        """Hints for the next forward pass. None means that all its rows are drafts."""
         self.tape: dict[int, dict[Hashable, Any]] = {}
-        """by slot and layer, the oldest first"""
+        """Step inputs by slot and layer, oldest first."""
         self.replayed = self.recomputed = 0
-        """steps that came from the tape, and rows that were computed again for a gap in it"""
+        """Counters: steps replayed from the tape, and rows recomputed because of gaps in it."""
         self._kinds: dict[str, dict[int, Mark]] = {kind: {} for kind in MARKS}  # the least recently used first
         self._entered: dict[int, np.ndarray] = {}
         self._made = 0
 
     @property
     def marks(self) -> dict[int, Mark]:
-        """All of them, by slot."""
+        """All marks, by slot."""
         return {slot: mark for kept in self._kinds.values() for slot, mark in kept.items()}
 
     def reach(self, path: np.ndarray) -> int:
-        """How many leading positions of a path, int32 [length] slots, need not be computed again to go on from it."""
+        """Return how many leading positions of a path (int32 [length] slots) are available without recomputation."""
         length = _nearest(self.marks, path)
-        for slot in path[length : length + TAPE].tolist():  # a longer replay would hold up a forward too
+        for slot in path[length : length + TAPE].tolist():  # a longer replay would also stall a forward pass
             if slot not in self.tape:
                 break
             length += 1
@@ -149,13 +149,13 @@ class Trail:
     def forward(
         self, compute: Compute, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
     ) -> np.ndarray:
-        """`compute` of these rows, after whatever it takes to know the states before them.
+        """Run `compute` on these rows, first restoring the states that precede them.
 
-        `given` is what enters the model, a token or a row for each; the others are those of `ComputesRows.forward`.
+        `given` is the model's input, a token or a hidden row for each. The rest is as in `ComputesRows.forward`.
         """
         advice, self.advice = self.advice, None
         own = slots.tolist()
-        self._forget(own)  # they held positions of other texts
+        self._forget(own)  # these slots held positions of other sequences
         self._entered |= {slot: entered.copy() for slot, entered in zip(own, given)}
         lines = [path[: position + 1] for path, position in zip(paths, positions)]
         follow, stay = ({}, {}) if advice is None else _wanted(lines, advice)
@@ -169,7 +169,7 @@ class Trail:
         route = self._route(lines, earlier, known)
         route.marks = {slot: Mark(len(path)) for slot, path in wanted.items() if slot not in route.starts}
         self._keep(route.starts | route.marks, {STAYING: stay, FOLLOWING: follow, SPACED: grid})
-        del known  # or the marks that were given up would take memory beside the new ones
+        del known  # otherwise evicted marks would stay in memory alongside the new ones
         try:
             return self._run(compute, route, given, positions, slots, paths)
         finally:
@@ -177,8 +177,9 @@ class Trail:
                 del self.tape[slot]
 
     def _catch_up(self, compute: Compute, path: np.ndarray, known: dict[int, Mark]) -> None:
-        """Where the tape does not lead to the end of `path`, compute its rows again, and add a mark there to `known`.
-        Their keys and values get the bits that they had.
+        """If the tape does not reach the end of `path`, recompute the missing rows and add a mark there to `known`.
+
+        Their keys and values are rewritten with bit-identical values.
         """
         gaps = (at for at in range(_nearest(known, path), len(path)) if path[at] not in self.tape)
         first = next(gaps, len(path))
@@ -197,7 +198,7 @@ class Trail:
                 self.tape.pop(slot, None)
 
     def _route(self, lines: Sequence[np.ndarray], earlier: Sequence[np.ndarray], known: dict[int, Mark]) -> Route:
-        """From the nearest marks along the tape to the ends of `earlier`; then the rows, whose paths are `lines`."""
+        """Plan replays from the nearest marks to the ends of `earlier`, then the new rows, whose paths are `lines`."""
         route, replays = Route(), dict[int, Step]()
         for path in earlier:
             length = _nearest(known, path)
@@ -221,7 +222,7 @@ class Trail:
         return found
 
     def _keep(self, marks: dict[int, Mark], wanted: dict[str, dict[int, np.ndarray]]) -> None:
-        """Give each of a forward's marks the first kind that it has or is wanted for, and keep within the limits."""
+        """Assign each mark the first kind that it already has or is wanted for, then evict down to the limits."""
         kinds = self._kinds
         for slot, mark in marks.items():
             if slot in wanted[SPACED]:
@@ -245,7 +246,7 @@ class Trail:
                 del kinds[kind][slot]
 
     def _due(self, mark: Mark) -> float:
-        """Like the strokes of a ruler: mark number k of a text lasts as long as the largest power of two in k says."""
+        """Return a spaced mark's eviction priority. Mark k lives in proportion to the largest power of two in k."""
         number = mark.length // GRID
         return (self._made - mark.made) / (number & -number)
 
@@ -264,12 +265,12 @@ class Recurs(Protocol):
 
 
 def session_bytes(mark: int, step: int) -> int:
-    """What a trail holds at most for each session, where a mark and a row of the tape take so many bytes."""
+    """Return the maximum bytes per session, given the bytes of one mark and of one tape row (`step`)."""
     return sum(MARKS.values()) * mark + TAPE * step
 
 
 def _wanted(lines: Sequence[np.ndarray], advice: Advice) -> tuple[dict[int, np.ndarray], dict[int, np.ndarray]]:
-    """The paths at whose ends marks are to follow, and to stay."""
+    """Return the paths that need a *following* mark and those that need a *staying* mark, by final slot."""
     committed = _by_end([line[:length] for line, length in zip(lines, advice.committed)])
     passed = _by_end([line[:-1] for line, length in zip(lines, advice.committed) if len(line) <= length])
     follow = {slot: path for slot, path in committed.items() if slot not in passed}
@@ -281,10 +282,10 @@ def _by_end(paths: Sequence[np.ndarray]) -> dict[int, np.ndarray]:
 
 
 def _on(marks: dict[int, Mark], path: np.ndarray) -> list[int]:
-    """The slots of those marks that lie on a path."""
+    """Return the slots of the marks that lie on a path."""
     return [slot for slot, mark in marks.items() if mark.length <= len(path) and path[mark.length - 1] == slot]
 
 
 def _nearest(marks: dict[int, Mark], path: np.ndarray) -> int:
-    """The length of a path up to its last mark."""
+    """Return the length of a path up to its last mark, or 0."""
     return max((marks[slot].length for slot in _on(marks, path)), default=0)

@@ -266,7 +266,7 @@ class Engine:
         self._check_length(len(prefix))
         cache = self._touch(key)
         if len(cache.tokens) != start:
-            raise BadRequest(f"position {start} is due, and {len(cache.tokens)} are here")
+            raise BadRequest(f"the rows start at position {start}, but {len(cache.tokens)} positions are cached")
         self._reserve(len(prefix) - start, {key})
         slots = np.array([cache.extend(int(token)) for token in prefix[start:]], np.int32)
         return slots, np.tile(cache.chain, (len(slots), 1))
@@ -275,7 +275,7 @@ class Engine:
         """Note the hidden states of such rows, float32 [rows, hidden]. Returns their slots. Raises BadRequest."""
         slots = self._touch(key).chain[start : start + len(hidden)]
         if len(slots) < len(hidden):
-            raise BadRequest(f"positions from {start} on are not here")
+            raise BadRequest(f"positions from {start} on are not cached")
         if not self._hidden.size:
             self._hidden = np.empty((self.model.slots, hidden.shape[1]), np.float32)
         self._hidden[slots], self._blank[slots] = hidden, False
@@ -285,7 +285,7 @@ class Engine:
         """Cut such a session to `length` positions, and compute the last one again. Raises BadRequest, StateDiffers."""
         cache = self._touch(key)
         if len(cache.tokens) < length:
-            raise BadRequest(f"{length} positions are due, and {len(cache.tokens)} are here")
+            raise BadRequest(f"{length} positions are expected, but {len(cache.tokens)} are cached")
         cache.cut(length)
         self._reserve(1, {key})
         if not self._same_seam(cache):

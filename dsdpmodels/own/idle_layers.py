@@ -1,9 +1,9 @@
-"""Targets of realistic cost for their drafters: layers that do all the work of a layer and add nothing.
+"""Pad a small model with no-op layers, so that benchmarks have a realistic cost ratio between target and drafter.
 
-A drafter is mostly ten to a hundred times smaller than its target; with a small model at hand, its own four-bit copy is
-a third of it. Layers whose two output projections are zero leave the residual stream as it is, bit for bit, so that a
-model with them says the same and costs more. Nothing is skipped: kernels do not look at values, and each such layer has
-weights and a cache of its own, so that memory is read as if it were a larger model's.
+A drafter is usually 10 to 100 times smaller than its target, but a small model's four-bit copy is a third of its size.
+Layers whose two output projections are zero leave the residual stream bit-identical, so the padded model generates the
+same text at a higher cost. No work is skipped: kernels do not branch on values, and each added layer has its own
+weights and KV cache, so memory traffic matches that of a larger model.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from dsdpmodels.files.hf_files import LlamaConfig
 
 LAYER = "model.layers."
 SILENT = ("self_attn.o_proj.weight", "mlp.down_proj.weight")
-"""What a layer adds to the residual stream comes out of these."""
+"""The projections through which a layer adds to the residual stream. They are zero in the added layers."""
 
 
 def with_idle_layers(
     config: LlamaConfig, weights: Mapping[str, Matrix], times: int
 ) -> tuple[LlamaConfig, dict[str, Matrix]]:
-    """A model of `times` as many layers: its own, then copies of them that add nothing.
+    """Return a model with `times` as many layers: the original ones, followed by no-op copies.
 
-    The copies' tensors are the originals' arrays, not copied here. Raises BadRequest for `times` below 1.
+    The copies share the originals' arrays. Raises BadRequest if `times` is below 1.
     """
     if times < 1:
-        raise BadRequest(f"{times} times the layers: at least once")
+        raise BadRequest(f"the layer multiplier is {times}; it must be at least 1")
     found = dict(weights)
     for name, tensor in weights.items():
         if not name.startswith(LAYER):

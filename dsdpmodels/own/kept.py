@@ -1,7 +1,7 @@
-"""Packed weights of a model, made once: a file of the data directory that all processes map.
+"""On-disk cache of a model's packed weights: one file in the data directory, written once and mapped by all processes.
 
-They lie there as the products read them, layer by layer, and the output head behind them. The file is known by the
-digest of the weights that it was made of, whatever the model is called.
+The file holds the weights in the layout that the matmul kernels read, layer by layer, followed by the output head. It
+is keyed by the digest of the source weights, not by the model's name. A folder's *mark* is its JSON metadata.
 """
 
 from __future__ import annotations
@@ -31,27 +31,27 @@ from .jit import aligned
 from .packing import Packing
 
 LAYOUT = 1
-"""Of the file; raise it when a packing of few bits changes."""
+"""Version of the file layout. Increase it when a low-bit packing changes."""
 FILE = "packed.bin"
 CHECKED = "packed-files.json"
-"""Digests of such files that were read before."""
+"""File that caches the digests of packed files that were already verified."""
 ALL = "all"
-"""In the mark of a file: which layers it holds."""
+"""Value of the metadata field `layers` for a file that holds all layers."""
 SECONDS = 5.0
-"""between two lines about how far it is"""
+"""Seconds between progress messages."""
 log = logging.getLogger("dsdp.models")
 
 Plan = Sequence[tuple[Packing, Sequence[Matrix]]]
-"""What `plan` in `layers` finds."""
+"""The matrices to pack, as returned by `plan` in `layers`."""
 
 
 @dataclass
 class Kept:
-    """Packed matrices of a mapped file, which it hands out in their order: a `Place` for `Layers`."""
+    """A `Place` for `Layers` that hands out the packed matrices of a mapped file in order."""
 
     layers: np.ndarray
     head: np.ndarray
-    """panels of the whole vocabulary"""
+    """The packed output head for the whole vocabulary."""
     taken: int = 0
 
     def matrix(self, packing: Packing, parts: Sequence[Matrix]) -> np.ndarray:
@@ -60,27 +60,27 @@ class Kept:
 
 
 def made_earlier(models: Path) -> bool:
-    """Whether a version that named weights by another digest has kept any there."""
+    """Return whether `models` has packed weights from an older version, which keyed them by another digest."""
     marks = [mark_of(folder) for folder in models.glob("packed-*")]
     return any("packed_of" in mark and "layers" not in mark for mark in marks)
 
 
 @dataclass(frozen=True)
 class Form:
-    """A model's packed weights in the data directory."""
+    """The cache entry for one packing of a model's weights."""
 
     models: Path
-    """the folder that holds the one of this form"""
+    """The parent directory of this entry's folder."""
     weights: str
-    """digest of what it is made of, hex"""
+    """Hex digest of the source weights."""
     name: str
-    """of the model, as `locate` takes it"""
+    """The model's name, as `locate` accepts it."""
     q4: bool
-    """four bits, whatever the weights have"""
+    """Whether to quantize to four bits, regardless of the source precision."""
     part: range | None = None
-    """some layers; None: all, and the output head behind them, which else goes with the first"""
+    """The layer range, or None for all. The output head is included if the range starts at layer 0."""
     version: int = 1
-    """of the packing. Each has its own folder, since old receipts and old nodes need the old weights"""
+    """The packing version. Each has its own folder, since old receipts and old nodes need the old weights."""
 
     @property
     def folder(self) -> Path:
@@ -92,7 +92,7 @@ class Form:
         return ALL if self.part is None else f"{self.part.start}:{self.part.stop}"
 
     def open(self, plan: Plan, say: Say = silent) -> Kept | None:
-        """The weights, packed now if nobody has done it yet; None: they cannot be kept, and the log says why.
+        """Map the packed weights, packing them first if needed. Logs why and returns None if they cannot be cached.
 
         Raises UnsupportedModel.
         """
@@ -102,13 +102,13 @@ class Form:
                     if not self._is_whole():
                         self._make(plan, say)
             return self._map()
-        except (OSError, ModelError, NotImplementedError) as error:  # the last: a file system without locks
-            log.warning("%s: its packed weights are not kept but made anew at each start: %s", self.name, error)
+        except (OSError, ModelError, NotImplementedError) as error:  # NotImplementedError: no file locks
+            log.warning("%s: its packed weights cannot be cached and are rebuilt at each start: %s", self.name, error)
             return None
 
     @contextmanager
     def _alone(self, say: Say) -> Iterator[None]:
-        """One process packs, others wait for it."""
+        """Hold a file lock, so that one process packs while the others wait."""
         from filelock import FileLock, Timeout
 
         self.models.mkdir(parents=True, exist_ok=True)
@@ -130,7 +130,7 @@ class Form:
         return Seen(self.models / CHECKED, [self.folder / FILE])
 
     def _is_whole(self) -> bool:
-        """Whether the file is there, as it was made. Raises OSError, and ModelError where a later version made it."""
+        """Return whether the file exists and is intact. Raises OSError, or ModelError if a later version made it."""
         mark = mark_of(self.folder)
         if mark.get("layout", 0) > LAYOUT:
             raise ModelError(f"{self.folder} was made by a later version of dsdp")
@@ -152,9 +152,9 @@ class Form:
         return Kept(data[: mark["head"]], data[mark["head"] :])
 
     def _make(self, plan: Plan, say: Say) -> None:
-        """Write the file, and remove what was made of other weights that went by this name."""
+        """Write the file, and remove cache entries for other weights that had the same name."""
         size, begin = sum(packing.size_of(parts) for packing, parts in plan), time.monotonic()
-        if (free := shutil.disk_usage(self.models).free) < 2 * size:  # others need room as well
+        if (free := shutil.disk_usage(self.models).free) < 2 * size:  # leave space for other files
             raise ModelError(f"they take {size_text(size)}, and {self.models} has {size_text(free)} left")
         say(f"packing {self.name}, once: {size_text(size)} in {self.models}")
         shutil.rmtree(self.folder, ignore_errors=True)  # damaged, or of an older version
@@ -174,7 +174,7 @@ class Form:
                         last, done = now, file.tell() / size
                         say(f"{self.name}: {100 * done:.0f} % packed, {(now - begin) * (1 / done - 1):.0f} s left")
                 file.flush()
-                os.fsync(file.fileno())  # a crash leaves no folder that only looks whole
+                os.fsync(file.fileno())  # so that a crash cannot leave a folder that only looks complete
             return {
                 "layout": LAYOUT, "packed_of": self.name, "weights": self.weights, "sha256": sha256.hexdigest(),
                 "head": head, "layers": self._layers, "packing": self.version,

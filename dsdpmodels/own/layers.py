@@ -1,4 +1,4 @@
-"""A model's layers as the forward reads them: packed matrices, norms, cache, and a table of where they lie."""
+"""Load a Llama's layers for the forward pass: packed matrices, norms, KV cache and a table of their addresses."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ PARTS = {
     "gate_up": ("mlp.gate_proj", "mlp.up_proj"),
     "down": ("mlp.down_proj",),
 }
-"""What lies in one packed matrix, one below the other."""
+"""The tensors that are stacked vertically in each packed matrix."""
 EMBEDDING, FINAL = "model.embed_tokens.weight", "model.norm.weight"
 HEAD, LAYER = "lm_head.weight", "model.layers."
 NORMS = {"input_norm": "input_layernorm", "post_norm": "post_attention_layernorm"}
@@ -45,7 +45,7 @@ Packed = tuple[Packing, list[Matrix]]
 
 
 def tensor(weights: Mapping[str, Matrix], name: str, *expected: int) -> Matrix:
-    """A model's tensor; raises UnsupportedModel where it is missing or has another shape."""
+    """Return a model's tensor. Raises UnsupportedModel if it is missing or has another shape."""
     value = weights.get(name)
     if value is None or value.shape != expected or not is_matrix(value):
         found = "missing" if value is None else f"{value.dtype} {list(value.shape)}"
@@ -54,14 +54,14 @@ def tensor(weights: Mapping[str, Matrix], name: str, *expected: int) -> Matrix:
 
 
 def head_of(c: LlamaConfig, weights: Mapping[str, Matrix]) -> Matrix:
-    """The output head [vocab_rows, hidden]: the file's own, else the embedding. Raises UnsupportedModel."""
+    """Return the output head [vocab_rows, hidden], or the embedding if they are tied. Raises UnsupportedModel."""
     return tensor(weights, HEAD if HEAD in weights else EMBEDDING, c.vocab_rows, c.hidden)
 
 
 def plan(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool) -> list[tuple[Packing, list[Matrix]]]:
-    """Every packed matrix of a model and what it is made of: `MATRICES` of each layer, then the head.
+    """Return the packing and source tensors of every matrix: `MATRICES` of each layer, then the output head.
 
-    `q4`: all in four bits; else each as it comes. This is packing version 1. Raises UnsupportedModel.
+    `q4` quantizes all to four bits; otherwise precision is kept. Uses packing version 1. Raises UnsupportedModel.
     """
     q_width, kv_width = c.heads * c.head_dim, c.kv_heads * c.head_dim
     shapes = {
@@ -82,27 +82,28 @@ def plan(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool) -> list[tuple[
 
 
 def of_part(matrices: list[tuple[Packing, list[Matrix]]], part: range) -> list[tuple[Packing, list[Matrix]]]:
-    """What `plan` found of some neighbouring layers."""
+    """Return the entries of a `plan` that belong to a range of layers."""
     return matrices[part.start * len(MATRICES) : part.stop * len(MATRICES)]
 
 
 def version_in_effect(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool, version: int) -> int:
-    """The packing version of a model: 1 wherever a later one would change nothing, so that the model keeps its numeric
-    profile and its cached weights. Reads nothing. Raises UnsupportedModel.
+    """Return the packing version to use. Reads no tensor data. Raises UnsupportedModel.
+
+    It is 1 wherever a later version would change nothing, so the model keeps its numeric profile and cached weights.
     """
     if q4 or c.stack:
         return version if q4 else 1
     matrices = plan(c, weights, q4)
-    # K-quants in their own bits need the bfloat16 KV cache of a four-bit model. Others keep their float32 cache.
+    # K-quants at their native width need the bfloat16 KV cache of a four-bit model. Others keep their float32 cache.
     four_bits = any(packing == FOUR for packing, _ in matrices[:-1])
     k_quants = any(isinstance(part, Blocks) and part.kind in K_QUANTS for _, parts in matrices for part in parts)
     return version if four_bits and k_quants else 1
 
 
 def plan_layers(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool, version: int) -> list[dict[str, Packed]]:
-    """Each layer's matrices by their names in `LAYER_FIELDS`, in the order in which a forward reads them.
+    """Return each layer's matrices by their `LAYER_FIELDS` names, in the order in which a forward pass reads them.
 
-    `version`: as of `version_in_effect`. Reads nothing. Raises UnsupportedModel.
+    `version` comes from `version_in_effect`. Reads no tensor data. Raises UnsupportedModel.
     """
     matrices = plan(c, weights, q4)
     layers = [dict(zip(MATRICES, of_part(matrices, range(layer, layer + 1)))) for layer in range(c.layers)]
@@ -114,14 +115,14 @@ def plan_layers(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool, version
 
 
 def head_packing(weight: Matrix, q4: bool, version: int, final: Callable[[], np.ndarray]) -> Packing:
-    """For a Llama's output head. `final`: reads the weights of the last norm."""
+    """Return the packing for a Llama's output head. `final` reads the weights of the last norm."""
     if version == 1:
         return FOUR if q4 else packing_of([weight])
     return fitted(final) if q4 else closest_packing([weight])
 
 
 def _fitted(layer: Mapping[str, Packed], read_norms: Callable[[], Mapping[str, np.ndarray]]) -> dict[str, Packed]:
-    """A layer in four bits. Its own weights show which inputs of two of its matrices are large."""
+    """Plan a layer in four bits. For two matrices, channel importance is estimated from the layer's own weights."""
 
     def attention() -> np.ndarray:
         norms = read_norms()  # The MLP's norm damps the outlier channels of the residual stream.
@@ -136,7 +137,7 @@ def _fitted(layer: Mapping[str, Packed], read_norms: Callable[[], Mapping[str, n
 
 
 def _with_k_quants(layer: Mapping[str, Packed]) -> dict[str, Packed]:
-    """Q4_K_M gives the value projection more bits than queries and keys. It then becomes a matrix of its own."""
+    """Plan a layer with native K-quants. A value projection with more bits (Q4_K_M) becomes a separate matrix."""
     parts = {name: parts for name, (_, parts) in layer.items()}
     *first, value = parts["qkv"]
     if closest_packing(first) != closest_packing([value]) and not any(part.shape[0] % GROUP for part in parts["qkv"]):
@@ -145,14 +146,14 @@ def _with_k_quants(layer: Mapping[str, Packed]) -> dict[str, Packed]:
 
 
 def _biases(c: LlamaConfig, weights: Mapping[str, Matrix], layer: int) -> np.ndarray:
-    """float32 [queries | keys | values], as a row holds them."""
+    """Return the attention biases in row order, float32 [queries | keys | values]."""
     heads = zip(PARTS["qkv"], (c.heads, c.kv_heads, c.kv_heads))
     parts = [tensor(weights, f"{LAYER}{layer}.{part}.bias", count * c.head_dim) for part, count in heads]
     return np.concatenate([floats(part) for part in parts], dtype=np.float32)
 
 
 def vectors(c: LlamaConfig, weights: Mapping[str, Matrix], layer: int) -> dict[str, np.ndarray]:
-    """A layer's norms and biases, float32, by their names in `LAYER_FIELDS`. Raises UnsupportedModel."""
+    """Return a layer's norms and biases, float32, by their names in `LAYER_FIELDS`. Raises UnsupportedModel."""
     found = {name: floats(tensor(weights, f"{LAYER}{layer}.{norm}.weight", c.hidden)) for name, norm in NORMS.items()}
     if c.biases:
         found["qkv_bias"] = _biases(c, weights, layer)
@@ -162,12 +163,12 @@ def vectors(c: LlamaConfig, weights: Mapping[str, Matrix], layer: int) -> dict[s
 
 
 def shape_of(c: LlamaConfig, layers: int) -> Shape:
-    """Of so many layers of a model."""
+    """Return the `Shape` of `layers` layers of a model."""
     return Shape(layers, c.hidden, c.heads, c.kv_heads, c.head_dim, c.intermediate, c.eps, c.biases, c.head_norms)
 
 
 class Layers:
-    """Neighbouring layers, or all."""
+    """The loaded weights of a contiguous range of layers, possibly all."""
 
     def __init__(
         self,
@@ -178,17 +179,18 @@ class Layers:
         part: range,
         version: int = 1,
     ) -> None:
-        """`q4` and `version` as of `plan_layers`; `place`: where the matrices are packed already; `part`: the layers,
-        of which alone tensors are read. Raises UnsupportedModel.
+        """Load the layers in `part`; no other layer's tensors are read. Raises UnsupportedModel.
+
+        `q4` and `version` are as in `plan_layers`. `place` supplies matrices that are already packed.
         """
         layers = plan_layers(c, weights, q4, version)
-        # Of the whole model, whatever the part: they choose the form of the cache, and so the bits.
+        # Use the whole model's packings even for a part: they determine the cache dtype, and so the exact results.
         packings = {packing for layer in layers for packing, _ in layer.values()} or {FOUR if q4 else SIXTEEN}
         self.packings: tuple[Packing, ...] = tuple(sorted(packings, key=lambda packing: packing.bits))
-        """that occur among the model's layers, the one of the fewest bits first"""
+        """The packings that occur in the model's layers, fewest bits first."""
         self.shape = shape_of(c, len(part))
         self.cell = np.uint16 if FOUR in self.packings else np.float32
-        """type of keys and values in the cache; 16-bit ones are the upper half of a float32"""
+        """The dtype of the KV cache. uint16 holds bfloat16, the upper half of a float32."""
         matrices = [matrix for layer in part for matrix in layers[layer].values()]
         place = place or InMemory(sum(packing.size_of(parts) for packing, parts in matrices))
         self._first = part.start
@@ -203,8 +205,9 @@ class Layers:
             self._table[row] = [fields[name] for name in LAYER_FIELDS]
 
     def make_room(self, slots: int, part: range) -> tuple[np.ndarray, Pool]:
-        """A table of some of these layers, and the room for keys and values of `slots` positions that it leads to: the
-        only one there is from now on. Raises ModelError.
+        """Allocate a KV cache of `slots` positions for the layers in `part`, replacing any earlier one.
+
+        Returns those layers' address table and the cache. Raises ModelError.
         """
         self.pool = Pool(len(part), self.shape.kv_heads, self.shape.head_dim, slots, self.cell)
         table = self._table[part.start - self._first : part.stop - self._first].copy()
@@ -214,9 +217,9 @@ class Layers:
         return table, self.pool
 
     def state(self, slots: np.ndarray) -> np.ndarray:
-        """Keys and values in some slots: [layers, 2, heads, len(slots), dim] of `cell`."""
+        """Return the keys and values in `slots`: [layers, 2, heads, len(slots), dim] of dtype `cell`."""
         return self.pool.state(slots)
 
     def put_state(self, slots: np.ndarray, state: np.ndarray) -> None:
-        """The reverse."""
+        """Write keys and values in the format of `state` to `slots`."""
         self.pool.put_state(slots, state)

@@ -1,8 +1,8 @@
-"""The target's matrix product: weights and values as sixteen-bit integers, whose products are summed exactly.
+"""The 16-bit matmul kernel for targets: weights and activations are integers, whose products are summed exactly.
 
-A column of weights is w = 2^-s * q with q in sixteen bits: most bfloat16 weights keep every bit. A row's values are
-rounded to fourteen bits for each block of 192 k. The sums of a block fit 32 bits whatever the values are (`pack` sees
-to it), so they are exact and have no order; only the blocks are added as floats, in theirs.
+A column of weights is w = 2^-s * q with q in 16 bits, which preserves most bfloat16 weights exactly. A row's
+activations are quantized to 14 bits per block of 192 k. A block's sums fit in 32 bits for any activations (`pack`
+ensures that), so they are exact in any order. Only the block results are added as floats, in a fixed order.
 
 Layout of 8 columns: K/2 vectors of eight 32-bit words, a column per lane, each holding q of k = 2j in its low half and
 of 2j + 1 in its high half; then the vector of 2^-s as float32.
@@ -24,34 +24,34 @@ from .panels import CHUNK_ROWS, TILE, TOGETHER, Kind, keep_sums, least, padded, 
 from .rounding import heaviest, in_panels, part_by_part, side_by_side, sixteen_bits, sizes
 
 BLOCK = 192  # k that are summed as integers
-LARGEST = 8191  # of a row's values
+LARGEST = 8191  # maximum quantized activation
 RECORD = BLOCK // 2 + 1  # words of a row's block: 192 values of two bytes, and their scale
-HEAVIEST = (2**31 - 1) // LARGEST - BLOCK  # sum of |q| in a block; rounding adds up to BLOCK
+HEAVIEST = (2**31 - 1) // LARGEST - BLOCK  # maximum sum of |q| in a block; rounding can add up to BLOCK
 
 i16x8 = ir.VectorType(i16, LANES)
 
 
 def scratch_bytes(deepest: int) -> int:
-    """What a matrix product of any kind needs besides its arguments, for up to `deepest` k."""
-    finest = 4 * -(-deepest // 32)  # bytes of scales: the finest are those of 32 k
-    return CHUNK_ROWS * (2 * deepest + finest + 4 * RECORD)  # a last block takes as much room as others
+    """Return the scratch bytes that any kind of matmul needs for K up to `deepest`."""
+    finest = 4 * -(-deepest // 32)  # bytes of scales, at the finest granularity of 32 k
+    return CHUNK_ROWS * (2 * deepest + finest + 4 * RECORD)  # a partial last block takes as much space as a full one
 
 
 def packed_bytes(n: int, k: int) -> int:
-    """The size of a packed matrix [N, K]."""
+    """Return the size in bytes of a packed matrix [N, K]."""
     return 4 * padded(n) * (k // 2 + 1)
 
 
 def pack(weight: Matrix, allocate: Allocate = aligned) -> np.ndarray:
     """Round and pack a matrix [N, K], K a multiple of 8: uint32 [padded(N) / 8, K / 2 + 1, 8].
 
-    Raises UnsupportedModel for weights that are no numbers.
+    Raises UnsupportedModel for infinite or NaN weights.
     """
     return pack_together([weight], allocate)
 
 
 def pack_together(weights: Sequence[Matrix], allocate: Allocate = aligned) -> np.ndarray:
-    """`pack` for matrices that lie one below the other; N of all but the last are multiples of 8."""
+    """Like `pack`, for vertically stacked matrices. N must be a multiple of 8 for all but the last."""
     n, k = sum(weight.shape[0] for weight in weights), weights[0].shape[1]
     packed = allocate((padded(n) // LANES, k // 2 + 1, LANES), np.uint32)
     packed[n // LANES :] = 0
@@ -68,22 +68,23 @@ def pack_together(weights: Sequence[Matrix], allocate: Allocate = aligned) -> np
 
 
 def _round_columns(weight: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """A matrix [N, K] as int16 [N, K] and the scales, float32 [N]: powers of two, by integers alone, so that every
-    machine finds the same.
+    """Quantize a matrix [N, K] to int16 [N, K] and scales, float32 [N].
+
+    The scales are powers of two found by integer arithmetic, so every machine gets the same result.
     """
     largest = sizes(weight)
     if not np.isfinite(largest).all():
-        raise UnsupportedModel("the model's weights hold infinity or NaN: the file is damaged, or was saved so")
+        raise UnsupportedModel("the model's weights hold infinity or NaN: the file is damaged, or was saved that way")
     _, exponent = np.frexp(largest)
-    shift = np.minimum(15 - exponent, 126)  # the largest now fits sixteen bits; 2^126 is the last power that has floats
+    shift = np.minimum(15 - exponent, 126)  # the largest now fits 16 bits; 2^-126 is the smallest normal float32
     whole = sixteen_bits(weight, np.ldexp(np.float32(1), shift))
-    excess = np.frexp((np.maximum(heaviest(whole, BLOCK), 1) - 1) // HEAVIEST)[1]  # bits by which a block is too heavy
+    excess = np.frexp((np.maximum(heaviest(whole, BLOCK), 1) - 1) // HEAVIEST)[1]  # bits by which a block overflows
     factor = np.ldexp(np.float32(1), shift - excess)
     return sixteen_bits(weight, factor) if excess.any() else whole, 1 / factor
 
 
 class Words(Kind):
-    """Both factors as sixteen-bit integers."""
+    """The kernel for 16-bit integer weights and activations."""
 
     name = "i16"
     block, record = BLOCK, RECORD
@@ -92,7 +93,7 @@ class Words(Kind):
     def __init__(
         self, avx2: bool = False, avx512: bool = False, one_stream: bool = False, isa: InstructionSet | None = None
     ) -> None:
-        """`isa`: None is x86 with the extensions that are named."""
+        """If `isa` is None, x86 with the given extensions is used."""
         self._isa = isa or X86(avx2, avx512=avx512)
         self.tallest = self._isa.tallest(16)
         if one_stream:
@@ -105,7 +106,7 @@ class Words(Kind):
         return b.add(self.place(b, depth), i64(LANES))
 
     def rounding(self, module: ir.Module) -> ir.Function:
-        """One row to fourteen bits: q = rint(x * LARGEST / max|x|) per block, two in a word; and each block's scale."""
+        """Emit row quantization to 14 bits: q = rint(x * LARGEST / max|x|) per block, two per word, plus its scale."""
         e = Emitter(module, f"round_row_{self.name}", [f32p, i64, i32p, i64])
         x, depth, out, stride = e.fn.args
         b = e.b
@@ -140,7 +141,7 @@ class Words(Kind):
             with e.loop(i64(0), words, self._isa.turn) as j:
                 offset = b.mul(j, i64(LANES))
                 for step in range(self._isa.turn):
-                    # Few rows are faster if the processor fetches what it expects by itself.
+                    # With few rows, the hardware prefetcher alone is faster.
                     if together == TOGETHER and step % 2 == 0:
                         for p in panels:
                             e.prefetch(e.at(e.get(fetched), b.mul(panel, i64(p))))
@@ -160,8 +161,8 @@ class Words(Kind):
 
 
 def gemm16(module: ir.Module, avx2: bool, avx512: bool = False, one_stream: bool = False) -> ir.Function:
-    """The matrix product on packed sixteen-bit weights: see `panels.product`. The bits don't depend on the choices.
+    """Emit the matmul for packed 16-bit weights; see `panels.product`. Results are bit-identical for all options.
 
-    `one_stream`: few rows take one panel after the other, and not four side by side.
+    `one_stream` makes small batches read panels one at a time instead of four in parallel.
     """
     return product(module, Words(avx2, avx512, one_stream))

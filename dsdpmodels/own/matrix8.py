@@ -1,10 +1,10 @@
-"""Eight-bit weights, as GGUF's Q8_0 holds them: half the bytes of `matrix16`, and products of sixteen-bit integers.
+"""The matmul kernel for 8-bit weights (GGUF's Q8_0): half the bytes of `matrix16`, with 16-bit integer products.
 
-A weight of a group of 32 along k is d * q with q in -128..127 and d in half precision. A row's values are rounded to
-sixteen bits per group, so a group's products are exact integer sums; only scales are floats, added group by group.
+In a group of 32 along k, a weight is d * q with q in -128..127 and d in float16. A row's activations are quantized to
+16 bits per group, so a group's sum is an exact integer. Only the scaled group results are added as floats, in order.
 
-Layout of 8 columns: for each 32 k sixteen vectors of sixteen bytes, a column's two neighbours along k side by side;
-behind them all d of each 32 k and column.
+Layout of 8 columns: for each 32 k, sixteen vectors of sixteen bytes, with two consecutive k of a column adjacent;
+after all of those, the scale d for each 32 k and column.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from .panels import TILE, Kind, keep_sums, padded, product, sums_before
 from .rounding import part_by_part
 
 BLOCK = 32  # k per scale
-LARGEST = 32767  # of a row's values: 32 products with 128 stay far below 2^31
+LARGEST = 32767  # maximum quantized activation: 32 products with 128 stay far below 2^31
 RECORD = BLOCK // 2 + 1  # words of a row's block: 32 values of two bytes, and their scale
-WORDS = BLOCK * LANES // 4  # of eight columns' block, without scales
+WORDS = BLOCK * LANES // 4  # words in a block of eight columns, without scales
 
 
 def q8_bytes(n: int, k: int) -> int:
-    """The size of a packed matrix [N, K]."""
+    """Return the size in bytes of a packed matrix [N, K]."""
     return padded(n) * k // BLOCK * (BLOCK + 2)
 
 
@@ -40,7 +40,7 @@ def pack_q8(q: np.ndarray, step: np.ndarray, allocate: Allocate = aligned) -> np
 
 
 def pack_together(weights: Sequence[Matrix], allocate: Allocate = aligned) -> np.ndarray:
-    """The same of a file's blocks that lie one below the other; N of all but the last are multiples of 8."""
+    """Like `pack_q8`, for vertically stacked GGUF tensors. N must be a multiple of 8 for all but the last."""
     packed = _allocated(sum(weight.shape[0] for weight in weights), weights[0].shape[1] // BLOCK, allocate)
 
     def pack_rows(first: int, rows: Matrix) -> None:
@@ -58,7 +58,7 @@ def _allocated(columns: int, blocks: int, allocate: Allocate) -> np.ndarray:
 
 
 def _fill(panels: np.ndarray, q: np.ndarray, step: np.ndarray) -> None:
-    """Write the first panels; where the last one has columns left, they become 0."""
+    """Write the leading panels, padding the last one's unused columns with 0."""
     if missing := -len(step) % LANES:
         q, step = (np.concatenate((x, np.zeros((missing, *x.shape[1:]), x.dtype))) for x in (q, step))
     count, blocks = len(step) // LANES, step.shape[1]
@@ -70,7 +70,7 @@ def _fill(panels: np.ndarray, q: np.ndarray, step: np.ndarray) -> None:
 
 
 class Bytes(Kind):
-    """Weights of eight bits, values of sixteen."""
+    """The kernel for 8-bit weights and 16-bit activations."""
 
     name = "i8"
     block, record = BLOCK, RECORD
@@ -79,7 +79,7 @@ class Bytes(Kind):
     def __init__(
         self, avx2: bool = False, f16c: bool = False, avx512: bool = False, isa: InstructionSet | None = None
     ) -> None:
-        """`isa`: None is x86 with the extensions that are named."""
+        """If `isa` is None, x86 with the given extensions is used."""
         self._isa = isa or X86(avx2, f16c, avx512=avx512)
         self.tallest = self._isa.tallest(8)
 
@@ -90,7 +90,7 @@ class Bytes(Kind):
         return b.mul(b.sdiv(depth, i64(BLOCK)), i64(WORDS + LANES // 2))
 
     def rounding(self, module: ir.Module) -> ir.Function:
-        """One row to sixteen bits: q = rint(x * 32767 / max|x|) per block; also its scale."""
+        """Emit row quantization to 16 bits: q = rint(x * 32767 / max|x|) per block, plus the block's scale."""
         e = Emitter(module, f"round_row_{self.name}", [f32p, i64, i32p, i64])
         x, depth, out, stride = e.fn.args
         b = e.b
@@ -149,5 +149,5 @@ class Bytes(Kind):
 
 
 def gemm_q8(module: ir.Module, avx2: bool, f16c: bool, avx512: bool = False) -> ir.Function:
-    """The matrix product on packed eight-bit weights: see `panels.product`."""
+    """Emit the matmul for packed 8-bit weights; see `panels.product`."""
     return product(module, Bytes(avx2, f16c, avx512))

@@ -1,4 +1,4 @@
-"""What a forward does to rows between its products: norms, and what families add to queries, keys and values."""
+"""Emit RMSNorm, and the biases and per-head norms that some model families apply to queries, keys and values."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from .jit import LANES, Emitter, Library, f32, f32p, i64
 from .shape import Shape
 
 _NORM = [f32p, i64, i64, f32p, f32p, i64]
-"""x, its stride, rows, weight, out, its stride"""
+"""Argument types of a norm: x, its row stride, rows, weight, out, its row stride."""
 
 
 def rmsnorm(module: ir.Module, name: str, width: int, eps: float) -> ir.Function:
-    """out = x / sqrt(mean(x^2) + eps) * weight, per row; `out` may be `x`."""
+    """Emit out = x / sqrt(mean(x^2) + eps) * weight, per row. `out` may be `x`."""
     e = Emitter(module, name, _NORM)
     x, ldx, rows, weight, out, ldo = e.fn.args
     b = e.b
@@ -33,7 +33,7 @@ def rmsnorm(module: ir.Module, name: str, width: int, eps: float) -> ir.Function
 
 @lru_cache(maxsize=8)
 def compile_norm(width: int, eps: float) -> Library:
-    """Compile `norm` alone, for rows whose layers were computed elsewhere."""
+    """Compile a standalone `norm` function, for rows whose layers were computed on another machine."""
     module = ir.Module("dsdp_norm")
     norm = rmsnorm(module, "rmsnorm", width, eps)
     e = Emitter(module, "norm", _NORM, public=True)
@@ -43,9 +43,9 @@ def compile_norm(width: int, eps: float) -> Library:
 
 
 def before_rope(module: ir.Module, shape: Shape) -> ir.Function | None:
-    """`f(row, bias, query_norm, key_norm)` does to a row [queries | keys | values] what its family does before rope.
+    """Emit `f(row, bias, query_norm, key_norm)`, which applies biases and head norms to [queries | keys | values].
 
-    None: nothing.
+    Returns None if the model has neither.
     """
     if not shape.biases and not shape.head_norms:
         return None

@@ -1,4 +1,4 @@
-"""From a model's files to its weights in memory: each in the form in which the engine holds it, and no byte twice."""
+"""Load a model for the built-in engine: open its files, size the KV cache and pack the weights without extra copies."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ from .packing import SIXTEEN, closest_packing
 from .portion import USEFUL, Matrices, budget, cache_tokens, cell_bytes, layers_within, number_bytes, places, size_of
 
 READ = "weights-layers.json"
-"""In the folder of models: digests of weights that were read before."""
+"""File in the models folder that caches the digests of weights that were already read."""
 READ_EARLIER = "weights-files.json"
-"""The same of versions that knew one digest for a whole model."""
+"""The equivalent file of older versions, which had one digest for a whole model."""
 DEFAULT = Compute()
 WORTH_KEEPING = 100_000_000
-"""Bytes of packed weights; fewer are packed in about a second."""
+"""Minimum bytes of packed weights to cache on disk. Fewer are packed in about a second."""
 
 
 @dataclass
@@ -49,32 +49,32 @@ class Opened:
     config: LlamaConfig
     weights: Mapping[str, Matrix]
     files: Sequence[Path] = ()
-    """that the weights are in; none: the tensors are not those of one model's files"""
+    """The files that hold the weights; empty if the tensors do not come from one model's files."""
     part: range | None = None
-    """layers whose tensors are to be read; None: all"""
+    """The layers whose tensors will be read, or None for all."""
     draft_head: Mapping[str, Matrix] = field(default_factory=dict)
-    """the tensors of the model's own one. They are no `weights`, since no logit depends on them"""
+    """The tensors of the model's draft head. They are not in `weights`, since no logit depends on them."""
 
     def seen(self, store: str) -> Seen | None:
-        """What a file in the folder of models says of them."""
+        """Return these files' entry in the digest cache `store`, or None if there are no files."""
         return Seen(home() / "models" / store, self.files) if self.files else None
 
     @cached_property
     def digests(self) -> Mapping[str, str]:
-        """Of the layers to be read, and what goes with them: see `layer_digests`."""
+        """Digests of the layers in `part` and their associated tensors; see `layer_digests`."""
         part = range(self.config.layers) if self.part is None else self.part
         return layer_digests(self.weights, part, self.seen(READ))
 
     @property
     def digest(self) -> str:
-        """Hex, of all weights."""
+        """The hex digest of all weights."""
         return joined(self.digests, range(self.config.layers))
 
 
 def open_model(files: ModelFiles, part: range | None = None) -> Opened:
-    """A .gguf file's tensors in their own precision where the products know it, any others as bfloat16 bits.
+    """Open a model's tensors. GGUF tensors keep their precision if the kernels support it; others become bfloat16.
 
-    `part`: layers whose tensors are to be read (None: all). Raises UnsupportedModel.
+    `part` is the range of layers to read, or None for all. Raises UnsupportedModel.
     """
     from dsdpmodels.files.gguf_files import GgufFile
 
@@ -87,7 +87,7 @@ def open_model(files: ModelFiles, part: range | None = None) -> Opened:
     if files.gguf is not None and (blocks := read_blocks(GgufFile(files.gguf), part)) is not None:
         return Opened(config, blocks, parts_of(files.gguf), part)
     weights = stack_in_folder(files.path, part) if config.stack else open_weights(files.path, part)
-    index = [path for path in [files.path / INDEX] if path.is_file()]  # which says what of the files counts
+    index = [path for path in [files.path / INDEX] if path.is_file()]  # it determines which tensors are used
     return _with_draft_head(config, weights, [*weight_files(files.path), *index], part)
 
 
@@ -99,7 +99,7 @@ def _with_draft_head(
 
 
 def _packing_version(compute: Compute) -> int:
-    """The one that is asked for, else the latest. Raises ModelError."""
+    """Return the requested packing version, or else the latest. Raises ModelError."""
     version = str(compute.packing or os.environ.get(PACKING) or LATEST_PACKING)
     if version not in ("1", str(LATEST_PACKING)):
         raise ModelError(f"{PACKING} is {version!r}. Set it to 1 or {LATEST_PACKING}, or unset it")
@@ -107,7 +107,7 @@ def _packing_version(compute: Compute) -> int:
 
 
 def _by_layer(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool, version: int) -> tuple[list[Matrices], Matrices]:
-    """The packed matrices of each layer, and the output head. Reads nothing. Raises UnsupportedModel."""
+    """Plan the packed matrices of each layer and of the output head. Reads no data. Raises UnsupportedModel."""
     head = [head_of(c, weights)]
     if c.stack is None:
         packing = head_packing(head[0], q4, version, lambda: floats(tensor(weights, FINAL, c.hidden)))
@@ -124,9 +124,9 @@ def build(
     compute: Compute,
     say: Say = silent,
 ) -> tuple[Llama, np.ndarray | None]:
-    """The model, and the panels of its whole head where they are packed already.
+    """Build the model. Returns it and, if it is in the on-disk cache, its packed output head.
 
-    `room`: positions of the cache (None: as many as memory allows), and of the longest path. Raises UnsupportedModel.
+    `room` is (KV cache positions or None for as many as fit, maximum context length). Raises UnsupportedModel.
     """
     c, q4 = opened.config, files.options == "q4" or files.kind == "draft"
     # The shipped draft model was trained for the rounding of version 1.
@@ -138,7 +138,7 @@ def build(
     size, sessions = size_of(matrices), 0
     if len(part) < c.layers:
         slots = places(room[0], part) if room[0] else cache_tokens(c, part, number, size, context)
-    else:  # what the weights are about to take is not free
+    else:  # subtract the memory that the weights are about to take
         each, free = (cell_bytes(c, part, number), session_size(c, part)), max(0, memory.free_bytes() - size)
         slots, sessions = memory.cache_and_sessions(*each, context, room[0], free)
     kept = None
@@ -152,10 +152,10 @@ def build(
 
 
 def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
-    """How far the layers from `first` on go that this machine's memory holds, with room for texts as long as `compute`
-    asks for, or as is useful; `first` itself: not one of them fits.
+    """Return the end of the longest layer range from `first` that fits in memory, or `first` if no layer fits.
 
-    Reads the files' headers. Raises UnsupportedModel.
+    This includes a KV cache for the context that `compute` requests, or for `USEFUL` tokens by default. Reads only the
+    files' headers. Raises UnsupportedModel.
     """
     opened = open_model(files, range(first, first + 1))
     c, q4 = opened.config, files.options == "q4"
@@ -172,7 +172,7 @@ def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
 
 
 def _form(files: ModelFiles, opened: Opened, part: range, q4: bool, version: int) -> Form:
-    """Where its packed weights are kept."""
+    """Return the on-disk cache entry for the model's packed weights."""
     models, name = home() / "models", _name(files)
     if len(part) < opened.config.layers:
         return Form(models, joined(opened.digests, part), name, q4, part, version)
@@ -185,7 +185,7 @@ def _form(files: ModelFiles, opened: Opened, part: range, q4: bool, version: int
 
 
 def _name(files: ModelFiles) -> str:
-    """What `locate` takes for the model, with the path of a user's own files."""
+    """Return the model's name as `locate` accepts it, which is the absolute path for a user's own files."""
     path, name = files.gguf or files.path, files.name.removesuffix(Q4)
     assert path is not None
     if not files.options:

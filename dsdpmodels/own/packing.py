@@ -1,4 +1,4 @@
-"""How a model's matrices are held for its products: in sixteen, eight or four bits a weight, or as K-quants are."""
+"""Weight formats of the matmul kernels (16, 8 or 4 bits per weight, or K-quants), and how one is chosen per matrix."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ from .quantised import BLOCK
 
 @dataclass(frozen=True)
 class Packing:
-    """One of `SIXTEEN`, `EIGHT` and `FOUR`, or of those for K-quants. Those with the same layout are equal."""
+    """A weight format: `SIXTEEN`, `EIGHT`, `FOUR` or one for K-quants. Packings with the same layout are equal."""
 
     bits: int
-    """of a weight"""
+    """Bits per weight."""
     size: Callable[[int, int], int] = field(compare=False)
-    """bytes of a packed matrix [N, K]"""
+    """Returns the bytes of a packed matrix [N, K]."""
     pack: Callable[[Sequence[Matrix], Allocate], np.ndarray] = field(compare=False)
-    """some matrices of equal width, one below the other"""
+    """Packs vertically stacked matrices of equal width."""
     multiple: int = BLOCK
-    """of which K must be one"""
+    """K must be a multiple of this."""
 
     def size_of(self, parts: Sequence[Matrix]) -> int:
-        """Bytes that they take, packed together."""
+        """Return the bytes that these matrices take when packed together."""
         return self.size(sum(part.shape[0] for part in parts), parts[0].shape[1])
 
 
@@ -50,9 +50,9 @@ _IN_PLANES = {bits: Packing(bits, partial(planes_bytes, bits), partial(pack_plan
 
 
 def fitted(gains: Callable[[], np.ndarray] | None = None) -> Packing:
-    """`FOUR` with the scales of `_scale_search`.
+    """Return a variant of `FOUR` whose scales are optimized by `_scale_search`.
 
-    `gains`: reads what `importance_of` takes, once the matrix is packed; None: all input channels count alike.
+    `gains` is called at packing time and returns the input for `importance_of`. If None, all channels count equally.
     """
 
     def pack(parts: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
@@ -64,18 +64,18 @@ def fitted(gains: Callable[[], np.ndarray] | None = None) -> Packing:
 
 
 class Place(Protocol):
-    """Where a model's packed matrices lie, one behind the other, in the order in which they are asked for."""
+    """Storage for a model's packed matrices, laid out consecutively in the order in which they are requested."""
 
     def matrix(self, packing: Packing, parts: Sequence[Matrix]) -> np.ndarray:
-        """The next one, packed."""
+        """Return the next packed matrix."""
         ...
 
 
 class InMemory:
-    """A `Place` that packs them when they are asked for."""
+    """A `Place` that packs matrices into memory on request."""
 
     def __init__(self, size: int) -> None:
-        """`size`: bytes of all together."""
+        """`size` is the total bytes of all packed matrices."""
         self._arena = Arena(size)
 
     def matrix(self, packing: Packing, parts: Sequence[Matrix]) -> np.ndarray:
@@ -83,25 +83,25 @@ class InMemory:
 
 
 def packing_of(parts: Sequence[Matrix]) -> Packing:
-    """The packing of the fewest bits that keeps these matrices as they are, or as nearly as bfloat16 would."""
+    """Return the narrowest packing that preserves these matrices exactly, or as closely as bfloat16 would."""
     if not all(isinstance(part, Blocks) and part.quantised for part in parts):
         return SIXTEEN
     return FOUR if all(isinstance(part, Blocks) and part.kind in FOUR_BITS for part in parts) else EIGHT
 
 
 def closest_packing(parts: Sequence[Matrix]) -> Packing:
-    """`packing_of`, but K-quants keep their bits where all parts have the same type."""
+    """Like `packing_of`, but K-quants keep their native width if all parts have the same type."""
     kind, *others = {K_QUANTS.get(part.kind) if isinstance(part, Blocks) else None for part in parts}
     return packing_of(parts) if kind is None or others else _IN_PLANES[kind.bits]
 
 
 def is_matrix(value: Matrix) -> bool:
-    """Whether these are floats, in a form that can be packed."""
+    """Return whether a tensor holds floats in a form that can be packed."""
     return isinstance(value, Blocks) or value.dtype in (np.uint16, np.float32)
 
 
 def check_widths(packing: Packing, widths: Mapping[str, int]) -> None:
-    """Raises UnsupportedModel where one is no multiple of what the packing needs."""
+    """Raise UnsupportedModel if a width is not a multiple of what the packing requires."""
     if any(width % packing.multiple for width in widths.values()):
         sizes = ", ".join(f"{name} is {width}" for name, width in widths.items())
         needed = f"{packing.bits}-bit weights need sizes that are multiples of {packing.multiple}"

@@ -1,8 +1,8 @@
-"""The frame of every matrix product: weights in panels of eight columns, streamed once for up to CHUNK_ROWS rows.
+"""The loop structure shared by all matmul kernels. Weights are stored in *panels* of eight output columns.
 
-Rows are rounded to integers first, each by itself. Tiles of a few rows and panels then reuse what is in registers and
-in the near cache, and fetch their part of the weights that come next. What the integers are, and how a tile sums their
-products, is said by a `Kind`.
+Each input row is first quantized to integers on its own. The weights are then streamed once per CHUNK_ROWS rows.
+*Tiles* of a few rows and panels reuse data in registers and the L1 cache, and each prefetches its share of the next
+weights. A `Kind` defines the integer formats and how a tile sums their products. k indexes the input dimension K.
 """
 
 from __future__ import annotations
@@ -15,90 +15,91 @@ from llvmlite import ir
 from .jit import LANES, Emitter, f32, f32p, f32x8, i32p, i64, i64p
 from .team import Part, share
 
-FEW = 2  # rows that wait for memory when there are no others
-TILE_ROWS = 4  # the most of a tile that LLVM finds registers for
-AVX512_TILE_ROWS = 8  # with twice as many of twice the width; more gain nothing
-TOGETHER = 2  # panels that more rows take at once
-GROUP = 64  # column counts are padded to a multiple
-AHEAD = 512  # words between what a single stream reads and what it fetches
-UNIT = 4  # panels that are computed by one thread
-CHUNK_ROWS = 32  # rows that are rounded at once
-MANY = 8  # rows whose rounding is worth sharing
+FEW = 2  # up to this many rows, a matmul is memory-bound
+TILE_ROWS = 4  # maximum rows per tile for which LLVM avoids register spills
+AVX512_TILE_ROWS = 8  # AVX-512 has twice the registers at twice the width; more rows gain nothing
+TOGETHER = 2  # panels per tile when there are more than FEW rows
+GROUP = 64  # column counts are padded to a multiple of this
+AHEAD = 512  # prefetch distance of a single stream, in words
+UNIT = 4  # panels in one thread's unit of work
+CHUNK_ROWS = 32  # rows that are quantized at once
+MANY = 8  # minimum rows for which quantization is parallelized
 
 PRODUCT = [f32p, i64, i64, i32p, i64, i64, f32p, i64, i64, f32p]
-"""x, its row stride, rows, w, K, column groups of 64, out, its row stride, whether to add, scratch (`scratch_bytes`)"""
+"""Argument types of a matmul: x, its row stride, rows, w, K, column groups of 64, out, its row stride, whether to
+add to out, scratch (`scratch_bytes`)."""
 
 TILE = [i32p, i64, i64, i32p, i64, i64, i32p, i64, f32p]
-"""What a tile takes: rounded rows, words from one block of k to the next, K, panels, the first k and the end, what to
-fetch, how many words of it go with 64 bytes of a panel, and what the k before the first came to: for each row a vector
-for each panel. To these it adds."""
+"""Argument types of a tile: quantized rows, words between blocks of k, K, panels, first k, end k, prefetch address,
+words to prefetch per 64 bytes of a panel, and the partial sums of earlier k (one vector per row and panel), to which
+the tile adds."""
 
 
 class Kind(Protocol):
-    """A way to hold weights, and the rows that they are multiplied with. Sizes are in 32-bit words."""
+    """A format for weights and for the quantized rows that they are multiplied with. Sizes are in 32-bit words."""
 
     name: str
-    """of its functions"""
+    """Suffix of the emitted functions' names."""
     block: int
-    """k whose products are summed as integers"""
+    """Number of k whose products are summed as integers."""
     record: int
-    """what a rounded row has for a block; behind it lie the same block's of the other rows"""
+    """Size of one block of a quantized row. The same block of the other rows follows it."""
     streams: int
-    """panels that few rows take at once: what reads memory fastest, 1, 2 or 4"""
+    """Panels that a small batch reads in parallel: 1, 2 or 4, whichever gives the best memory bandwidth."""
     tallest: int
-    """the most rows of a tile"""
+    """Maximum rows of a tile."""
     strip: int
-    """k that all tiles take before the next ones, so that the first has brought their weights near"""
+    """Number of k that all tiles process before moving on, so that they reuse the weights that the first cached."""
 
     def place(self, b: ir.IRBuilder, k: ir.Value) -> ir.Value:
-        """Where in a panel the weights of `k` begin, a multiple of `block`."""
+        """Return the offset in a panel of the weights for `k`, which is a multiple of `block`."""
         ...
 
     def panel(self, b: ir.IRBuilder, depth: ir.Value) -> ir.Value:
-        """The size of eight columns of `depth` weights."""
+        """Return the size of a panel: eight columns of `depth` weights."""
         ...
 
     def strides(self, b: ir.IRBuilder, depth: ir.Value, height: ir.Value) -> tuple[ir.Value, ir.Value]:
-        """For `height` rounded rows: from one to the next; from block to block, as `rounding` and `tile` take it."""
+        """Return the strides of `height` quantized rows: (row to row, block to block as for `rounding` and `tile`)."""
         return i64(self.record), b.mul(height, i64(self.record))
 
     def rounding(self, module: ir.Module) -> ir.Function:
-        """Round one row; arguments: x, K, out, words from one block to the next."""
+        """Emit a function that quantizes one row. Its arguments: x, K, out, words between blocks."""
         ...
 
     def tile(self, module: ir.Module, rows: int, together: int) -> ir.Function:
-        """`rows` rounded rows times `together` panels; it takes `TILE`."""
+        """Emit a function with the arguments `TILE` that multiplies `rows` quantized rows by `together` panels."""
         ...
 
     def scales(self, e: Emitter, panels: Sequence[ir.Value], depth: ir.Value) -> list[ir.Value]:
-        """What the sums of each panel are multiplied with in the end; empty: nothing."""
+        """Return the final scale for each panel's sums, or an empty list if there is none."""
         ...
 
 
 def padded(columns: int) -> int:
-    """Column count as stored: the next multiple of GROUP."""
+    """Return the column count as stored: rounded up to a multiple of GROUP."""
     return -(-columns // GROUP) * GROUP
 
 
 def least(b: ir.IRBuilder, x: ir.Value, y: ir.Value) -> ir.Value:
-    """The smaller of two signed integers."""
+    """Emit the minimum of two signed integers."""
     return b.select(b.icmp_signed("<", x, y), x, y)
 
 
 def parts(b: ir.IRBuilder, whole: ir.Value, most: int) -> ir.Value:
-    """How many parts of at most `most` a number has."""
+    """Emit `whole` divided by `most`, rounded up."""
     return b.sdiv(b.add(whole, i64(most - 1)), i64(most))
 
 
 def sums_before(e: Emitter, sums: ir.Value, first: ir.Value, count: int, lanes: int = LANES) -> list[ir.Value]:
-    """Variables with what a tile is given: `count` vectors, 0 where `first` is the first k of all."""
+    """Return `count` accumulators loaded from a tile's partial sums, or zeroed if `first` is 0."""
     fresh, kind = e.b.icmp_signed("==", first, i64(0)), ir.VectorType(f32, lanes)
     given = (e.load8(e.at(sums, cell * lanes), kind) for cell in range(count))
     return [e.var(e.b.select(fresh, ir.Constant(kind, None), vector)) for vector in given]
 
 
 def keep_sums(e: Emitter, found: Iterable[ir.Value], sums: ir.Value) -> None:
-    """Store what those variables hold now."""
+    """Store the accumulators back to a tile's partial sums."""
     for cell, vector in enumerate(map(e.get, found)):
         e.store8(vector, e.at(sums, cell * vector.type.count))
 
@@ -114,7 +115,7 @@ def _round_rows(module: ir.Module, kind: Kind) -> ir.Function:
 
 
 def _columns(module: ir.Module, kind: Kind) -> ir.Function:
-    """All rows of a chunk times some units of panels."""
+    """Emit a `Part` that multiplies all rows of a chunk by a range of panel units."""
     low = [kind.tile(module, rows, kind.streams) for rows in range(1, FEW + 1)]
     high = [kind.tile(module, rows, TOGETHER) for rows in range(FEW, kind.tallest + 1)]
     e = Part(module, f"columns_{kind.name}", [i32p, i64, i64, i32p, f32p, i64, i64])
@@ -126,7 +127,7 @@ def _columns(module: ir.Module, kind: Kind) -> ir.Function:
     sums = b.bitcast(near, f32p)
 
     def turns(together: int) -> Iterator[tuple[ir.Value, ir.Value]]:
-        """Some panels at a time, and what comes behind them. Their sums are then put where they belong."""
+        """Yield each group of panels and the address after it. After each, scale its sums and store them to `out`."""
         size, turns = b.mul(panel, i64(together)), i64(UNIT // together)
         with e.loop(b.mul(e.first, turns), b.mul(e.last, turns)) as turn:
             weights, column = e.at(w, b.mul(turn, size)), e.at(out, b.mul(turn, i64(together * LANES)))
@@ -142,15 +143,15 @@ def _columns(module: ir.Module, kind: Kind) -> ir.Function:
     with b.if_else(b.icmp_signed("<=", height, i64(FEW))) as (few, many):
         with few:
             for weights, behind in turns(kind.streams):
-                ahead = behind if kind.streams > 1 else e.at(weights, AHEAD)  # all panels are one stream then
+                ahead = behind if kind.streams > 1 else e.at(weights, AHEAD)  # otherwise all panels form one stream
                 e.choose(height, low, [rows, stride, depth, weights, i64(0), depth, ahead, i64(2 * LANES), sums])
         with many:
-            # As few tiles as fit, of even heights, and as few strips, of even lengths.
+            # Use as few tiles and strips as possible, with balanced heights and lengths.
             count = parts(b, height, kind.tallest)
             least_tall, taller = b.sdiv(height, count), b.srem(height, count)
             strips = parts(b, depth, kind.strip)
             length = b.mul(b.sdiv(b.add(parts(b, depth, kind.block), b.sub(strips, i64(1))), strips), i64(kind.block))
-            # Each tile fetches its part of the strip that comes next.
+            # Each tile prefetches its share of the next strip.
             pace = b.sdiv(b.add(count, i64(2 * LANES - 1)), count)
             part = b.sdiv(kind.place(b, length), count)
             for weights, behind in turns(TOGETHER):
@@ -171,8 +172,9 @@ def _columns(module: ir.Module, kind: Kind) -> ir.Function:
 
 
 def product(module: ir.Module, kind: Kind) -> ir.Function:
-    """out[m][n] (+)= x[m] . w[n] for all rows: `team_gemm_` and the kind's name, which takes PRODUCT and the address of
-    a team or 0. The first kind of a module also gets `gemm`, which takes PRODUCT.
+    """Emit the matmul out[m][n] (+)= x[m] . w[n] for all rows, named `team_gemm_` plus the kind's name.
+
+    It takes PRODUCT and a thread team's address or 0. A module's first kind also gets `gemm`, which takes only PRODUCT.
     """
     round_rows, columns = _round_rows(module, kind), _columns(module, kind)
     e = Emitter(module, f"team_gemm_{kind.name}", [*PRODUCT, i64p], public=True)

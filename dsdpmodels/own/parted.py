@@ -1,4 +1,4 @@
-"""The own engine with some of a model's layers: as the head of a group, or as one of its stages."""
+"""Pipeline parallelism for the built-in engine: describe a machine's layer range, and build the first stage."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MAX_ROWS = 256
 
 
 def held(name: str, model: Llama, opened: Opened) -> Held:
-    """What a machine with this model tells of it."""
+    """Return the description of this machine's layers that it sends to other pipeline stages."""
     c, bits = model.config, [packing.bits for packing in model.packings]
     kernels = " ".join([*(KERNEL_CLASSES[kind] for kind in bits), *model.more_kernels])
     text = f"config={function_digest(c, {}, 'none')}\nlayers={bits}\nkernels={kernels}\n"
@@ -29,7 +29,7 @@ def held(name: str, model: Llama, opened: Opened) -> Held:
 
 
 class LlamaHead:
-    """See `ComputesHead`."""
+    """The first pipeline stage, which also has the output head. Implements `ComputesHead`."""
 
     def __init__(self, name: str, model: Llama, head: Head, vocab_size: int, opened: Opened) -> None:
         """`head` covers at least `vocab_size` ids."""

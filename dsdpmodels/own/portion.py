@@ -1,5 +1,6 @@
-"""What a machine has room for that holds some of a model's layers. These and its cache want the same memory: with more
-layers on each machine fewer are enough, with fewer layers texts may be longer.
+"""Memory budgeting for a machine that holds some of a model's layers.
+
+Weights and KV cache compete for memory: more layers per machine need fewer machines, fewer layers allow more context.
 """
 
 from __future__ import annotations
@@ -15,34 +16,34 @@ from ._blocks import attending, session_size
 from .packing import Packing
 
 FILLED = 0.8
-"""Of the memory that this process may have: a draft model and the program itself need the rest."""
+"""Fraction of available memory for layers and their cache. A draft model and the program need the rest."""
 PROGRAM = 200 << 20
-"""Bytes that it takes itself: where there is little memory, that is more than the rest."""
+"""Bytes reserved for the program itself. On a small machine, this exceeds what `FILLED` leaves."""
 USEFUL = 2048
-"""Tokens of prompt and answer that there is room for where nobody asks for more: a conversation of some turns."""
+"""Default context to reserve memory for, in tokens: enough for a conversation of a few turns."""
 
 Matrices = Sequence[tuple[Packing, Sequence[Matrix]]]
-"""As `plan` in `layers` gives them."""
+"""Matrices with their packings, as returned by `plan` in `layers`."""
 
 
 def budget() -> int:
-    """Bytes for layers and their cache."""
+    """Return the bytes available for layers and their cache."""
     most = memory.free_bytes() + memory.taken_bytes()
     return min(int(FILLED * most), most - PROGRAM)
 
 
 def left_beside() -> int:
-    """Bytes that are left for a draft model."""
+    """Return the bytes left for a draft model."""
     return memory.free_bytes() + memory.taken_bytes() - budget() - PROGRAM
 
 
 def layers_within(room: int, sizes: Sequence[int], positions: int, each: int, beside: int) -> int:
-    """How many of these layers fit, the first ones first.
+    """Return how many leading layers fit.
 
-    :param room: bytes, for them and for what they keep of so many `positions`.
+    :param room: bytes available for the layers and their cache of `positions` positions.
     :param sizes: bytes of each layer's weights.
-    :param each: bytes that a layer keeps of a position.
-    :param beside: bytes that are kept of a position whatever the number of layers.
+    :param each: cache bytes per layer and position.
+    :param beside: cache bytes per position that do not depend on the number of layers.
     """
     room -= positions * beside
     for count, size in enumerate(sizes):
@@ -53,34 +54,37 @@ def layers_within(room: int, sizes: Sequence[int], positions: int, each: int, be
 
 
 def cache_tokens(c: LlamaConfig, part: range, number: int, size: int, context: int) -> int:
-    """Positions for the cache of some layers of a model: at least one whole text has room, as far as there is any.
+    """Return the cache size in positions for a range of layers: at least one full context, if memory allows.
 
-    :param number: as of :func:`cell_bytes`. :param size: bytes of the weights. :param context: positions of a text.
+    :param number: as in :func:`cell_bytes`.
+    :param size: bytes of the weights.
+    :param context: the context length in positions.
     """
-    states = session_size(c, part)  # A part has them for one session, and for one more with each further context.
+    states = session_size(c, part)  # Recurrent states: one session's, plus one for each further context.
     size, each = size + states, cell_bytes(c, part) + -(-states // context)
     usual = memory.cache_tokens(each, context, max(0, memory.free_bytes() - size))
     return max(usual, min(places(context + memory.ROOM, part), (budget() - size) // cell_bytes(c, part, number)))
 
 
 def places(positions: int, part: range) -> int:
-    """For how many there has to be memory with these layers, so that a head uses so many."""
+    """Return how many positions these layers must allocate so that the first stage can use `positions`."""
     return offered(positions) if part.start else positions
 
 
 def cell_bytes(c: LlamaConfig, part: range, number: int = 4) -> int:
-    """Memory that a position takes, at most: keys and values, and rows that are kept for others. `number`: bytes of one
-    of a key's numbers.
+    """Return the maximum bytes per cached position: keys, values and stored hidden rows.
+
+    `number` is the bytes per key or value element.
     """
     rows = 1 if len(part) == c.layers else 2
     return 2 * attending(c, part) * c.kv_heads * c.head_dim * number + 4 * rows * c.hidden
 
 
 def number_bytes(matrices: Matrices) -> int:
-    """Of a key's number, in a model with these matrices."""
+    """Return the bytes per KV cache element for a model with these matrices."""
     return 2 if any(packing.bits < 8 for packing, _ in matrices[:-1]) else 4
 
 
 def size_of(matrices: Matrices) -> int:
-    """Bytes that they take, packed."""
+    """Return the total packed size of these matrices in bytes."""
     return sum(packing.size_of(parts) for packing, parts in matrices)

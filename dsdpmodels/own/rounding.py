@@ -1,6 +1,4 @@
-"""Weights to the whole numbers that are packed, in compiled passes: the bits that numpy would find, in a tenth of its
-time.
-"""
+"""Compiled kernels that quantize weights for packing. They match numpy bit for bit and are ten times as fast."""
 
 from __future__ import annotations
 
@@ -22,16 +20,16 @@ T = TypeVar("T")
 GROUP = 32
 """Weights along k that share their scales."""
 TOGETHER = 1 << 18
-"""Weights that are rounded at once: they stay in the cache."""
+"""Weights quantized per chunk, sized to stay in the CPU cache."""
 
 i8x8 = ir.VectorType(ir.IntType(8), LANES)
 i32x4 = ir.VectorType(i32, 4)
 
 
 def part_by_part(matrices: Sequence[Matrix], work: Callable[[int, Matrix], T]) -> list[T]:
-    """Do `work(rows before, some rows)` for all rows of matrices that lie one below the other, on every core.
+    """Call `work(row offset, chunk of rows)` for all rows of vertically stacked matrices, on all cores.
 
-    All matrices but the last have whole panels. What is read of a file is left at once.
+    All matrices but the last must have a multiple of 8 rows. Mapped file pages are released right after use.
     """
 
     def do(part: tuple[int, Matrix]) -> T:
@@ -53,35 +51,35 @@ def part_by_part(matrices: Sequence[Matrix], work: Callable[[int, Matrix], T]) -
             return list(pool.map(do, parts))
     finally:
         for matrix in matrices:
-            leave(matrix)  # with pages that the system mapped around what was read
+            leave(matrix)  # including pages that the OS mapped by read-ahead
 
 
 def in_panels(rows: Matrix) -> np.ndarray:
-    """Rows as bfloat16 bits or float32, with rows of zeros behind them up to a multiple of 8."""
+    """Return rows as bfloat16 bits or float32, padded with zero rows to a multiple of 8."""
     weight = np.ascontiguousarray(rows.floats() if isinstance(rows, Blocks) else rows)
     missing = -len(weight) % LANES
     return np.concatenate((weight, np.zeros((missing, weight.shape[1]), weight.dtype))) if missing else weight
 
 
 def sizes(weight: np.ndarray) -> np.ndarray:
-    """The largest size of a weight in each row, float32 [N]; where one is no number, that."""
+    """Return the maximum absolute weight of each row, float32 [N]. It is NaN if the row contains NaN."""
     found = np.empty(len(weight), np.float32)
     _compiled("sizes", weight)(_at(weight), *weight.shape, _at(found))
     return found
 
 
 def bounds(weight: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """(least, largest) of each group of a matrix [N, K]: float32 [N, K / 32]."""
+    """Return the (minimum, maximum) of each group of a matrix [N, K], each float32 [N, K / 32]."""
     low, high = np.empty((2, len(weight), weight.shape[1] // GROUP), np.float32)
     _compiled("bounds", weight)(_at(weight), weight.size, _at(low), _at(high))
     return low, high
 
 
 def four_bits(weight: np.ndarray, low: np.ndarray, step: np.ndarray) -> np.ndarray:
-    """Each weight as the q of 0 to 15 whose low + q * step is nearest: uint32 [N, K / 32, 4].
+    """Quantize each weight to the q in 0 to 15 for which low + q * step is nearest: uint32 [N, K / 32, 4].
 
-    Byte b of word j holds q of k = 8j + b in its low half and of 8j + 4 + b in its high half. `low` and `step`: float32
-    [N, K / 32], no step 0.
+    Byte b of word j holds q of k = 8j + b in its low nibble and of 8j + 4 + b in its high nibble. `low` and `step` are
+    float32 [N, K / 32], and no step may be 0.
     """
     words = np.empty((*low.shape, GROUP // LANES), np.uint32)
     _compiled("four_bits", weight)(_at(weight), weight.size, _at(low), _at(step), _at(words))
@@ -89,23 +87,23 @@ def four_bits(weight: np.ndarray, low: np.ndarray, step: np.ndarray) -> np.ndarr
 
 
 def sixteen_bits(weight: np.ndarray, factor: np.ndarray) -> np.ndarray:
-    """rint(weight * factor): int16 [N, K], K a multiple of 8; `factor`: float32 [N]."""
+    """Return rint(weight * factor) as int16 [N, K]. K must be a multiple of 8; `factor` is float32 [N]."""
     whole = np.empty(weight.shape, np.int16)
     _compiled("sixteen_bits", weight)(_at(weight), *weight.shape, _at(factor), _at(whole))
     return whole
 
 
 def heaviest(whole: np.ndarray, block: int) -> np.ndarray:
-    """The largest sum of sizes in a row's blocks of so many k, a multiple of 8: int32 [N], of int16 [N, K]."""
+    """Return each row's maximum sum of |q| over blocks of `block` k (a multiple of 8): int16 [N, K] to int32 [N]."""
     sums = np.empty(len(whole), np.int32)
     _compiled("heaviest")(_at(whole), *whole.shape, block, _at(sums))
     return sums
 
 
 def side_by_side(words: np.ndarray, panels: np.ndarray, gap: int = 0) -> None:
-    """Write columns' words, uint32 [N, W] with N a multiple of 8 and W of 4, to panels of eight: uint32 [N / 8, D, 8].
+    """Interleave columns, uint32 [N, W] (N a multiple of 8, W of 4), into panels of eight: uint32 [N / 8, D, 8].
 
-    `gap`: lines of a panel that are left out before each four.
+    `gap` is the number of panel lines to skip before every four lines.
     """
     count, width = words.shape
     assert words.flags.c_contiguous and panels.flags.c_contiguous
@@ -139,19 +137,19 @@ def _functions() -> dict[str, Callable[..., None]]:
 
 
 def _weights(e: Emitter, kind: str, pointer: ir.Value, *offsets: ir.Value | int) -> ir.Value:
-    """Eight weights, as float32."""
+    """Load eight weights as float32."""
     if kind == "_f32":
         return e.load8(e.at(pointer, *offsets))
     return e.load8_bf16(e.at(e.b.bitcast(pointer, i16p), *offsets))
 
 
 def _chosen(e: Emitter, relation: str, x: ir.Value, y: ir.Value) -> ir.Value:
-    """The lesser (`<`) or the larger (`>`) of two floats, or of each two lanes."""
+    """Emit the minimum (`<`) or maximum (`>`) of two floats, or of two vectors lane by lane."""
     return e.b.select(e.b.fcmp_ordered(relation, x, y), x, y)
 
 
 def _folded(e: Emitter, relation: str, vector: ir.Value) -> ir.Value:
-    """The least or the largest lane."""
+    """Emit the minimum (`<`) or maximum (`>`) over a vector's lanes."""
     width = LANES
     while width > 1:
         width //= 2
@@ -161,7 +159,7 @@ def _folded(e: Emitter, relation: str, vector: ir.Value) -> ir.Value:
 
 
 def _largest(e: Emitter, vector: ir.Value) -> ir.Value:
-    """The largest lane of whole numbers."""
+    """Emit the maximum over an integer vector's lanes."""
     top = e.b.extract_element(vector, i32(0))
     for lane in range(1, LANES):
         other = e.b.extract_element(vector, i32(lane))
@@ -176,7 +174,7 @@ def _sizes(module: ir.Module, kind: str) -> None:
     with e.loop(i64(0), rows) as row:
         start, largest = b.mul(row, depth), e.var(ir.Constant(i32x8, [0] * LANES))
         with e.loop(start, b.add(start, depth), LANES) as k:
-            # Read as whole numbers, floats without their sign have the same order, and what is no number comes last.
+            # Without the sign bit, floats compare like their bit patterns as integers, with NaN largest.
             bits = b.and_(b.bitcast(_weights(e, kind, x, k), i32x8), ir.Constant(i32x8, [0x7FFFFFFF] * LANES))
             e.set(largest, b.select(b.icmp_signed(">", bits, e.get(largest)), bits, e.get(largest)))
         b.store(_largest(e, e.get(largest)), e.at(out, row))

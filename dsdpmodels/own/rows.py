@@ -1,4 +1,4 @@
-"""What the engine asks of a model: rows, and for some more than that."""
+"""Protocols between the engine and a model: computing rows (token positions), and optional extra capabilities."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import numpy as np
 
 
 class ComputesRows(Protocol):
-    """A model that keeps keys and values in `slots` places and computes rows that name the places of their path."""
+    """A model with a KV cache of `slots` entries. Each row that it computes lists the slots of its prefix."""
 
     slots: int
     max_context: int
 
     def forward(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
-        """Hidden states, float32 [rows, hidden]; see `Llama.forward`."""
+        """Return the hidden states, float32 [rows, hidden]; see `Llama.forward`."""
         ...
 
 
@@ -23,18 +23,18 @@ class MovesState(ComputesRows, Protocol):
     """A model whose keys and values can be read and written from outside."""
 
     def state(self, slots: np.ndarray) -> np.ndarray:
-        """Keys and values in some slots: float32 [layers, 2, heads, len(slots), dim], a copy."""
+        """Return a copy of the keys and values in `slots`: float32 [layers, 2, heads, len(slots), dim]."""
         ...
 
     def put_state(self, slots: np.ndarray, state: np.ndarray) -> None:
-        """The reverse."""
+        """Write keys and values in the format of `state` to `slots`."""
         ...
 
 
 @runtime_checkable
 class TakesRows(ComputesRows, Protocol):
-    """A model that is quicker where nobody asks for hidden states."""
+    """A model with a faster path for rows whose hidden states are not needed."""
 
     def take(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> None:
-        """`forward`, for the keys and values alone."""
+        """Like `forward`, but only fill the KV cache."""
         ...

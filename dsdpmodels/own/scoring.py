@@ -1,5 +1,6 @@
-"""The target behind any model that computes rows: scores every node of many sessions' draft trees in one forward, and
-sends the rows through the head when somebody reads them.
+"""A target backend on top of any `ComputesRows` model.
+
+It scores all nodes of many sessions' draft trees in one forward pass, and runs the output head only for rows in use.
 """
 
 from __future__ import annotations
@@ -15,14 +16,15 @@ from ._guessing import ComputesGuesses, Guessing
 from .engine import Engine, Tree
 from .rows import ComputesRows, TakesRows
 
-FEW_IDS = 1024  # that a grammar leaves: they may lie close together in the head
-HEAD_ROWS = 8  # that the head takes at once: about as long as one, whose weights have to come from memory
+FEW_IDS = 1024  # if a grammar allows at most this many ids, try computing only their logits
+HEAD_ROWS = 8  # rows per output head call; about as fast as one, since the call is memory-bound
 
 
 class LazyRows:
-    """The logits of one tree. A verification walk visits one path of it, so the head runs only for rows
-    in demand: the row asked for together with those that the walk may ask for next, as many as cost
-    little more than one.
+    """The logits of one draft tree, computed on demand.
+
+    Verification walks only one path of the tree. So the output head runs for the requested row, together with as many
+    likely next rows as cost little extra.
     """
 
     def __init__(self, target: TreeTarget, hidden: np.ndarray, parents: Sequence[int]) -> None:
@@ -36,7 +38,7 @@ class LazyRows:
         return len(self._hidden)
 
     def row(self, node: int) -> np.ndarray:
-        """float32 [vocab_size], read-only."""
+        """Return a node's logits: float32 [vocab_size], read-only."""
         if node not in self._done:
             batch = self._likely_next(node)
             logits = self._target.head_logits(self._hidden[batch])
@@ -45,11 +47,11 @@ class LazyRows:
         return self._done[node]
 
     def masked(self, node: int, allowed: np.ndarray) -> np.ndarray | None:
-        """float32 [vocab_size]: the row where `allowed`, -inf elsewhere; None: better take the whole row."""
+        """Return float32 [vocab_size] logits with -inf where not `allowed`, or None if `row` is the better choice."""
         return None if node in self._done else self._target.masked_logits(self._hidden[node], allowed)
 
     def _likely_next(self, node: int) -> list[int]:
-        """`node` and nodes below it, nearest first, first-born children before later ones."""
+        """Return `node` and its nearest descendants in breadth-first order, up to HEAD_ROWS."""
         batch, layer = [node], [node]
         while layer and len(batch) < HEAD_ROWS:
             layer = [child for parent in layer for child in self._children[parent]]
@@ -67,15 +69,15 @@ class ComputesLogits(Protocol):
 
 @runtime_checkable
 class ComputesSome(ComputesLogits, Protocol):
-    """An output head that can leave out most ids."""
+    """An output head that can compute the logits of selected token ids only."""
 
     def logits_of(self, hidden: np.ndarray, ids: np.ndarray) -> np.ndarray | None:
-        """float32 [hidden] -> float32 [len(ids)], the bits of `logits`; None where they are not worth picking."""
+        """Map float32 [hidden] to float32 [len(ids)], bit-identical to `logits`. None if that would not be faster."""
         ...
 
 
 class TreeTarget:
-    """A target (see `TargetBackend`)."""
+    """The built-in engine's implementation of `TargetBackend`."""
 
     cache_layout = CacheLayout(zero_copy=True)
 
@@ -89,7 +91,7 @@ class TreeTarget:
         max_rows: int,
         draft_head: ComputesGuesses | None = None,
     ) -> None:
-        """`head` covers at least `vocab_size` ids; `draft_head`: the model's own."""
+        """`head` must cover at least `vocab_size` ids. `draft_head` is the model's built-in draft head, if any."""
         self.name, self.vocab_size, self.max_context, self.max_rows = name, vocab_size, model.max_context, max_rows
         self.profile = profile
         self._picks = head if isinstance(head, ComputesSome) else None
@@ -99,11 +101,11 @@ class TreeTarget:
         self._guessing = draft_head and Guessing(self._engine, draft_head, self.head_logits)
         self.counters = self._engine.counters
         self.max_sessions = self._engine.max_sessions
-        """whose recurrent states it holds at one time; None: the model has no such states"""
+        """Maximum sessions whose recurrent states are cached at once; None if the model has no such states."""
 
     @property
     def capacity(self) -> int:
-        """Positions that all sessions together may have computed."""
+        """Total positions that the KV cache can hold across all sessions."""
         return self._engine.capacity
 
     @property
@@ -117,7 +119,7 @@ class TreeTarget:
         return self._engine.cache_usage
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
-        """How many leading positions of `prefix` are computed already."""
+        """Return how many leading positions of `prefix` are already computed."""
         return self._engine.cached(key, prefix)
 
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
@@ -128,11 +130,11 @@ class TreeTarget:
         return computed
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
-        """See `Guesses`."""
+        """Return up to `count` draft tokens from the draft head; see `Guesses`."""
         return self._guessing.guess(key, prefix, count, choose) if self._guessing else []
 
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
-        """One forward for all requests; the head runs when rows are read."""
+        """Run one forward pass for all requests. The output head runs lazily, when rows are read."""
         trees = [Tree(r.key, r.prefix, r.tokens, r.parents, range(len(r.tokens) + 1)) for r in requests]
         states = self._engine.hidden_states(trees)
         return [LazyRows(self, hidden, r.parents) for r, hidden in zip(requests, states)]
@@ -156,13 +158,13 @@ class TreeTarget:
         return row
 
     def rename(self, key: Hashable, new: Hashable) -> None:
-        """What is computed of one session belongs to another from now on."""
+        """Transfer the KV cache of session `key` to session `new`."""
         self._engine.rename(key, new)
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
-        """Begin session `key` with what is computed of `source`, at most `length` positions."""
+        """Start session `key` with up to `length` cached positions shared from session `source`."""
         self._engine.share(key, source, length)
 
     def release(self, key: Hashable) -> None:
-        """Forget the session."""
+        """Release the session's KV cache."""
         self._engine.release(key)

@@ -1,4 +1,4 @@
-"""What a forward is compiled for."""
+"""The model dimensions that forward pass kernels are specialized for."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Shape:
-    """The dimensions that a forward is compiled for."""
+    """The dimensions that a forward pass is compiled for."""
 
     layers: int
     hidden: int
@@ -19,7 +19,7 @@ class Shape:
     biases: bool = False
     head_norms: bool = False
     unturned: int = 0
-    """last numbers of a head that rope leaves as they are"""
+    """Trailing dimensions of each head that RoPE does not rotate."""
 
     @property
     def turned(self) -> int:
@@ -31,14 +31,14 @@ class Shape:
 
     @property
     def together(self) -> int:
-        """How many query heads of a kv head attention takes at a time, so that each key is loaded once for them.
+        """Query heads per KV head that attention processes together, so that each key is loaded once for them.
 
-        The largest divisor of their number up to 4; five and seven go together too.
+        This is the largest divisor of the group size up to 4. Groups of five or seven are processed whole.
         """
         group = self.heads // self.kv_heads
         return group if group in (5, 7) else max(n for n in range(1, 5) if group % n == 0)
 
     @property
     def bundle(self) -> int:
-        """How many rows attention takes at a time. Where heads go together, rows that do so too gain no more."""
+        """Maximum rows that attention processes together. If heads are already grouped, more rows gain nothing."""
         return 32 if self.together == 1 else 1

@@ -1,32 +1,32 @@
-"""Which slots of a pool of keys and values are free.
+"""The allocator for KV cache slots.
 
-Slots go out in pages, so that a session's positions lie together however old the pool is: a forward reads them in the
-order of the text, and takes three times as long where each is somewhere else. Pages bind nobody: when no page is free
-as a whole, any slot is taken, and the pool holds as many positions as it has slots.
+Slots are handed out by page, so that a session's positions stay contiguous however long the pool has been in use. A
+forward pass reads them in sequence order, and is three times slower if they are scattered. Pages are only a preference:
+if no page is entirely free, any free slot is used, so the pool can always be filled completely.
 """
 
 from __future__ import annotations
 
 PAGE = 64
-"""Slots; a multiple of what a prompt is read in at a time."""
+"""Slots per page; a multiple of the prefill chunk size."""
 NOWHERE = -1
 
 
 class Slots:
-    """The free slots of a pool, used ones first, so that a young pool touches little memory."""
+    """A reference-counting slot allocator. It reuses freed slots first, so that it touches little memory."""
 
     def __init__(self, count: int) -> None:
         self._free = bytearray(b"\1") * count
         self._left = count
-        self._used = [0] * -(-count // PAGE)  # slots, by page
-        self._whole = [*range(len(self._used))][::-1]  # pages that are free as a whole, those used last on top
-        self._more: dict[int, int] = {}  # by slot, users beyond the first
+        self._used = [0] * -(-count // PAGE)  # slots in use, by page
+        self._whole = [*range(len(self._used))][::-1]  # stack of entirely free pages, most recently used on top
+        self._more: dict[int, int] = {}  # references beyond the first, by slot
 
     def __len__(self) -> int:
         return self._left
 
     def take(self, *near: int) -> int:
-        """A free slot, of the page of one of `near` if it can be. Raises IndexError where none is free."""
+        """Allocate a slot, in the same page as one of `near` if possible. Raises IndexError if none is free."""
         for other in near:
             page = other // PAGE
             if other >= 0 and self._used[page]:
@@ -49,7 +49,7 @@ class Slots:
         return slot
 
     def give(self, slot: int) -> None:
-        """One user less; the last one frees it."""
+        """Drop a reference to a slot, and free it if that was the last."""
         more = self._more.get(slot)
         if more is None:
             page = slot // PAGE
@@ -64,5 +64,5 @@ class Slots:
             self._more[slot] = more - 1
 
     def share(self, slot: int) -> None:
-        """One user more. Nobody writes to a slot again before it was free."""
+        """Add a reference to a slot. A slot is never rewritten until it has been freed."""
         self._more[slot] = self._more.get(slot, 0) + 1

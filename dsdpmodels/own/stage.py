@@ -1,4 +1,4 @@
-"""Some layers of a model, for a head on another machine."""
+"""A later pipeline stage: runs a range of a model's layers for a first stage on another machine."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from .llama import Llama
 
 @lru_cache(maxsize=1)
 def _library() -> Library:
-    """`paths(parents, slots, positions, rows, paths, stride)`: the slots of each row's path by position.
+    """Compile `paths(parents, slots, positions, rows, paths, stride)`, which lists each row's slots by position.
 
-    A text's slots may lie anywhere: a step for each of them, in Python, would take longer than some layers.
+    A sequence's slots may be scattered, and following them in Python would take longer than several layers.
     """
     module = ir.Module("dsdp_paths")
     e = Emitter(module, "paths", [i32p, i32p, i32p, i64, i32p, i64], public=True)
@@ -37,7 +37,7 @@ def _library() -> Library:
 
 
 def paths_of(places: Places, slots: np.ndarray, positions: np.ndarray) -> np.ndarray:
-    """The slots on the way to each row, its own last: int32 [rows, longest], from int32 [rows] both."""
+    """Return each row's path, ending in its own slot: int32 [rows, longest]. Both inputs are int32 [rows]."""
     paths = np.zeros((len(slots), int(positions.max()) + 1), np.int32)
     _library().function("paths")(
         places.parents.ctypes.data, slots.ctypes.data, positions.ctypes.data, len(slots), paths.ctypes.data,
@@ -47,7 +47,7 @@ def paths_of(places: Places, slots: np.ndarray, positions: np.ndarray) -> np.nda
 
 
 class LlamaStage:
-    """Rows through the layers of a `Llama` that begins behind the first one (see `ComputesPart`)."""
+    """Runs rows through a `Llama` whose layer range starts after layer 0. Implements `ComputesPart`."""
 
     def __init__(self, model: Llama, held: Held) -> None:
         self._model, self.held = model, held
@@ -71,6 +71,6 @@ class LlamaStage:
     def state(self, slots: Sequence[int]) -> bytes:
         """See `GivesState`."""
         if self._model.recurs:
-            raise BadRequest("these layers have recurrent states, which do not leave this machine")
+            raise BadRequest("these layers have recurrent states, which cannot be exported")
         pool = self._model.pool
         return pool.state(np.array(slots)).astype(pool.cell, copy=False).tobytes()

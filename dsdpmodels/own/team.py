@@ -1,8 +1,8 @@
-"""Several threads at one forward: whoever is free takes the next part, and nobody waits for a thread that comes late.
+"""A thread pool (`Team`) for compiled kernels. Any free thread takes the next part, so a late thread delays nothing.
 
-The thread that computes shares out work between its own steps; the others stand by while a call lasts and sleep between
-calls. Parts are whole elements of a result, each computed as one thread alone would, so the bits are the same for any
-number of threads.
+The calling thread distributes work between its own steps. Worker threads spin while a call is running and sleep between
+calls. A part consists of whole output elements, each computed exactly as a single thread would, so results are
+bit-identical for any number of threads.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from dsdpsystem._native import yield_address
 
 from .jit import Emitter, Library, aligned, i32, i64, i64p
 
-PARTS = 4  # for each thread, so that a slow one holds nobody up for long
-PATIENCE = 64  # looks at a busy team before the processor is offered to others
-LEFT = 0xFFFFFFFF  # the bits of a ticket that count parts; those above tell one piece of work from the next
+PARTS = 4  # parts per thread, so that a slow thread causes only a short delay
+PATIENCE = 64  # spin iterations before yielding the processor to other processes
+LEFT = 0xFFFFFFFF  # mask of the ticket bits that count remaining parts; the higher bits identify the job
 
 TICKET, DONE, WORK, ARGUMENTS, COUNT, SHARES, THREADS, TURN = (8 * line for line in range(8))
-"""Where a team's state holds what, in words: a cache line each."""
-CLOSED = -1  # a ticket that sends helpers home
+"""Word offsets of the fields in a team's shared state, each in its own cache line."""
+CLOSED = -1  # the ticket value that sends worker threads back to sleep
 
 _part = ir.FunctionType(ir.VoidType(), [i64p, i64, i64, i64])
 
 
 class Part(Emitter):
-    """Emits a function that does a range of some work: from `first` up to `last`, as the thread number `worker`.
+    """Emits a function that processes the range `first` up to `last` of a job, on thread number `worker`.
 
-    `given` holds what the one who shares the work out has passed: addresses and i64.
+    `given` holds the arguments passed to :func:`share`: addresses and i64 values.
     """
 
     def __init__(self, module: ir.Module, name: str, kinds: Sequence[ir.Type]) -> None:
@@ -49,8 +49,9 @@ class Part(Emitter):
 def share(
     e: Emitter, team: ir.Value, work: ir.Function, given: Sequence[ir.Value], count: ir.Value, least: int = 2
 ) -> None:
-    """Emit: do `work`, a `Part`, for 0 up to `count`; with the team's help where it has members and `count` is at least
-    `least`.
+    """Emit a parallel loop that runs `work`, a `Part`, over 0 up to `count`.
+
+    It runs on the calling thread alone if `team` is null or `count` is below `least`.
     """
     b = e.b
     array = e.entry.alloca(ir.ArrayType(i64, len(given)))
@@ -67,7 +68,7 @@ def share(
 
 
 def _share(module: ir.Module) -> ir.Function:
-    """Post the work, do parts of it until none is left, and wait for those that others took."""
+    """Emit a function that posts a job, runs parts until none is left, and waits for those that others took."""
     take, rest = _take(module), _rest(module)
     e = Emitter(module, "share", [i64p, i64, i64p, i64])
     team, work, arguments, count = e.fn.args
@@ -98,7 +99,7 @@ def _share(module: ir.Module) -> ir.Function:
 
 
 def _take(module: ir.Module) -> ir.Function:
-    """Do parts of the posted work until none is left."""
+    """Emit a function that runs parts of the posted job until none is left."""
     e = Emitter(module, "take", [i64p, i64])
     team, worker = e.fn.args
     b = e.b
@@ -109,7 +110,7 @@ def _take(module: ir.Module) -> ir.Function:
     left = b.and_(ticket, i64(LEFT))
     b.cbranch(b.or_(b.icmp_signed("<", ticket, i64(0)), b.icmp_signed("==", left, i64(0))), over, claim)
     b.position_at_end(claim)
-    # A ticket names its piece of work: whoever gets it knows that the fields are those of this piece, and stay so.
+    # A ticket identifies its job, so a thread that claims it knows that the fields belong to that job and are stable.
     taken = b.cmpxchg(e.at(team, TICKET), ticket, b.sub(ticket, i64(1)), "acq_rel", "acquire")
     b.cbranch(b.extract_value(taken, 1), do, look)
     b.position_at_end(do)
@@ -126,7 +127,7 @@ def _take(module: ir.Module) -> ir.Function:
 
 
 def _rest(module: ir.Module) -> ir.Function:
-    """Between two looks: let the core's other thread go ahead, and after many looks any other process."""
+    """Emit the spin-wait step: a CPU pause hint, and after many iterations a yield to other processes."""
     e = Emitter(module, "rest", [i64])
     b = e.b
     if llvm.get_process_triple().startswith(("x86_64", "i686")):
@@ -141,7 +142,7 @@ def _rest(module: ir.Module) -> ir.Function:
 
 @lru_cache(maxsize=1)
 def _helper() -> Library:
-    """`help(team, worker)`: do parts of whatever is posted, until the team is closed."""
+    """Compile `help(team, worker)`, which runs parts of any posted job until the team is closed."""
     module = ir.Module("dsdp_team")
     take, rest = _take(module), _rest(module)
     e = Emitter(module, "help", [i64p, i64], public=True)
@@ -172,10 +173,10 @@ llvm.add_symbol("dsdp_offer", yield_address())
 
 
 class Team:
-    """Threads that help compiled functions; for one caller at a time."""
+    """Worker threads for compiled functions. Supports one caller at a time."""
 
     def __init__(self, threads: int) -> None:
-        """`threads`: the caller's own included, at least 1."""
+        """`threads` includes the calling thread and must be at least 1."""
         self.threads = threads
         self._gates = [threading.Lock() for _ in range(threads - 1)]
         if not self._gates:
@@ -196,9 +197,9 @@ class Team:
         if not self._gates:
             function(*arguments, 0)
             return
-        self._state[TICKET] = 0  # open, and nothing to do yet: every ticket of work is another number
+        self._state[TICKET] = 0  # open but idle: a job's ticket is never 0
         for gate in self._gates:
-            if gate.locked():  # else its thread has not yet noticed the last call
+            if gate.locked():  # otherwise its thread has not yet woken for the previous call
                 gate.release()
         try:
             function(*arguments, self._state.ctypes.data)

@@ -1,10 +1,10 @@
-"""The own engine for families whose layers differ: Qwen 3.5 and later, and mixtures of experts.
+"""Built-in engine support for model families with mixed layer types: Qwen 3.5 and later, and mixtures of experts.
 
-A model is a list of *blocks*. Each adds to the residual stream what it makes of that stream's norm. A `Kind` of block
-names its tensors and emits its kernel, and the forward only calls one kernel after the other. So a new family takes a
-row in `files._stacks`, and a kind in `_stack.KINDS` for what is new in it.
+A model is a list of *blocks*. Each normalizes the residual stream, transforms it and adds the result back. A block's
+`Kind` names its tensors and emits its kernel, and the forward pass just calls the kernels in order. A new family needs
+an entry in `files._stacks`, and a kind in `_stack.KINDS` for each new type of block.
 
-Rows keep the promise of `kernels`: the bits of each depend on its path alone.
+Batch invariance holds as in `kernels`: each row's result depends only on its own path.
 """
 
 from ._draft_head import DraftHead, open_draft_head

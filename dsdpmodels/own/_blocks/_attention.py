@@ -1,4 +1,4 @@
-"""Attention as a block: a Llama's, with a rope that may turn only part of a head, and a gate for what a head finds."""
+"""The attention block: Llama attention with optional partial RoPE and an optional sigmoid gate on the output."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from ._tensors import Tensors
 
 @dataclass(frozen=True)
 class Attending(Kind):
-    """A row of `wide` is [queries | keys | values | gates]."""
+    """The attention block kind. A row of the work buffer `wide` is [queries | keys | values | gates]."""
 
     shape: Shape
     gated: bool
     short: bool
-    """the KV cache holds bfloat16"""
+    """Whether the KV cache holds bfloat16."""
     rope: tuple[tuple[str, object], ...]
 
     @classmethod
@@ -91,7 +91,7 @@ class Attending(Kind):
 
 
 class KeysAndValues(Memory):
-    """The KV cache of the blocks that attend."""
+    """The KV cache of all attention blocks."""
 
     def __init__(self, kind: Attending, size: Size) -> None:
         shape, cell = kind.shape, np.uint16 if kind.short else np.float32

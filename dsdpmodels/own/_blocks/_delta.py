@@ -1,12 +1,12 @@
-"""Gated DeltaNet as a block (Yang, Kautz and Hatamizadeh, 2024), one position at a time.
+"""The Gated DeltaNet block (Yang, Kautz and Hatamizadeh, 2024), computed one position at a time.
 
-A head's state is a matrix S [key_dim, value_dim]. A step makes it decay * S + k (v - decay * S^T k) * rate, and finds
-S^T q in it. The columns of S never meet. So a *strip* of them goes through all steps of a forward while it lies in the
-nearest cache: a state is read from memory once, and written only where it becomes a mark. No sum runs across lanes,
-and the bits are the same for any number of threads.
+A head's state is a matrix S [key_dim, value_dim]. A step updates it to decay * S + k (v - decay * S^T k) * rate, and
+outputs S^T q. The columns of S are independent, so a *strip* of columns runs through all steps of a forward pass while
+it is in the L1 cache: a state is read from memory once, and written only where it becomes a checkpoint (a *mark*, see
+`_trail`). No sum runs across lanes, and results are bit-identical for any number of threads.
 
-The steps of a forward come as a table (see `_states`). The tape has a row as the products left it, and the convolution
-reads the rows before it there.
+The steps of a forward pass arrive as a table (see `_states`). The *tape* stores each row's input projections, and the
+convolution reads earlier rows from it.
 """
 
 from __future__ import annotations
@@ -32,18 +32,17 @@ from ._states import AFTER, BEFORE, ROW, TAPED, Sizes, States
 from ._tensors import Tensors
 
 STRIPS = (32, 24, 16, 8)
-"""Columns of a strip: the first that divides a head. With 128 rows it has 16 kB."""
+"""Candidate strip widths in columns. The first that divides a head is used. With 128 rows, a strip has 16 kB."""
 UNIT_EPS = 1e-6
-"""Under the root where queries and keys get the length 1."""
+"""Epsilon under the square root when normalizing queries and keys to unit length."""
 FORGOTTEN = 1e-20
-"""A smaller decay is taken for 0. It would make denormal numbers, for which some processors take a hundred times as
-long."""
+"""A smaller decay is flushed to 0. It would produce denormals, which are 100 times slower on some processors."""
 _DIGITS = Context(prec=30, traps=[])
 
 
 @dataclass(frozen=True)
 class GatedDelta(Kind):
-    """A row of `wide` is [queries | keys | values | a | b | z]. A *prepared* step is [q | k | v | decay | rate]."""
+    """The block kind. A row of `wide` is [q | k | v | a | b | z]. A *prepared* step is [q | k | v | decay | rate]."""
 
     delta: Delta
     exact = ("a", "b")
@@ -67,7 +66,7 @@ class GatedDelta(Kind):
 
     @property
     def _gates(self) -> int:
-        """Floats for one number of each value head."""
+        """Floats needed for one number per value head, padded to whole vectors."""
         return -(-self.delta.value_heads // LANES) * LANES
 
     @property
@@ -81,7 +80,7 @@ class GatedDelta(Kind):
 
     @property
     def _columns(self) -> dict[str, tuple[int, int]]:
-        """Where each product's columns begin in a row, and how many it has."""
+        """The offset and width, in a row, of each projection's columns."""
         heads, channels = self.delta.value_heads, self._channels
         gates = {"a": (channels, heads), "b": (channels + self._gates, heads)}
         return {"qkv": (0, channels), **gates, "z": (self.sizes.taped, self._values)}
@@ -101,7 +100,7 @@ class GatedDelta(Kind):
         d, filled = self.delta, (0, self._gates - self.delta.value_heads)
         if "linear_attn.A" in tensors:
             slopes = tensors.numbers("linear_attn.A", d.value_heads)
-        else:  # numpy's exp has other last bits on other processors
+        else:  # numpy's exp differs in the last bits between processors
             logs = tensors.numbers("linear_attn.A_log", d.value_heads).tolist()
             slopes = np.array([-float(_DIGITS.exp(Decimal(log))) for log in logs], np.float32)
         return {
@@ -125,15 +124,15 @@ class GatedDelta(Kind):
         e.product(e.matrix("out"), (self.hidden, self._values), (e.wide, self.width), e.x, add=True)
 
     def _word(self, e: Part, step: ir.Value, word: int) -> ir.Value:
-        """Of the table, which these parts are given first."""
+        """Load a word of a step from the step table, which is the first argument of `e`."""
         return e.b.load(e.at(e.given[0], e.b.mul(step, i64(TAPED + self.delta.taps)), word))
 
     def _taped(self, e: Part, step: ir.Value, tap: int) -> ir.Value:
-        """A row on the tape, of the block whose number these parts are given second. The last tap is the step's own."""
+        """Return a tape row's address for the block numbered in `e`'s second argument. The last tap is the step."""
         return e.at(e.b.inttoptr(self._word(e, step, TAPED + tap), f32p), e.b.mul(e.given[1], i64(self.sizes.taped)))
 
     def _record(self, module: ir.Module) -> ir.Function:
-        """Put the rows of some steps on the tape."""
+        """Emit a function that copies the rows of a range of steps to the tape."""
         e = Part(module, "record", [i64p, i64, f32p])
         b = e.b
         with e.loop(e.first, e.last) as step:
@@ -143,7 +142,7 @@ class GatedDelta(Kind):
         return e.finish()
 
     def _prepare(self, module: ir.Module) -> ir.Function:
-        """Convolution, lengths and gates of some steps."""
+        """Emit the convolution, query and key normalization, and gates for a range of steps."""
         e, d = Part(module, "prepare", [i64p, i64, f32p, f32p, f32p, f32p, f32p]), self.delta
         b, (prepared, taps, slopes, biases) = e.b, e.given[3:]
         with e.loop(e.first, e.last) as step:
@@ -167,7 +166,7 @@ class GatedDelta(Kind):
         return e.finish()
 
     def _scan(self, module: ir.Module) -> ir.Function:
-        """Some strips through all steps. What a row finds is written over the beginning of the row."""
+        """Emit the recurrence for a range of strips over all steps. A row's output overwrites the start of the row."""
         e, d = Part(module, "scan", [i64p, i64, f32p, f32p, i64]), self.delta
         b, (_, number, wide, prepared, steps) = e.b, e.given
         lanes = range(0, self._strip, LANES)
@@ -204,7 +203,7 @@ class GatedDelta(Kind):
         return e.at(e.b.inttoptr(first, f32p), e.b.mul(strip, by_strip), e.b.mul(e.worker, by_thread))
 
     def _finish(self, module: ir.Module) -> ir.Function:
-        """Norm what each head has found for some rows, and gate it."""
+        """Emit the per-head RMSNorm and output gate for a range of rows."""
         norm, size = rmsnorm(module, "head_norm", self.delta.value_dim, self.eps), i64(self.delta.value_dim)
         e = Part(module, "finish", [f32p, f32p])
         with e.loop(e.first, e.last) as r:
@@ -227,7 +226,7 @@ def _give_length(e: Emitter, vector: ir.Value, size: int, length: float) -> None
 
 
 def _softplus(e: Emitter, x: ir.Value) -> ir.Value:
-    """log(1 + exp(x)) of each lane, as max(x, 0) + 2 atanh(t / (2 + t)) with t = exp(-|x|).
+    """Compute log(1 + exp(x)) in each lane, as max(x, 0) + 2 atanh(t / (2 + t)) with t = exp(-|x|).
 
     That argument is at most 1/3, so eight terms of the series are exact in float32.
     """

@@ -1,7 +1,7 @@
-"""The draft head that a model brings along (multi-token prediction, as in DeepSeek-V3): one more layer of attention.
+"""A model's built-in draft head (multi-token prediction, as in DeepSeek-V3), which is one extra attention layer.
 
-Its row at position p takes token p and the target's hidden state of position p - 1, and guesses token p + 1.
-That is a function of the path again, so its keys and values lie in the slots that the target's do.
+Its row at position p takes token p and the target's hidden state at position p - 1, and predicts token p + 1.
+That depends only on the path, so its KV cache uses the same slot numbers as the target's.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ log = logging.getLogger("dsdp.models")
 
 
 class DraftHead:
-    """See `_guessing.ComputesGuesses`."""
+    """The multi-token prediction head of a `Llama`. Implements `_guessing.ComputesGuesses`."""
 
     def __init__(self, model: Llama, weights: Mapping[str, Matrix]) -> None:
-        """`weights`: those of the head. Raises UnsupportedModel."""
+        """`weights` are the head's tensors. Raises UnsupportedModel."""
         c = model.config
         assert c.stack is not None
         around, layer = (Tensors(weights, DRAFT_HEAD + name, c.stack.centred) for name in ("", "layers.0."))
@@ -44,7 +44,7 @@ class DraftHead:
         self.make_room()
 
     def make_room(self) -> None:
-        """As much as the model has now. Raises ModelError."""
+        """Allocate a KV cache that matches the model's current size. Raises ModelError."""
         model = self._model
         self._forward = Forward(self._blocks, model.slots + MAX_GUESSES, model.max_context, model.threads)
 
@@ -62,11 +62,11 @@ class DraftHead:
 
 
 def open_draft_head(name: str, model: Llama, weights: Mapping[str, Matrix]) -> DraftHead | None:
-    """Of the model called `name`, from its tensors that begin with `DRAFT_HEAD`. None: it has none that is of use."""
+    """Load the draft head of model `name` from its `DRAFT_HEAD` tensors. Returns None if it has no usable one."""
     if not weights:
         return None
     try:
         return DraftHead(model, weights)
     except UnsupportedModel as error:
-        log.warning("%s: its draft head is left out, which changes no text: %s", name, error)
+        log.warning("%s: ignoring its draft head, which does not affect the output: %s", name, error)
         return None

@@ -1,7 +1,7 @@
-"""What a kind of block is, and the frame that its kernel is emitted in.
+"""The interface for a kind of block, and the framework in which its kernel is emitted.
 
-A kernel takes two records of 64-bit words and a team. Its *own* record says where one block's weights and memory lie.
-The *common* one describes a forward. A kernel asks for words by name, and so decides what its records hold.
+A kernel takes two records of 64-bit words and a thread team. Its *own* record has the addresses of one block's weights
+and memory. The *common* record describes the forward pass. A kernel requests words by name, which defines the layout.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from dsdpmodels.own.team import share
 from ._tensors import Tensors
 
 Words = Mapping[str, int | np.ndarray]
-"""For a record. An array stands for its address."""
+"""Named values for a record. An array is stored as its address."""
 MATRIX = ("product", "weights", "bytes")
-"""The words of a matrix: the function that multiplies with its packing, where it lies, and its size."""
+"""The record words of a matrix: the matmul function for its packing, its address and its size in bytes."""
 KERNEL = ir.FunctionType(ir.VoidType(), [i64p, i64p, i64p])
 _GEMM = ir.FunctionType(ir.VoidType(), [*PRODUCT, i64p])
 
 
 class Rows(NamedTuple):
-    """Of one forward; the arrays are those of `ComputesRows.forward`."""
+    """The rows of one forward pass. The arrays are as in `ComputesRows.forward`."""
 
     route: Route
     positions: np.ndarray
@@ -43,60 +43,60 @@ class Rows(NamedTuple):
 
 
 class Size(NamedTuple):
-    """What memory is made for."""
+    """The dimensions for which a kind's memory is allocated."""
 
     blocks: int
-    """of one kind"""
+    """Number of blocks of this kind."""
     slots: int
     max_context: int
     threads: int
 
 
 class Memory:
-    """What all blocks of one kind keep between forwards. This one keeps nothing."""
+    """State that all blocks of one kind keep between forward passes. This base class keeps none."""
 
     def of_block(self, number: int) -> Words:
-        """For the own record of the kind's block with this number."""
+        """Return the words for the own record of this kind's block with index `number`."""
         return {}
 
     def of_forward(self, rows: Rows) -> Words:
-        """For the common record."""
+        """Return the words for the common record of a forward pass."""
         return {}
 
 
 @dataclass(frozen=True)
 class Kind(ABC):
-    """A kind of block with its sizes: all that a kernel is compiled for."""
+    """A type of block with its dimensions: everything that its kernel is specialized for."""
 
     hidden: int
     eps: float
     exact: ClassVar[tuple[str, ...]] = ()
-    """matrices that are not rounded to four bits: they are small, and decide much"""
+    """Matrices that are never quantized to four bits, because they are small and sensitive."""
 
     @property
     @abstractmethod
     def width(self) -> int:
-        """Floats of `Kernel.wide` that it needs for each row; a multiple of 16."""
+        """Floats per row needed in the work buffer `Kernel.wide`; a multiple of 16."""
 
     @abstractmethod
     def matrices(self, tensors: Tensors) -> Mapping[str, Sequence[Matrix]]:
-        """By name, the parts of each, which are packed one below the other. Reads nothing."""
+        """Return each matrix by name, as parts that are stacked vertically when packed. Reads no tensor data."""
 
     def vectors(self, tensors: Tensors) -> Mapping[str, np.ndarray]:
-        """By name, float32."""
+        """Return the block's float32 vectors by name."""
         return {}
 
     def memory(self, size: Size) -> Memory:
-        """Raises ModelError where there is no room."""
+        """Allocate this kind's state. Raises ModelError if it does not fit."""
         return Memory()
 
     @abstractmethod
     def emit(self, e: Kernel) -> None:
-        """Add to `e.x` what the block makes of `e.normed`."""
+        """Emit code that computes the block on `e.normed` and adds the result to `e.x`."""
 
 
 class Product(NamedTuple):
-    """Emits the products of some rows."""
+    """Emits matrix multiplications over a number of rows."""
 
     e: Emitter
     rows: ir.Value
@@ -112,11 +112,10 @@ class Product(NamedTuple):
         add: bool = False,
         expert: tuple[ir.Value, int] | None = None,
     ) -> None:
-        """`matrix`: its words; `shape`: [N, K]; `source`, `out`: the first row, and the floats from one to the next.
-        `expert`: which one, of how many that the matrix holds.
+        """Emit one multiplication. `matrix` points to its record words, and `shape` is [N, K].
 
-        Zeros are written behind the N columns, up to a multiple of 64. So of several results that lie side by side,
-        the left one has to come first.
+        `source` and `out` are (first row, row stride in floats). `expert` is (index, number of experts in the matrix).
+        The N output columns are zero-padded to a multiple of 64, so adjacent results must be computed left to right.
         """
         e, b = self.e, self.e.b
         gemm, weights, size = (b.load(e.at(matrix, word)) for word in range(len(MATRIX)))
@@ -128,7 +127,7 @@ class Product(NamedTuple):
 
 
 class Kernel(Emitter):
-    """Emits a block. The norm before it is emitted already."""
+    """Emitter for a block's kernel. The constructor emits the block's input norm."""
 
     def __init__(self, module: ir.Module, kind: Kind) -> None:
         super().__init__(module, "block", KERNEL.args, public=True)
@@ -142,19 +141,19 @@ class Kernel(Emitter):
         self.for_rows(norm_rows(module, rmsnorm(module, "rmsnorm", kind.hidden, kind.eps)), given, MANY)
 
     def own(self, name: str, kind: ir.Type = f32p) -> ir.Value:
-        """A word of the own record."""
+        """Load a word of the block's own record."""
         return self._word(self._place(self._own, self.own_names, name), kind)
 
     def common(self, name: str, kind: ir.Type = i64) -> ir.Value:
-        """A word of the common record."""
+        """Load a word of the common record."""
         return self._word(self._place(self._common, self.common_names, name), kind)
 
     def matrix(self, name: str) -> ir.Value:
-        """Where the words of a matrix begin."""
+        """Return the address of a matrix's first record word."""
         return [self._place(self._own, self.own_names, f"{name} {word}") for word in MATRIX][0]  # noqa: RUF015
 
     def for_rows(self, work: ir.Function, given: Sequence[ir.Value], least: int = 2) -> None:
-        """A `Part` for all rows. The team helps from `least` rows on."""
+        """Run a `Part` over all rows, in parallel if there are at least `least` rows."""
         share(self, self.team, work, given, self.rows, least)
 
     def _place(self, record: ir.Value, names: list[str], name: str) -> ir.Value:
@@ -167,7 +166,7 @@ class Kernel(Emitter):
 
 
 class Compiled(NamedTuple):
-    """A kind's kernel, which is called `block`, and the names of the words in its two records."""
+    """A kind's compiled kernel, named `block`, and the names of the words in its two records."""
 
     library: Library
     own: Sequence[str]
@@ -176,7 +175,7 @@ class Compiled(NamedTuple):
 
 @lru_cache(maxsize=32)
 def compile_kind(kind: Kind) -> Compiled:
-    """The code is shared, and holds no state."""
+    """Compile a kind's kernel. The code is stateless and shared between blocks."""
     e = Kernel(ir.Module("dsdp_block"), kind)
     kind.emit(e)
     e.finish()
@@ -184,6 +183,6 @@ def compile_kind(kind: Kind) -> Compiled:
 
 
 def record(names: Sequence[str], words: Words) -> np.ndarray:
-    """int64 [len(names)]. Whoever uses it has to keep the arrays among `words` alive."""
+    """Build a record, int64 [len(names)]. The caller must keep the arrays in `words` alive."""
     found = (words[name] for name in names)
     return np.array([word.ctypes.data if isinstance(word, np.ndarray) else word for word in found], np.int64)

@@ -1,8 +1,8 @@
-"""The MLP of a Llama as a block, and a mixture of such experts.
+"""The dense Llama MLP block, and the mixture-of-experts block.
 
-A mixture groups the rows of a forward by expert, so each expert's weights are read once. What an expert makes of a row
-does not depend on its other rows. A row then adds up its experts in the order of their scores; of equal scores the
-lower number comes first. So neither the other rows nor the threads change a bit.
+A mixture groups the rows of a forward pass by expert, so each expert's weights are read once. An expert's output for a
+row does not depend on its other rows. Each row then sums its experts' outputs in order of score, with ties going to the
+lower index. Results are therefore bit-identical for any batch and any number of threads.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from ._kind import Kernel, Kind, Product
 from ._tensors import Tensors
 
 EACH = 2
-"""With so many experts for each thread, threads take whole experts. With fewer, they share the columns of each."""
+"""Active experts per thread from which threads take whole experts. With fewer, they split each expert's columns."""
 
 
 def _between(inner: int) -> int:
-    """Floats of a row [gate | up]."""
+    """Return the stride in floats of an intermediate row [gate | up]."""
     return padded(2 * inner) + GROUP
 
 
@@ -48,7 +48,7 @@ def _mlp(
     add: bool = False,
     expert: tuple[ir.Value, int] | None = None,
 ) -> None:
-    """Emit down(silu(gate(x)) * up(x)). `sizes`: hidden and inner; `rows`: x, room for [gate | up], the result."""
+    """Emit down(silu(gate(x)) * up(x)). `sizes` is (hidden, inner); `rows` is (x, buffer for [gate | up], output)."""
     e, (hidden, inner), (source, between, out) = product.e, sizes, rows
     stride = _between(inner)
     for matrix, first in zip(matrices, (0, inner)):
@@ -78,20 +78,22 @@ class Dense(Kind):
 
 
 class _Wide(NamedTuple):
-    """Where the arrays of a mixture lie in `wide`. A *choice* is one expert for one row. Choices are numbered row by
-    row; their *places* are in the order of the experts.
+    """A mixture's arrays within the work buffer `wide`.
+
+    A *choice* is one expert selected for one row. Choices are numbered row by row; a choice's *place* is its index
+    after sorting by expert.
     """
 
     scores: ir.Value
-    """by row: those of the experts, and behind them that of the shared one"""
+    """By row: the router scores of the experts, then that of the shared expert."""
     weights: ir.Value
-    """by choice"""
+    """By choice: the routing weight."""
     places: ir.Value
-    """by choice, i64: first its expert, then its place"""
+    """By choice, i64: initially its expert, then its place."""
     sources: ir.Value
-    """by place, i64: its row"""
+    """By place, i64: the source row."""
     gathered: ir.Value
-    """by place: the row, then what the expert made of it"""
+    """By place: the input row, later overwritten by the expert's output."""
     between: ir.Value
     shared_between: ir.Value
     shared: ir.Value
@@ -109,7 +111,7 @@ class Mixture(Kind):
 
     @property
     def _widths(self) -> _Wide:
-        """Floats of each array, for each row."""
+        """Floats per row of each array."""
         x, small = self.experts, padded(2 * self.experts.chosen)
         routed = x.chosen * self.hidden, x.chosen * _between(x.inner)
         return _Wide(padded(x.count) + GROUP, small, small, small, *routed, _between(x.shared), self.hidden)
@@ -158,7 +160,7 @@ class Mixture(Kind):
         e.for_rows(self._add_up(e.module), given, MANY)
 
     def _choose(self, module: ir.Module) -> ir.Function:
-        """Some rows' experts, and their weights: the softmax of the scores, over the chosen ones or over all."""
+        """Emit top-k routing for a range of rows. Weights are a softmax over the chosen experts or over all."""
         e, x = Part(module, "choose", [f32p, f32p, i64p]), self.experts
         b = e.b
         with e.loop(e.first, e.last) as r:
@@ -185,8 +187,9 @@ class Mixture(Kind):
         return e.finish()
 
     def _group(self, e: Kernel, wide: _Wide) -> tuple[ir.Value, ir.Value]:
-        """Give each choice its place. Returns how many experts have rows, and three words for each of them: its number,
-        its first place, and its rows.
+        """Sort the choices by expert.
+
+        Returns the number of active experts, and a table with three words for each: index, first place and row count.
         """
         b, x = e.b, self.experts
         following, groups = (b.bitcast(e.entry.alloca(ir.ArrayType(i64, n * x.count)), i64p) for n in (1, 3))
@@ -216,7 +219,7 @@ class Mixture(Kind):
         return e.get(count), groups
 
     def _compute(self, module: ir.Module) -> ir.Function:
-        """Some experts, each with all its rows."""
+        """Emit a function that runs a range of experts, each on all its rows."""
         e, x = Part(module, "experts", [i64p, i64p, f32p, f32p, f32p, f32p, i64, i64p, i64p, i64p, i64p]), self.experts
         groups, sources, normed, gathered, between, scratch, scratch_floats, team, *matrices = e.given
         b, hidden = e.b, i64(self.hidden)
@@ -232,7 +235,7 @@ class Mixture(Kind):
         return e.finish()
 
     def _add_up(self, module: ir.Module) -> ir.Function:
-        """Add to some rows of the residual stream what their experts made."""
+        """Emit a function that adds the weighted expert outputs to a range of rows of the residual stream."""
         e, x = Part(module, "add_up", [f32p, f32p, f32p, i64p, f32p, f32p]), self.experts
         stream, scores, weights, places, made, shared = e.given
         b, hidden = e.b, i64(self.hidden)
@@ -254,7 +257,7 @@ class Mixture(Kind):
 
 
 def _best(e: Emitter, scores: ir.Value, count: int) -> ir.Value:
-    """The number of the first largest score. It is one of them even if they are no numbers."""
+    """Return the index of the first maximum score. The index is valid even if the scores are NaN."""
     b, best, top = e.b, e.var(i64(0)), e.var(f32(-math.inf))
     with e.loop(i64(0), i64(count)) as number:
         score = b.load(e.at(scores, number))

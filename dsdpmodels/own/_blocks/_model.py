@@ -1,4 +1,4 @@
-"""A model of blocks behind the interface of a `Llama`."""
+"""A model made of blocks, with the interface of `Llama`."""
 
 from __future__ import annotations
 
@@ -19,12 +19,14 @@ from ._kind import Rows
 from ._stack import Block, Forward, planned, quantising
 
 KERNEL_CLASS = "dsdp-blocks-1"
-"""Names the order of operations in the kinds of blocks, as `kernels.KERNEL_CLASS` does that of the products."""
+"""Identifies the blocks' operation order in the numeric profile, as `kernels.KERNEL_CLASS` does for the matmuls."""
 
 
 class StackModel(Llama):
-    """For a configuration with a `stack`. Where it has recurrent layers, a row between two pipeline stages ends in the
-    head's `Advice`, so that each stage has its marks where the head has them.
+    """The model for a configuration with a `stack` of blocks.
+
+    With recurrent layers, each row sent between pipeline stages ends with the first stage's `Advice`, so that all
+    stages checkpoint their states at the same positions.
     """
 
     more_kernels = (KERNEL_CLASS,)
@@ -35,7 +37,7 @@ class StackModel(Llama):
         assert c.stack is not None
         self.width += len(Advice._fields) * self.recurs
         self._final = self._final + np.float32(c.stack.centred)
-        # Of the whole model, whatever the part: they choose the form of the cache, and so the bits.
+        # Use the whole model's packings even for a part: they determine the cache dtype, and so the exact results.
         packings = {
             packing for blocks in layers for block in blocks for name, (packing, _) in block.matrices.items()
             if name not in block.exact
@@ -49,8 +51,10 @@ class StackModel(Llama):
         self._products = {}
 
     def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
-        """See `Llama`. There are recurrent states for as many sessions as the slots hold whole contexts, since a group
-        agrees on nothing else. A whole model may be given another `trail`.
+        """Allocate the cache; see `Llama`.
+
+        Recurrent states are kept for as many sessions as full contexts fit in `slots`, since pipeline stages agree on
+        nothing else. For an unsplit model, the caller may replace `trail`.
         """
         self.part, self.slots = part or self._held, slots
         self.max_context = min(max_context, self.config.max_positions)
@@ -68,7 +72,7 @@ class StackModel(Llama):
         return self.end(self._along(tokens, positions, slots, paths))
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
-        """See `Llama`; the rows have `width` numbers."""
+        """See `Llama`. Each returned row has `width` floats."""
         advice = None if self.trail is None else self.trail.advice
         rows = self._along(tokens, positions, slots, paths)
         return rows if self.trail is None else Advice.behind(rows, advice)
@@ -76,7 +80,7 @@ class StackModel(Llama):
     def through(
         self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, layers: int | None = None
     ) -> np.ndarray:
-        """See `Llama`; the rows have `width` numbers."""
+        """See `Llama`. Each row has `width` floats."""
         rows, told = np.split(given, [self.config.hidden], axis=1)
         if self.trail is not None:
             self.trail.advice = Advice.told(told, self.slots)
@@ -89,7 +93,7 @@ class StackModel(Llama):
     def _along(
         self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, layers: int | None = None
     ) -> np.ndarray:
-        """The residual stream behind the blocks, from tokens or from that before them."""
+        """Return the residual stream after the blocks. `given` is token ids, or the residual stream before them."""
         compute, rows = partial(self._through_blocks, layers and 2 * layers), (given, positions, slots, paths)
         return compute(Route(), *rows) if self.trail is None else self.trail.forward(compute, *rows)
 

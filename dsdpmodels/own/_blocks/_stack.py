@@ -1,4 +1,4 @@
-"""From a configuration to its blocks, and the forward through some of them."""
+"""Build a model's blocks from its configuration, and run a forward pass through a range of them."""
 
 from __future__ import annotations
 
@@ -33,32 +33,32 @@ from ._tensors import Tensors
 KINDS: Mapping[str, Callable[[LlamaConfig, bool], Kind]] = {
     ATTENTION: Attending.of, DELTA: GatedDelta.of, DENSE: Dense.of, EXPERTS: Mixture.of,
 }  # fmt: skip
-"""By the names in `Stack.layers`. The second argument: whether the KV cache holds bfloat16."""
+"""Block kind factories by their names in `Stack.layers`. The second argument: whether the KV cache holds bfloat16."""
 NORMS = ("input_layernorm.weight", "post_attention_layernorm.weight")
-"""Before each of a layer's two blocks."""
+"""The norm tensors that precede a layer's two blocks."""
 
 Packed = tuple[Packing, Sequence[Matrix]]
 
 
 @dataclass(frozen=True)
 class Planned:
-    """A block of which nothing has been read yet."""
+    """The loading plan for a block whose weights have not been read yet."""
 
     kind: str
     tensors: Tensors
     norm: str
     matrices: Mapping[str, Packed]
-    """in the order in which a forward reads them"""
+    """The matrices, in the order in which a forward pass reads them."""
     exact: Sequence[str]
 
 
 def quantising(version: int) -> Packing:
-    """For `:q4` in this packing version. Whether these families' norms reveal important channels is not known."""
+    """Return the `:q4` packing for a version. It uses no channel importance, which is untested for these families."""
     return FOUR if version == 1 else fitted()
 
 
 def plan_layer(c: LlamaConfig, tensors: Tensors, kinds: Sequence[str], q4: bool, version: int = 1) -> list[Planned]:
-    """The two blocks of a layer. `q4`: in four bits; else each matrix as it comes. Raises UnsupportedModel."""
+    """Plan a layer's two blocks. `q4` quantizes to four bits; otherwise precision is kept. Raises UnsupportedModel."""
     found = []
     for name, norm in zip(kinds, NORMS):
         kind, matrices = KINDS[name](c, False), {}
@@ -71,7 +71,7 @@ def plan_layer(c: LlamaConfig, tensors: Tensors, kinds: Sequence[str], q4: bool,
 
 
 def planned(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool, version: int = 1) -> list[list[Planned]]:
-    """`plan_layer` of each of a model's layers."""
+    """Return `plan_layer` for each of a model's layers."""
     assert c.stack is not None
     return [
         plan_layer(c, Tensors(weights, f"{LAYER}{number}.", c.stack.centred), kinds, q4, version)
@@ -80,12 +80,12 @@ def planned(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool, version: in
 
 
 def attending(c: LlamaConfig, part: range) -> int:
-    """How many of these layers have keys and values."""
+    """Return how many of these layers have a KV cache."""
     return len(part) if c.stack is None else sum(ATTENTION in c.stack.layers[layer] for layer in part)
 
 
 def session_size(c: LlamaConfig, part: range) -> int:
-    """Bytes that the recurrent states of one session take in these layers, at most."""
+    """Return the maximum bytes of one session's recurrent states in these layers."""
     if c.stack is None or c.stack.delta is None:
         return 0
     sizes, blocks = GatedDelta.of(c, False).sizes, sum(DELTA in c.stack.layers[layer] for layer in part)
@@ -97,7 +97,7 @@ class Block:
     """A block with its weights in memory."""
 
     def __init__(self, c: LlamaConfig, block: Planned, short: bool, place: Place) -> None:
-        """`short`: the KV cache holds bfloat16. Raises UnsupportedModel."""
+        """`short` means that the KV cache holds bfloat16. Raises UnsupportedModel."""
         self.kind = KINDS[block.kind](c, short)
         self.deepest = max(parts[0].shape[1] for _, parts in block.matrices.values())
         words: dict[str, int | np.ndarray] = {"norm": block.tensors.norm(block.norm, c.hidden)}
@@ -108,10 +108,10 @@ class Block:
 
 
 class Forward:
-    """Neighbouring blocks, with the memory that they keep. Not safe for concurrent calls."""
+    """Runs consecutive blocks and owns their state. Not safe for concurrent calls."""
 
     def __init__(self, blocks: Sequence[Block], slots: int, max_context: int, threads: int) -> None:
-        """Raises ModelError where there is no room for so many slots."""
+        """Raises ModelError if `slots` cache slots do not fit."""
         self._blocks, counts = blocks, Counter(block.kind for block in blocks)
         self._memories = {kind: kind.memory(Size(count, slots, max_context, threads)) for kind, count in counts.items()}
         self._compiled = {kind: compile_kind(kind) for kind in counts}
@@ -131,13 +131,13 @@ class Forward:
 
     @property
     def pool(self) -> Pool | None:
-        """Of keys and values; None: no block attends."""
+        """The KV cache pool, or None if there is no attention block."""
         return next((each.pool for each in self._memories.values() if isinstance(each, KeysAndValues)), None)
 
     def __call__(self, team: Team, given: np.ndarray, rows: Rows, blocks: int | None = None) -> np.ndarray:
-        """The residual stream behind the blocks from that before them: float32 [rows, hidden], both.
+        """Run the blocks on the residual stream. Input and output are float32 [rows, hidden].
 
-        `blocks`: only so many of them.
+        `blocks` limits the pass to that many leading blocks.
         """
         count = len(given)
         for array in (rows.positions, rows.slots, rows.paths):
@@ -160,7 +160,7 @@ class Forward:
 
 @cache
 def _in_turn() -> Callable[..., None]:
-    """`f(table, blocks, team)` calls each block's kernel. Between two calls from Python, helpers would fall asleep."""
+    """Return `f(table, blocks, team)`, which calls each kernel. Worker threads would sleep between Python calls."""
     e = Emitter(ir.Module("dsdp_blocks"), "in_turn", [i64p, i64, i64p], public=True)
     (table, blocks, team), b = e.fn.args, e.b
     with e.loop(i64(0), blocks) as block:
@@ -172,9 +172,9 @@ def _in_turn() -> Callable[..., None]:
 
 @cache
 def _product(bits: int) -> Callable[..., None]:
-    """Kept for good, since records have its address."""
+    """Return the matmul function for a bit width. Cached forever, since records hold its address."""
     return compile_product(bits).function(f"team_gemm_i{bits}")
 
 
 def _address(function: Callable[..., None]) -> int:
-    return ctypes.cast(function, ctypes.c_void_p).value or 0  # type: ignore[arg-type]  # it is a function of ctypes
+    return ctypes.cast(function, ctypes.c_void_p).value or 0  # type: ignore[arg-type]  # it is a ctypes function

@@ -1,4 +1,4 @@
-"""Where recurrent states lie during a forward: a `Route` of the trail as the table of steps that a kernel follows."""
+"""Assign memory to recurrent states for a forward pass: convert a `_trail.Route` to the kernel's table of steps."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from dsdpmodels.own.jit import aligned
 from ._kind import Memory, Rows, Size, Words
 
 BEFORE, AFTER, ROW, TAPED = 0, 3, 6, 7
-"""The words of a step: two `Place`s, its row or -1, and from `TAPED` on the addresses of its window."""
+"""Word offsets in a step: two `Place`s, its row or -1, and from `TAPED` on the addresses of its convolution window."""
 ALL = "all blocks"
-"""Marks and tape have one entry, where they could have one for each layer."""
+"""The single key under which checkpoints and the tape store all layers together, instead of one entry per layer."""
 
 
 class Sizes(NamedTuple):
-    """Of one block, in floats."""
+    """Dimensions of one recurrent block."""
 
     strips: int
-    """of a state, each of which goes through the steps by itself"""
+    """Column strips per state. Each runs through the steps independently, and has `strip` floats."""
     strip: int
     taped: int
-    """a row on the tape"""
+    """Floats in a row on the tape."""
     taps: int
-    """rows of a step's window, which ends with its own"""
+    """Rows in a step's convolution window, which ends with the step's own row."""
 
 
 class Place(NamedTuple):
-    """Of a state. A mark has all strips. On the way only one of them is there at a time, for each thread."""
+    """A state's address and strides. A checkpoint has all strips; a temporary state has one at a time per thread."""
 
     address: int
     by_strip: int
@@ -42,13 +42,13 @@ Window = tuple[np.ndarray, ...]
 
 
 class States(Memory):
-    """The states of all blocks of a recurrent kind. What it keeps is in the marks and on the tape of the trail."""
+    """The states of all blocks of a recurrent kind. Persistent data lives in the `Trail`'s checkpoints and tape."""
 
     def __init__(self, sizes: Sizes, size: Size) -> None:
         self._sizes, self._blocks, self._threads = sizes, size.blocks, size.threads
         self._zeros = np.zeros(max(sizes.strip, size.blocks * sizes.taped), np.float32)
         self._empty: tuple[Place, Window] = Place(self._zeros.ctypes.data, 0, 0), (self._zeros,) * (sizes.taps - 1)
-        # Each round gives up a mark and makes one. New memory for it would have to be cleared by the system first.
+        # Each round drops one checkpoint and creates one. Reusing it saves the OS from zeroing new memory.
         self._spare: deque[np.ndarray] = deque(maxlen=1)
         self._on_the_way = self._prepared = np.empty(0, np.float32)
 
@@ -67,11 +67,11 @@ class States(Memory):
         for slot, parent, row, taken in route.steps:
             if row is not None:
                 taken[ALL] = np.empty((self._blocks, sizes.taped), np.float32)
-            # A state is missing only where a head builds on slots that it has overwritten. No row is right then.
+            # A state is missing only if the first stage builds on slots that it overwrote. No row is valid then.
             before, window = known.get(parent, self._empty)
             window = (*window, taken[ALL])
             if last_child[parent] == slot and before.by_thread:
-                free.append(before)  # so a chain stays in one place
+                free.append(before)  # so that a chain reuses one buffer
             if slot in route.marks:
                 route.marks[slot].states[ALL] = (state := self._new_mark()), window[1:]
             after = self._place(state) if slot in route.marks else free.pop() if slot in last_child else free[-1]

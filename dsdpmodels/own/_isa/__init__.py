@@ -1,7 +1,7 @@
-"""The instruction sets that matrix products are made of.
+"""Instruction set backends for the matrix multiplication kernels.
 
-`matrix16`, `matrix8` and `quantised` each describe one product. They leave to an `InstructionSet` only the sums of
-integers within a block. Those are exact, so every processor gives the same bits.
+`matrix16`, `matrix8` and `quantised` each define one kernel, and delegate only the integer sums within a block to an
+`InstructionSet`. Those sums are exact, so results are bit-identical on every processor.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ._x86 import X86, x86
 
 
 def instruction_set(cpu: str | None, features: str | None) -> InstructionSet:
-    """The best for a processor of this machine's architecture, by LLVM's name and features; None: this machine's."""
+    """Return the best backend for a CPU of this architecture, by LLVM's name and features (None: this machine's)."""
     cpu, features = host_cpu() if cpu is None else cpu, host_features() if features is None else features
     return arm(cpu, features) if llvm.get_process_triple().startswith(("aarch64", "arm64")) else x86(features)
 

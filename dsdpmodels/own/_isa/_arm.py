@@ -1,6 +1,6 @@
-"""ARM64: NEON, which all have, the dot products of a Raspberry Pi 5 and of Apple's M1, and i8mm.
+"""ARM64 backends: baseline NEON, the dot product extension (Raspberry Pi 5, Apple M1), and i8mm.
 
-A register has four words, so a panel takes two: its *sides*.
+A register holds four 32-bit words, so an eight-column panel needs two registers, called its *sides*.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SIDES = (0, 1)
 
 
 class Neon(InstructionSet):
-    """Widening multiply-adds by one element."""
+    """Baseline NEON, using widening multiply-add by element."""
 
     turn = 4
 
@@ -35,7 +35,7 @@ class Neon(InstructionSet):
 
 
 class _WordSums:
-    """`add` is called for four neighbouring words in a row, which one register holds."""
+    """NEON accumulator. `add` must be called for four consecutive words in turn, since one register holds them."""
 
     def __init__(self, e: Emitter, rows: int, panels: int) -> None:
         self._e, self._sums = e, [[[e.var(ZERO) for _ in SIDES] for _ in range(panels)] for _ in range(rows)]
@@ -47,7 +47,7 @@ class _WordSums:
         eights = [e.load8(e.at(place, -word), i16x8) for place in values]
         for panel, vector in enumerate(weights):
             for k in (0, 1):
-                columns = e.lanes(range(k, 2 * LANES, 2), b.bitcast(vector, i16x16))  # which becomes `ld2`
+                columns = e.lanes(range(k, 2 * LANES, 2), b.bitcast(vector, i16x16))  # compiles to `ld2`
                 for sums, eight in zip(self._sums, eights):
                     for side, cell in enumerate(sums[panel]):
                         factors = e.lanes(range(4 * side, 4 * side + 4), columns), e.lanes([2 * word + k] * 4, eight)
@@ -58,13 +58,13 @@ class _WordSums:
 
 
 class DotProduct(Neon):
-    """`sdot` adds four products of signed bytes to each word."""
+    """The dot product extension: `sdot` adds four products of signed bytes to each word."""
 
     unsigned = False
-    """whether it has `usdot` too"""
+    """Whether `usdot` is available too."""
 
     def keep_values(self, e: Emitter, values: ir.Value, row: ir.Value, number: int) -> None:
-        """High bytes first, then the low ones. Where those have to be signed, they are 128 too small."""
+        """Store the high bytes, then the low bytes. Without `usdot`, the low bytes are signed, offset by -128."""
         b = e.b
         e.store8(b.trunc(b.ashr(values, i16x8([8] * LANES)), i8x8), e.at(row, 2 * number))
         e.store8(b.xor(b.trunc(values, i8x8), i8x8([0 if self.unsigned else -128] * LANES)), e.at(row, 2 * number + 8))
@@ -117,7 +117,7 @@ class DotProduct(Neon):
 
 
 class MatrixMultiply(DotProduct):
-    """i8mm: `smmla` multiplies two rows by two columns, eight k deep."""
+    """The i8mm extension: `smmla` multiplies two rows by two columns, eight k deep."""
 
     unsigned = True
 
@@ -126,14 +126,14 @@ class MatrixMultiply(DotProduct):
 
         @cache
         def columns(panel: int, first: int) -> list[ir.Value]:
-            """Two of them. Of sixteen k, the low halves of their bytes have a row's even words, the high the odd."""
+            """Load two columns. Per 16 k, their low nibbles match a row's even words and the high nibbles the odd."""
             words, one, other = _vectors(e, panels[panel], first // 4), first % 4, first % 4 + 1
             zipped = [e.lanes([one, one + 4, other, other + 4], *words[at : at + 2]) for at in (0, 2)]
             return [half for word in zipped for half in _unpacked(e, word)]
 
         @cache
         def pair(first: int, panel: int) -> ir.Value:
-            """Of two rows: for each two columns, those of the one and those of the other."""
+            """Return the sums for two rows, as a 2x2 block (row by row) for each pair of columns."""
             sixteens = [[e.load8(e.at(row, at), i32x4) for row in rows[first : first + 2]] for at in (0, 4)]
             values, found = [e.lanes(range(odd, 8, 2), *both) for both in sixteens for odd in (0, 1)], [ZERO] * 4
             for at in range(4):
@@ -151,7 +151,7 @@ class MatrixMultiply(DotProduct):
 
 
 def arm(cpu: str, features: str) -> Neon:
-    """By LLVM's name and list of features."""
+    """Return the best ARM backend for LLVM's CPU name and feature list."""
     if _has("usdot", "zext", cpu, features):
         return MatrixMultiply()
     return DotProduct() if _has("sdot", "sext", cpu, features) else Neon()
@@ -159,7 +159,7 @@ def arm(cpu: str, features: str) -> Neon:
 
 @cache
 def _has(instruction: str, extension: str, cpu: str, features: str) -> bool:
-    """Whether LLVM takes it for a dot product. It lists few features on ARM, and knows the rest by the name."""
+    """Return whether LLVM emits `instruction` for a dot product. On ARM, it infers most features from the CPU name."""
     module = llvm.parse_assembly(f"""
         declare i32 @llvm.vector.reduce.add.v16i32(<16 x i32>)
         define i32 @dot(<16 x i8> %x, <16 x i8> %y) {{
@@ -180,7 +180,7 @@ def _dot(e: Emitter, name: str, sums: ir.Value, x: ir.Value, y: ir.Value) -> ir.
 
 
 def _word(e: Emitter, row: ir.Value, number: int) -> ir.Value:
-    """A word of a row, four times. Instructions take that as an element of a register, for nothing."""
+    """Broadcast one word of a row to four lanes. This is free, since instructions take it as a register element."""
     return e.lanes([number % 4] * 4, e.load8(e.at(row, number - number % 4), i32x4))
 
 

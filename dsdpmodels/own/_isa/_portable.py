@@ -1,4 +1,4 @@
-"""Integer sums in terms that any processor has. An instruction set overrides those that it can do better."""
+"""Portable integer dot products for the matmul kernels. Each instruction set overrides those it can do faster."""
 
 from __future__ import annotations
 
@@ -15,55 +15,55 @@ from dsdpmodels.own.products import Products, WordSums, i8, i16x16
 i8x16 = ir.VectorType(i8, 16)
 LOW_HALVES = 0x0F0F0F0F
 VECTORS = 4
-"""Of a panel's block of 32 k in four bits."""
+"""Vectors in a panel's block of 32 k, with four-bit weights."""
 LINES = 4
-"""Cache lines of the same in eight bits."""
+"""Cache lines in a panel's block of 32 k, with eight-bit weights."""
 
 Places = Sequence[ir.Value]
-"""Pointers to words: where a block begins in each panel, or in each rounded row."""
+"""Word pointers to the start of a block in each panel, or in each quantized row."""
 Sums = Callable[[int, int], ir.Value]
-"""By row and panel: what a block's products come to in each column, as float32."""
+"""Maps (row, panel) to the block's dot product for each column, as float32."""
 
 
 class Accumulator(Protocol):
-    """As `WordSums`."""
+    """The interface of `WordSums`."""
 
     def add(self, weights: Sequence[ir.Value], values: Sequence[ir.Value]) -> None: ...
     def floats(self, row: int, panel: int) -> ir.Value: ...
 
 
 class InstructionSet:
-    """Layouts are those of the three products' modules."""
+    """The portable backend and base class. Data layouts are defined in `matrix16`, `matrix8` and `quantised`."""
 
     turn = 2
-    """Vectors of a panel that a turn of the sixteen-bit loop takes: 2 or 4."""
+    """Vectors of a panel per iteration of the 16-bit loop: 2 or 4."""
 
     def tallest(self, bits: int) -> int:
-        """The most rows of a tile, for weights of so many bits."""
+        """Return the maximum rows of a tile, for weights of this bit width."""
         return TILE_ROWS
 
     def streams(self) -> int:
-        """How many panels of three to six bits one or two rows read side by side: see `Kind.streams`."""
+        """Return how many 3- to 6-bit panels a batch of one or two rows reads in parallel; see `Kind.streams`."""
         return 1
 
     def joined(self, panels: int) -> int:
-        """How many of a tile's panels `nibble_sums` has in one vector."""
+        """Return how many of a tile's panels `nibble_sums` combines in one vector."""
         return 1
 
     def halves(self, e: Emitter, pointer: ir.Value) -> ir.Value:
-        """Eight finite half-precision numbers, as float32."""
+        """Load eight finite float16 values as float32."""
         return self._products(e).halves(pointer)
 
     def word_sums(self, e: Emitter, rows: int, panels: int) -> Accumulator:
-        """Sixteen-bit weights and values."""
+        """Return an accumulator for 16-bit weights and 16-bit activations."""
         return WordSums(e, self._products(e), rows, panels, avx512=False)
 
     def keep_values(self, e: Emitter, values: ir.Value, row: ir.Value, number: int) -> None:
-        """Store i16x8, the eight values with this number in a row's block, as `byte_sums` wants them."""
+        """Store i16x8, the `number`-th eight activations of a row's block, in the layout that `byte_sums` reads."""
         e.store8(values, e.at(row, number * LANES // 2))
 
     def byte_sums(self, e: Emitter, panels: Places, rows: Places, fetch: Callable[[], None]) -> Sums:
-        """Eight-bit weights, sixteen-bit values. `fetch` is to run once for each of the `LINES`."""
+        """Emit a block's sums for 8-bit weights and 16-bit activations. `fetch` must run once for each of `LINES`."""
         b, whole = e.b, self.word_sums(e, len(rows), len(panels))
         with e.loop(i64(0), i64(4 * LINES), 4) as j:
             fetch()
@@ -74,14 +74,14 @@ class InstructionSet:
         return whole.floats
 
     def nibble_record(self, words: int) -> int:
-        """The words that a rounded row's block of so many has after `arrange`."""
+        """Return the size in words, after `arrange`, of a quantized row's block of `words` words."""
         return words
 
     def arrange(self, e: Emitter, record: ir.Value) -> None:
-        """Rewrite a block of a row that was rounded for four-bit weights, as `assembled` wants it."""
+        """Rewrite a block of a row that was quantized for four-bit weights into the layout that `assembled` reads."""
 
     def nibble_sums(self, e: Emitter, panels: Places, rows: Places) -> Sums:
-        """Four-bit weights, eight-bit values."""
+        """Emit a block's sums for 4-bit weights and 8-bit activations."""
         b, products = e.b, self._products(e)
         sums = [[e.var(ir.Constant(i16x16, None)) for _ in panels] for _ in rows]
         for weights, at in nibbles(e, panels, unrolled=len(rows) * len(panels) <= 2):
@@ -92,15 +92,15 @@ class InstructionSet:
         return lambda row, panel: e.floats(products.added(e.get(sums[row][panel])))
 
     def small_sums(self, e: Emitter, weights: Sequence[ir.Value], row: ir.Value, largest: int) -> ir.Value:
-        """i32x8: four vectors of weights, bytes from 0 to `largest`, times the four words of bytes at `row`."""
+        """Return i32x8: four vectors of byte weights (0 to `largest`) times the four words of bytes at `row`."""
         b, products = e.b, self._products(e)
         pairs = [products.of_bytes(q, e.splat(b.load(e.at(row, at)))) for at, q in enumerate(weights)]
-        fitting = 32767 // (2 * 127 * largest)  # so many of them add up within sixteen bits
+        fitting = 32767 // (2 * 127 * largest)  # this many can be added without overflowing 16 bits
         sums = [products.added(reduce(b.add, pairs[at : at + fitting])) for at in range(0, len(pairs), fitting)]
         return reduce(b.add, sums)
 
     def assembled(self, rows: int, panels: int) -> Callable[[Emitter, Places, Places, ir.Value], None] | None:
-        """What takes the place of a whole four-bit block of such a tile, floats too: (e, panels, rows, its totals)."""
+        """Return a hand-scheduled emitter (e, panels, rows, totals) for a whole 4-bit block with scaling, or None."""
         return None
 
     def _products(self, e: Emitter) -> Products:
@@ -108,9 +108,9 @@ class InstructionSet:
 
 
 def nibbles(e: Emitter, panels: Places, unrolled: bool, joined: int = 1) -> Iterator[tuple[list[ir.Value], ir.Value]]:
-    """Four k at a time: the weights of every `joined` panels, a byte each, and the word of a row that has these k.
+    """Yield, four k at a time, the unpacked byte weights of every `joined` panels and the row's word index for those k.
 
-    Unrolled they take less time, but LLVM mixes many rows' steps where it may reorder sums, and runs out of registers.
+    Unrolling is faster, but where LLVM may reorder sums it interleaves many rows' steps and runs out of registers.
     """
     b = e.b
 

@@ -1,7 +1,7 @@
-"""WebAssembly with SIMD, for four-bit weights. Its integer sums are exact, but its floats are not the native bits.
+"""The WebAssembly SIMD backend, for 4-bit weights. Integer sums are exact, but floats differ from the native results.
 
-A register has four words, so a panel takes two: its *sides*. A browser on x86 has fifteen registers, and leaves
-instructions in their order. So a tile takes one panel at a time, in an order that LLVM is not allowed to change.
+A register holds four words, so a panel needs two, called its *sides*. A browser on x86 has fifteen registers and does
+not reorder instructions. So a tile processes one panel at a time, in an order that LLVM is not allowed to change.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from ._portable import LOW_HALVES, VECTORS, InstructionSet, Places, i8x16
 SIDE, SIDES = 4, (0, 1)
 i32x4, f32x4 = ir.VectorType(i32, SIDE), ir.VectorType(f32, SIDE)
 VALUES, FLOATS = 2 * VECTORS, 2
-"""Words of a rounded row's block: its values, four k each; then its scale and its sum."""
+"""Words in a quantized row's block: the activations, four k per word; then the block's scale and sum."""
 
 
 @dataclass(frozen=True, slots=True)
 class WebAssembly(InstructionSet):
-    """Relaxed SIMD multiplies bytes. Without it, weights and values are widened to sixteen bits."""
+    """With relaxed SIMD, bytes are multiplied directly. Without it, weights and activations are widened to 16 bits."""
 
     relaxed: bool
 
@@ -33,9 +33,9 @@ class WebAssembly(InstructionSet):
         return SIDE * (words if self.relaxed else words + VALUES)
 
     def arrange(self, e: Emitter, record: ir.Value) -> None:
-        """A whole vector for each word, floats first: V8 spends an instruction more on a load that spreads a word.
+        """Broadcast each word to a whole vector, floats first, because a splat load costs V8 an extra instruction.
 
-        Widened, a word of values makes two vectors: its even k, then its odd ones.
+        When widened, a word of activations becomes two vectors: its even k, then its odd k.
         """
         b = e.b
         *values, scale, total = (e.splat(b.load(e.at(record, word)), SIDE) for word in range(VALUES + FLOATS))
@@ -50,9 +50,9 @@ class WebAssembly(InstructionSet):
 
     def _block(self, e: Emitter, panels: Places, rows: Places, totals: ir.Value) -> None:
         b = e.b
-        # A browser optimises a function once it is hot, and finds registers best in a small one.
+        # A browser optimizes a function once it is hot, and allocates registers best in a small one.
         e.fn.attributes.add("noinline")
-        # Of addresses that it can see through, LLVM counts each by itself, and no load has a constant offset.
+        # Hide the addresses from LLVM, which would otherwise compute each separately and not use constant offsets.
         first, record = opaque(b, rows[0]), self.nibble_record(VALUES + FLOATS)
         rows = [e.at(first, r * record) for r in range(len(rows))]
         for p, panel in enumerate(opaque(b, panel) for panel in panels):
@@ -68,10 +68,10 @@ class WebAssembly(InstructionSet):
                     e.store8(e.fma(sums[r, side], b.fmul(steps[side], scale), total), cell)
 
     def _sums(self, e: Emitter, panel: ir.Value, rows: Places) -> dict[tuple[int, int], ir.Value]:
-        """What a block's products come to, by row and side, as float32."""
+        """Return a block's dot products by (row, side), as float32."""
         b, vector = e.b, FLOATS
         sums: dict[tuple[int, int], ir.Value] = {}
-        for j in range(1, VECTORS + 1):  # behind the panel's scales
+        for j in range(1, VECTORS + 1):  # after the panel's scales
             words = [e.load8(e.at(panel, j * LANES + side * SIDE), i32x4) for side in SIDES]
             for weights in zip(*(self._unpacked(e, word) for word in words)):
                 for r, row in enumerate(rows):
@@ -84,7 +84,7 @@ class WebAssembly(InstructionSet):
         return {at: _now(b, e.floats(whole)) for at, whole in wide.items()}
 
     def _unpacked(self, e: Emitter, word: ir.Value) -> list[ir.Value]:
-        """A side's weights of eight k, in the order of the vectors that `arrange` makes of these k."""
+        """Unpack a side's weights for eight k, in the order of the vectors that `arrange` produces."""
         b = e.b
         if self.relaxed:
             mask = opaque(e.entry, i32x4([LOW_HALVES] * SIDE))
@@ -94,7 +94,7 @@ class WebAssembly(InstructionSet):
         return [*(b.and_(shifted, mask) for shifted in lower), highest]
 
     def _times(self, e: Emitter, weights: ir.Value, values: ir.Value) -> ir.Value:
-        """i16x8, two neighbours for each column."""
+        """Return i16x8 products, with two adjacent lanes for each column."""
         if not self.relaxed:
             return e.b.mul(weights, values)
         factors = (e.b.bitcast(vector, i8x16) for vector in (values, weights))  # the second must be below 128
@@ -102,10 +102,10 @@ class WebAssembly(InstructionSet):
 
 
 def with_short_scales(panels: np.ndarray) -> np.ndarray:
-    """Rewrite what `quantised.pack_q4` made, in place, as these kernels read it: they have no half precision.
+    """Convert the scales of `quantised.pack_q4` in place for these kernels, since WebAssembly has no float16.
 
-    A column's d and m share a word. Its low half is m as bfloat16, and the whole word as float32 is as near to d as it
-    can be then. That moves a weight by about a tenth of what four bits have moved it already.
+    A column's scale d and offset m share a word. Its low half is m as bfloat16, and the high half is chosen so that the
+    whole word, read as float32, is closest to d. This adds about a tenth of the four-bit quantization error.
     """
     steps, lows = np.split(panels[:, :, 0].view(np.float16).astype(np.float32), 2, axis=-1)
     low = bf16_bits(lows).astype(np.int32)
@@ -115,6 +115,6 @@ def with_short_scales(panels: np.ndarray) -> np.ndarray:
 
 
 def _now(b: ir.IRBuilder, value: ir.Value) -> ir.Value:
-    """The same value, computed before any load that follows. It costs no instruction."""
+    """Return the value unchanged, but force it to be computed before any later load. Emits no instruction."""
     kind = ir.FunctionType(value.type, [value.type])
     return b.call(ir.InlineAsm(kind, "", "=r,0,~{memory}", side_effect=True), [value])

@@ -1,7 +1,7 @@
-"""x86: AVX2, AVX-512 and VNNI.
+"""x86 backends: AVX2, AVX-512 and VNNI.
 
-Eight-bit weights stay widened to sixteen. Their values have sixteen bits, so `vpdpbusd` would be needed twice for four
-k, as `vpdpwssd` is, which LLVM chooses by itself.
+Eight-bit weights are widened to 16 bits even with VNNI. Their activations have 16 bits, so four k would need two
+`vpdpbusd` instructions, no fewer than with `vpdpwssd`, which LLVM selects automatically.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from dsdpmodels.own.products import Products, WordSums, has, i8, i16x32
 from ._portable import LOW_HALVES, VECTORS, Accumulator, InstructionSet, Places, Sums, nibbles
 
 TALL = 6
-"""Rows of a four-bit tile in sixteen registers: 12 sums, two panels' weights, a row's values, and one more."""
+"""Rows of a four-bit tile that fit 16 registers: 12 sums, two panels' weights, a row's activations, one temporary."""
 ONES = 0x00010001
 SCALES = 32
-"""Bytes of a row's block before its scale and its sum."""
+"""Byte offset of the scale and sum in a quantized row's block."""
 
 
 @dataclass(frozen=True, slots=True)
 class X86(InstructionSet):
-    """With these extensions."""
+    """The x86 backend for a given set of extensions."""
 
     avx2: bool = False
     f16c: bool = False
@@ -85,28 +85,27 @@ class X86(InstructionSet):
 
 
 def x86(features: str) -> X86:
-    """By LLVM's list of features."""
+    """Return the x86 backend for LLVM's feature list."""
     avx512 = has("avx512bw", features)
     vnni = has("avx512vnni", features) and has("avx512vl", features) if avx512 else has("avxvnni", features)
     return X86(has("avx2", features), has("f16c", features), has("fma", features), avx512, vnni)
 
 
 def _dot(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value) -> ir.Value:
-    """VNNI adds four products of bytes to each lane."""
+    """Emit VNNI's `vpdpbusd`, which adds four byte products to each lane."""
     return e.call(f"llvm.x86.avx512.vpdpbusd.{32 * sums.type.count}", sums.type, sums, weights, values)
 
 
 def _pairs(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value) -> ir.Value:
-    """AVX-512 without it adds two of them to each half of a lane."""
+    """Emit the AVX-512 fallback without VNNI, which adds two byte products to each 16-bit half of a lane."""
     factors = (e.b.bitcast(each, ir.VectorType(i8, 64)) for each in (weights, values))
     return e.b.add(sums, e.call("llvm.x86.avx512.pmaddubs.w.512", sums.type, *factors))
 
 
 def _assembled_block(e: Emitter, panels: Places, rows: Places, total: ir.Value) -> None:
-    """A block of `quantised.Nibbles`, bit for bit, with AVX2, F16C and FMA.
+    """Emit a block of `quantised.Nibbles` as inline assembly with AVX2, F16C and FMA. The result is bit-identical.
 
-    LLVM finds no registers for more than a few rows, and waits for the stack. Here `total` is in memory, and nothing
-    else is.
+    With more than a few rows, LLVM's own code spills registers to the stack. Here only `total` is kept in memory.
     """
     constants = e.module.globals.get("nibbles")
     if constants is None:
@@ -122,8 +121,9 @@ def _assembled_block(e: Emitter, panels: Places, rows: Places, total: ir.Value) 
 
 
 def _assembled(rows: int) -> Iterator[str]:
-    """$0: the rows' blocks; $1 and $2: the panels' blocks; $3: totals; $4: constants. Each cell, a row times a panel,
-    has its sum in the register of its number.
+    """Yield the assembly lines. Each (row, panel) cell accumulates in the register with its index.
+
+    Operands: $0 is the rows' blocks, $1 and $2 the panels' blocks, $3 the totals and $4 the constants.
     """
     cells, record = 2 * rows, SCALES + 8
     q, value, product = (cells, cells + 1), cells + 2, cells + 3
