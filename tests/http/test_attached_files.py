@@ -22,11 +22,11 @@ def test_a_text_is_the_same_however_it_was_saved(encoding: str) -> None:
 @pytest.mark.parametrize(
     ("data", "why"),
     [
-        (b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", "no text file"),
-        (b"%PDF-1.4\n1 0 obj\n", "no text file"),
-        (b"PK\x03\x04\x14\0\x06\0", "no text file"),
-        (gzip.compress(b"text", mtime=0), "no text file"),
-        (bytes(8), "no text file"),
+        (b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", "not a text file"),
+        (b"%PDF-1.4\n1 0 obj\n", "not a text file"),
+        (b"PK\x03\x04\x14\0\x06\0", "not a text file"),
+        (gzip.compress(b"text", mtime=0), "not a text file"),
+        (bytes(8), "not a text file"),
         ("a\nGrüße".encode() + b"\xfc", "not UTF-8: byte 0xfc in line 2 after 'Grüße'. Save it as UTF-8"),
         ("Say: Привет".encode("cp1251"), "not UTF-8"),
         ("Dzień dobry, proszę o pomoc. Był mały.".encode("cp1250"), "not UTF-8"),

@@ -99,7 +99,7 @@ async def test_a_browser_reads_the_code_and_drafts(tmp_path: Path, chromium: Bro
         await phone.sees("a draft model of 1 MB")
         assert "ticket" not in await phone.js("location.href")
         assert not here.node.guests.links and await phone.js(KEPT) == []
-        await phone.click("Fetch and draft")
+        await phone.click("Download and draft")
         await phone.sees(DRAFTS)
         await phone.ask("hello", 16, temperature=0.8, seed=5)
         text, mine = await phone.answer()
@@ -128,8 +128,8 @@ async def test_a_tab_stays_away_while_it_is_too_slow(
     async with visit(tmp_path, chromium) as here:
         phone = here.person
         await here.scan()
-        await phone.click("Fetch and draft")
-        await phone.sees("It takes 60000 ms for a token, and the server 1000 ms")
+        await phone.click("Download and draft")
+        await phone.sees("It takes 60000 ms per token, and the server 1000 ms")
         assert not here.node.guests.links
         await phone.sees(DRAFTS)
         target_ms[0] = 2.0
@@ -148,7 +148,7 @@ async def test_pieces_of_other_models_go_and_damaged_ones_are_replaced(
     async with visit(tmp_path, chromium) as here:
         phone, store = here.person, "import('/page/draft-store.js')"
         await here.scan()
-        await phone.click("Fetch and draft")
+        await phone.click("Download and draft")
         await phone.sees(DRAFTS)
         (piece,) = await phone.js(KEPT)
         for digest in ("0", piece[0], "g"):
@@ -160,7 +160,7 @@ async def test_pieces_of_other_models_go_and_damaged_ones_are_replaced(
         # What was agreed to is one model, of one size.
         await phone.js("localStorage.setItem('dsdp.drafting', '0')")
         await phone.open(f"http://{here.node.address}")
-        await phone.sees("Fetch and draft")
+        await phone.sees("Download and draft")
 
 
 @pytest.mark.slow
@@ -169,7 +169,7 @@ async def test_without_a_draft_model_a_guest_chats(tmp_path: Path, chromium: Bro
     async with visit(tmp_path, chromium, tiny=False) as here:
         await here.scan()
         await here.person.sees("No draft model for this model")
-        assert "only chats" in (text := await here.person.text()) and "Fetch" not in text
+        assert "is not drafting" in (text := await here.person.text()) and "Download" not in text
         await here.person.ask("Count.", 8)
         assert (await here.person.answer())[0]
 
@@ -198,11 +198,11 @@ async def test_a_code_expires_and_needs_the_key(
         monkeypatch.setattr(_reception, "VALID_SECONDS", 0)
         await here.person.click("Close")
         await here.person.click("Add a phone")
-        await here.person.sees("This code has expired")
+        await here.person.sees("This QR code has expired")
         monkeypatch.undo()
-        await here.person.click("New code")
+        await here.person.click("New QR code")
         await here.person.sees("Scan this")
         await here.person.js("sessionStorage.clear()")
         await here.person.open(here.side.address)
         await here.person.click("Add a phone")
-        await here.person.sees("key and all")
+        await here.person.sees("needs the admin key")

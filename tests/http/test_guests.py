@@ -190,7 +190,7 @@ def test_tickets_run_out_and_the_book_has_its_bounds(tmp_path: Path, monkeypatch
 @pytest.mark.parametrize("text", ["", "[]", '{"guests": 1}', '{"guests": [{"id": "x", "name": "", "since": 1}]}'])
 def test_a_broken_list_of_guests_is_named_and_kept(tmp_path: Path, text: str) -> None:
     (tmp_path / _book.FILE).write_text(text)
-    with pytest.raises(ConfigError, match=f"{_book.FILE} is no list of guests.*remove it"):
+    with pytest.raises(ConfigError, match=f"{_book.FILE} is not a valid guest list.*delete it"):
         _book.Book(tmp_path)
 
 
@@ -248,7 +248,7 @@ async def test_where_the_code_leads(town: Town, advertised: tuple[str, ...], rol
 
 @pytest.mark.parametrize("url", ["chat.example", "https://chat.example/dsdp", "wss://a", "https://me@a", "http://"])
 def test_a_public_url_is_an_origin(url: str) -> None:
-    with pytest.raises(ConfigError, match="no address for guests"):
+    with pytest.raises(ConfigError, match="not a valid public URL"):
         HttpOptions(port=0, public_url=url)
 
 

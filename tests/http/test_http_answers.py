@@ -56,7 +56,7 @@ async def test_an_answer_is_forgotten_when_nobody_reads_it() -> None:
         await trio.sleep(0.9 * UNREAD_SECONDS)
         assert kept.find(heard.name) is heard
         await trio.sleep(0.3 * UNREAD_SECONDS)
-        with pytest.raises(ApiError, match="nobody has read it") as found:
+        with pytest.raises(ApiError, match="was not read for") as found:
             kept.find(heard.name)
         assert found.value.status == 404 and heard.over and kept.find(read.name) is read
         nursery.cancel_scope.cancel()

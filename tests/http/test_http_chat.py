@@ -88,7 +88,7 @@ def test_an_answer_is_read_as_markdown(page: Browser) -> None:
     assert page.js("document.querySelectorAll('#talk :is(img, script)').length") == 0
     assert "<script>alert(1)</script>" in texts(page, ".text")[0]
     # Who wrote it is in sight, and the colours can go.
-    assert texts(page, "footer .share") == ["written by the target alone"]
+    assert texts(page, "footer .share") == ["generated without drafts"]
     assert page.js("document.getElementById('talk').matches('.colours')")
     page.js("document.getElementById('colours').click()")
     assert not page.js("document.getElementById('talk').matches('.colours')")
@@ -163,17 +163,17 @@ def test_a_chat_and_settings_survive_a_reload(page: Browser, side: HttpSide) -> 
     page.until("document.querySelector('.answer')")
     click(page, "#chat-list", "Delete")
     assert texts(page, "#chat-list .name span") == ["Sorting"]
-    click(page, "#chat-list", "Really delete")
+    click(page, "#chat-list", "Confirm delete")
     page.until("!document.querySelector('#chat-list .name')")
     assert texts(page, ".text") == []
 
 
 def test_a_question_and_an_answer_have_branches(page: Browser) -> None:
     ask(page)
-    click(page, ".answer", "Try again")
+    click(page, ".answer", "Regenerate")
     page.until(ENDED)
     assert texts(page, ".answer .actions span") == ["‹2 of 2›"]
-    page.js("document.querySelector('.answer .actions [aria-label=\"The version before\"]').click()")
+    page.js("document.querySelector('.answer .actions [aria-label=\"Previous version\"]').click()")
     assert texts(page, ".answer .actions span") == ["‹1 of 2›"]
     assert page.js("document.querySelectorAll('#talk .question, #talk .answer').length") == 2
     click(page, ".question", "Edit")
@@ -182,16 +182,16 @@ def test_a_question_and_an_answer_have_branches(page: Browser) -> None:
     page.press("Enter")
     page.until(ENDED)
     assert texts(page, ".question > p") == ["And a tuple?"]
-    page.js("document.querySelector('.question [aria-label=\"The version before\"]').click()")
+    page.js("document.querySelector('.question [aria-label=\"Previous version\"]').click()")
     assert texts(page, ".question > p") == ["How do I sort?"] and len(texts(page, ".text")) == 1
 
 
 def test_a_cut_answer_goes_on(page: Browser) -> None:
     page.type("#longest", "6")
     ask(page)
-    assert texts(page, ".code-keyword") == ["def"] and "cut at its longest" in texts(page, ".answer footer")[0]
+    assert texts(page, ".code-keyword") == ["def"] and "Max tokens reached" in texts(page, ".answer footer")[0]
     page.js("document.getElementById('longest').value = ''")
-    click(page, ".answer", "Go on")
+    click(page, ".answer", "Continue")
     page.until(ENDED)
     assert texts(page, ".code-keyword") == ["def", "return"] and len(texts(page, ".text")) == 1
     assert texts(page, ".text a") == ["the guide (docs.python.org)", "a cat (example.org)"]
@@ -206,14 +206,14 @@ def test_a_chat_that_has_outgrown_the_context_goes_on(page: Browser, side: HttpS
     assert ROOM / 2 < used() < ROOM / 2 + 50
     # What is too long by itself is not sent again, and can be edited.
     ask(page, 2 * half)
-    assert texts(page, ".offer button") == ["Edit the question"] and "not sent with later" in texts(page, ".offer")[0]
+    assert texts(page, ".offer button") == ["Edit message"] and "not sent with later" in texts(page, ".offer")[0]
     ask(page, "Never mind.")
     assert texts(page, "#now .fault") == [] and ROOM / 2 + 30 < used() < ROOM / 2 + 100
-    click(page, ".offer", "Edit the question")
+    click(page, ".offer", "Edit message")
     assert page.js("document.querySelector('.editing textarea').value") == 2 * half
     ask(page, f"Two {half}")
     assert texts(page, ".left-out") == []
-    click(page, "#now .offer", "Leave out old turns")
+    click(page, "#now .offer", "Drop old messages")
     page.until(f"{ENDED}?.querySelector('.note')")
     assert "the first 2 messages" in texts(page, ".note")[0] and ROOM / 2 + 30 < used() < ROOM / 2 + 100
     # It is kept, and the chat is not asked again.
@@ -223,9 +223,9 @@ def test_a_chat_that_has_outgrown_the_context_goes_on(page: Browser, side: HttpS
     ask(page, f"Three {half}")
     assert [text[:3] for text in texts(page, ".left-out > p")] == ["One", "Nev", "Two"]
     # Another try at the refused question keeps what was said behind it.
-    click(page, ".answer:has(.offer)", "Try again")
+    click(page, ".answer:has(.offer)", "Regenerate")
     page.until(ENDED)
-    page.js("document.querySelector('#now [aria-label=\"The version before\"]').click()")
+    page.js("document.querySelector('#now [aria-label=\"Previous version\"]').click()")
     assert len(texts(page, ".question")) == 5
 
 
@@ -261,9 +261,9 @@ def test_chats_move_to_another_browser_with_their_files(page: Browser, side: Htt
     page.js(NOTE_SENT)
     give(page, "drop", {"<b>.md": repr("```\r\n<img src=x>\r\n"), "a.png": "new Uint8Array([137, 80, 0, 0])"})
     page.until("document.querySelector('#attach-news p')")
-    assert texts(page, "#attach-news p")[0].startswith("a.png is not attached. It is no text file")
+    assert texts(page, "#attach-news p")[0].startswith("a.png was not attached. It is not a text file")
     give(page, "paste", {"wide.txt": "new Uint8Array([255, 254, 252, 0])", "long.txt": "'a'.repeat(2e6)"})
-    page.until("document.querySelector('#attach-news p')?.textContent.includes('2 MB together')")
+    page.until("document.querySelector('#attach-news p')?.textContent.includes('2 MB per message')")
     give(page, "change", {"wrong.txt": "'no'"})
     page.until("document.querySelectorAll('#attached .file').length === 3")
     page.js("document.querySelector('[aria-label=\"Remove wrong.txt\"]').click()")
@@ -274,7 +274,7 @@ def test_chats_move_to_another_browser_with_their_files(page: Browser, side: Htt
     give(page, "drop", {"commas.csv": "','.repeat(3e5)"})
     ask(page, "And this?")
     page.until("document.querySelector('.offer')?.textContent.includes('not sent with later')")
-    click(page, ".offer", "Edit the question")
+    click(page, ".offer", "Edit message")
     click(page, ".editing", "Remove")
     click(page, ".editing", "Send")
     page.until(f"{ENDED}?.querySelector('.code')")
@@ -289,7 +289,7 @@ def test_chats_move_to_another_browser_with_their_files(page: Browser, side: Htt
     page.visit(side.address)
     assert texts(page, "#chat-list .name") == []
     bring(page, written)
-    page.until("document.getElementById('chats-news').textContent === '1 of 1 chats are new here.'")
+    page.until("document.getElementById('chats-news').textContent === 'Imported 1 of 1 chats.'")
     assert texts(page, "#chat-list .name span") == ["How do I sort?"]
     page.js("document.querySelector('#chat-list .name').click()")
     page.until("document.querySelector('.question .file')")
@@ -298,7 +298,7 @@ def test_chats_move_to_another_browser_with_their_files(page: Browser, side: Htt
     assert texts(page, ".question .file :is(bdi, pre)") == ["<b>.md", "```\n<img src=x>\n", "wide.txt"]
     for text, why in (
         (written.replace('"role"', '"rolle"'), "chat 1 is damaged"),
-        ("[]", "no chats of this page"),
+        ("[]", "not a DSDP chat export"),
         (written.replace('"name"', '"named"'), "chat 1 is damaged"),
     ):
         bring(page, text)
@@ -371,7 +371,7 @@ def test_what_went_wrong_is_said_and_can_be_tried_again(page: Browser) -> None:
     ask(page)
     assert texts(page, ".answer .fault") == ["No verifier is connected now."]
     page.js("window.fetch = window.kept")
-    click(page, ".answer", "Try again")
+    click(page, ".answer", "Regenerate")
     page.until("document.querySelector('.code-keyword')")
     page.until(ENDED)
     assert texts(page, ".code-keyword") == ["def", "return"]

@@ -217,7 +217,7 @@ def test_a_bug_in_the_application_ends_its_request_alone(caplog: pytest.LogCaptu
         assert (await answer(stream))[0] == 500
 
     talk(broken, client)
-    assert "ended by a bug" in caplog.text
+    assert "internal error while" in caplog.text
 
 
 def test_an_answer_that_breaks_off_is_seen_to(caplog: pytest.LogCaptureFixture) -> None:

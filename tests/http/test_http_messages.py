@@ -126,7 +126,7 @@ def test_refusals_are_anthropics(side: HttpSide, client: anthropic.Anthropic) ->
         pytest.raises(anthropic.AuthenticationError, match="API key is wrong"),
     ):
         create(stranger)
-    with pytest.raises(anthropic.APIStatusError, match="takes POST, not GET") as found:
+    with pytest.raises(anthropic.APIStatusError, match="accepts POST, not GET") as found:
         client.get("/v1/messages", cast_to=object)
     assert found.value.type == "invalid_request_error"
 

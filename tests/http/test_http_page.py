@@ -104,7 +104,7 @@ async def test_a_chat_in_colours_goes_on_when_a_drafter_dies(town: Town, chromiu
         await brake.stopped()
         await page.until("document.querySelector('.answer.open .who-1')")
         await guest.leave()
-        await page.until("document.getElementById('events').textContent.includes('is gone')")
+        await page.until("document.getElementById('events').textContent.includes('disconnected')")
         brake.go()
         await page.until(ENDED)
         assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
@@ -125,7 +125,7 @@ async def test_a_chat_in_colours_goes_on_when_a_drafter_dies(town: Town, chromiu
 async def test_thoughts_are_folded_kept_and_gone_on_from(tmp_path: Path, chromium: Browser) -> None:
     page, fold = Page(chromium), "document.querySelector('details.thought')"
     seen = f"[{fold}.open, {fold}.lastChild.textContent, document.querySelector('.answer .text').textContent]"
-    go_on = "[...document.querySelectorAll('.answer button')].find((each) => each.textContent === 'Go on').click()"
+    go_on = "[...document.querySelectorAll('.answer button')].find((each) => each.textContent === 'Continue').click()"
     with acting(tmp_path, FAMILIES["gpt-oss"]) as actor:
         await page.open(actor.side.page)
         first, second = (
@@ -165,7 +165,7 @@ async def test_a_takeover_is_shown_as_it_happens(tmp_path: Path, chromium: Brows
             brake.go()
         await page.until(ENDED)
         notes = await page.js("[...document.querySelectorAll('.answer .note')].map((note) => note.textContent)")
-        assert "A machine was lost" in notes[0] and notes[-1] == "It goes on."
+        assert "A machine was lost" in notes[0] and notes[-1] == "Resumed."
         assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
 
 
@@ -204,7 +204,7 @@ async def test_an_answer_goes_on_while_the_page_is_loaded_anew(town: Town, chrom
         gone = await page.js(
             "(async () => (await fetch('/dsdp/chat/x')).status + (await (await fetch('/dsdp/chat/x')).text()))()"
         )
-        assert gone.startswith("404") and "nobody has read it for 10 minutes" in gone
+        assert gone.startswith("404") and "was not read for 10 minutes" in gone
 
 
 @in_trio
@@ -260,10 +260,10 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
             await page.until("document.getElementById('model').textContent")
             await page.js("document.getElementById('model').click()")
             await page.until("!document.getElementById('fetch').hidden")
-            assert await page.js(ROWS) == [f"{TARGET}answers you"]
+            assert await page.js(ROWS) == [f"{TARGET}Selected"]
             await page.js("document.querySelector('#suggested button:last-child').click()")
             assert await page.js("document.getElementById('fetch-name').value") == "smollm2-1.7b"
-            for name, told in (("tiny", "no model 'tiny' to pull"), ("acme/tiny", "acme/tiny is on this machine now")):
+            for name, told in (("tiny", "no model 'tiny' to pull"), ("acme/tiny", "acme/tiny has been downloaded")):
                 await page.js("document.getElementById('fetch-name').value = ''")
                 await page.type("#fetch-name", name)
                 await page.press("Enter")
@@ -275,8 +275,8 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
             # Under `dsdp up` it is used, or made the cluster's model, with a click.
             apis = {"two": "http://192.0.2.2:7180/v1", "three": "http://127.0.0.1:7180/v1", "four": None}
             node.upkeep = kept = Kept(TARGET, ["acme/tiny"], dict(apis))
-            await page.until(f"{ROWS}[1].includes('loads when asked')")
-            assert await page.js(TEXT % "quorum-text") == "Try to go on if a machine dies"
+            await page.until(f"{ROWS}[1].includes('loads on demand')")
+            assert await page.js(TEXT % "quorum-text") == "Try to continue if a machine fails"
             assert await page.js(TEXT % "quorum-needs") == "No other machine has the model."
             asked = "import('/page/settings.js').then(({ settings }) => settings().model)"
             assert await page.js(asked) == TARGET
@@ -287,7 +287,7 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
             await page.until(f"{TEXT % 'doing'} === 'This machine is loading acme/tiny …'")
             assert [await page.js(TEXT % name) for name in ("trouble", "quorum-text")] == [
                 kept.trouble,
-                "Go on if a machine dies",
+                "Continue if a machine fails",
             ]
             kept.model = TARGET  # as another machine wishes it; the page has no choice of its own any more
             await page.until(f"{TEXT % 'model'} === {json.dumps(TARGET)}")
@@ -325,7 +325,7 @@ async def test_without_the_key_in_the_address_nobody_is_let_in(town: Town, chrom
     async with served(town, home=town.home) as (_, side):
         await page.open(side.address)
         await page.js("document.getElementById('invite').click()")
-        await page.until("document.getElementById('invitation-text').textContent.includes('key and all')")
+        await page.until("document.getElementById('invitation-text').textContent.includes('needs the admin key')")
     async with served(town, api_key="secret") as (_, side):
         await page.size(1200, 800)
         await page.visit(side.address)

@@ -86,7 +86,7 @@ def test_what_is_not_known_is_left_out_or_missed() -> None:
     for name, value, meant in (("topk", 3, "`top_k`"), ("stops", "x", "`stop`"), ("max_new_tokens", 5, "`max_tokens`")):
         assert meant in str(refusal(chat, **{name: value}))
     assert refusal(chat, warmth=0.5).param == "warmth", "a number is likely to choose tokens"
-    assert "33 fields" in str(refusal(chat, **{f"x{number}": "y" for number in range(33)}))
+    assert "33 unknown fields" in str(refusal(chat, **{f"x{number}": "y" for number in range(33)}))
     assert refusal(read_completion, {"prompt": "x", "tools": []}).param == "tools"
 
 
@@ -348,7 +348,7 @@ def test_places_and_keys_as_typed(tmp_path: Any) -> None:
     assert parse_place("0.0.0.0:80") == ("0.0.0.0", 80)
     assert parse_place("[::1]:80") == ("::1", 80)
     for text in ("", "x", ":80", "1:2:3", "::1:80", "host:", "70000", "host:٣"):
-        with pytest.raises(ConfigError, match="no place"):
+        with pytest.raises(ConfigError, match="not a valid HTTP listen address"):
             parse_place(text)
     file = tmp_path / "key"
     file.write_bytes(b"\xef\xbb\xbfkey\r\n")

@@ -39,7 +39,7 @@ class Home(Beginners):
         """Start the node, and have its owner open the page that it prints."""
         self.node = self.type("server", f"dsdp up {options}")
         self.owner.open(self.node.shows(r"http://\S+/#key=\S+", LOADED))
-        self.owner.sees("computes the model", LOADED)
+        self.owner.sees("runs the model", LOADED)
 
     def code(self) -> str:
         """A new one, read off the owner's screen."""
@@ -51,7 +51,7 @@ class Home(Beginners):
         self.owner.browser.js("document.getElementById('phone').close()")
         self.owner.ask(question, tokens, drafts=False, **settings)
         text, _ = self.owner.answer()
-        self.owner.sees("written by the target alone")
+        self.owner.sees("generated without drafts")
         return text
 
     @contextlib.contextmanager

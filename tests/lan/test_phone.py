@@ -64,7 +64,7 @@ def scanned(home: Home, *flags: str, preferences: Any = None) -> Iterator[Person
 @contextlib.contextmanager
 def drafting(home: Home, *flags: str, preferences: Any = None) -> Iterator[Person]:
     with scanned(home, *flags, preferences=preferences) as phone:
-        phone.click("Fetch and draft")
+        phone.click("Download and draft")
         phone.sees(DRAFTS)
         yield phone
 
@@ -88,7 +88,7 @@ def drafts_the_targets_own_text(home: Home, phone: Person, question: str = "hell
 
 def linked(home: Home, count: int) -> None:
     """Until the owner sees that so many guests draft."""
-    home.owner.browser.until(f"document.body.innerText.split('drafts now').length === {count + 1}")
+    home.owner.browser.until(f"document.body.innerText.split('available to draft').length === {count + 1}")
 
 
 def in_mid_answer(phone: Person) -> None:
@@ -106,17 +106,17 @@ def long_answer(home: Home) -> str:
 
 def test_by_plain_http(home: Home) -> None:
     address = home.code()
-    assert address.startswith("http://10.77.0.1:7171/#ticket=") and "plain http" in home.owner.text()
+    assert address.startswith("http://10.77.0.1:7171/#ticket=") and "plain HTTP" in home.owner.text()
     with home.browser("phone") as phone:
         before = home.received()
         phone.take_phone().open(address)
         assert not phone.browser.js("isSecureContext")
-        home.owner.sees(" has come.")
+        home.owner.sees(" has joined.")
         phone.sees("a draft model of 10 MB")
         phone.ask("hello", 8)
         assert phone.answer()[0] and home.received() - before < PIECE / 4, "it chats, and has fetched nothing"
         assert not any(word in phone.text() for word in ("Machines", "Add a", "tokens/s,"))
-        phone.click("Fetch and draft")
+        phone.click("Download and draft")
         phone.sees(DRAFTS)
         linked(home, 1)
         drafts_the_targets_own_text(home, phone)
@@ -125,12 +125,12 @@ def test_by_plain_http(home: Home) -> None:
         home.owner.ask("the owner's secret")
         home.owner.answer()
         with scanned(home) as other:
-            other.click("Only chat")
+            other.click("Chat only")
             other.ask("another guest's secret")
             other.answer()
             other.open(address.partition("#")[0])
-            other.sees("only chats")
-            assert "Fetch and draft" not in other.text()
+            other.sees("is not drafting")
+            assert "Download and draft" not in other.text()
         assert phone.browser.js("drafted") == 0
         phone.ask("hello")
         phone.answer()
@@ -147,11 +147,11 @@ def test_by_https_behind_nginx_after_a_restart(home: Home) -> None:
         try:
             with drafting(home, *flags) as phone:
                 assert phone.browser.js("isSecureContext && location.origin") == "https://llm.example.com"
-                assert home.code().startswith("https://") and "plain http" not in home.owner.text()
+                assert home.code().startswith("https://") and "plain HTTP" not in home.owner.text()
                 drafts_the_targets_own_text(home, phone)
                 before = home.received()
                 home.node.interrupt()
-                phone.sees("does not answer")
+                phone.sees("is not responding")
                 home.up("--forget public-url")
                 phone.sees(DRAFTS)
                 phone.open("https://llm.example.com")
@@ -169,10 +169,10 @@ def test_in_firefox(home: Home) -> None:
     with Firefox(home.command("phone"), home.folder / "firefox") as browser:
         laptop = Person(browser)  # type: ignore[arg-type]
         laptop.open(home.code())
-        laptop.click("Fetch and draft")
+        laptop.click("Download and draft")
         laptop.sees(DRAFTS)
         assert not browser.js("isSecureContext")
-        home.owner.sees("Linux computer has come.")
+        home.owner.sees("Linux computer has joined.")
         drafts_the_targets_own_text(home, laptop)
         before = home.received()
         laptop.open(browser.js("location.origin"))
@@ -213,7 +213,7 @@ def test_a_guest_has_a_name_needs_no_second_code_and_is_put_out(home: Home) -> N
 
         row = "[...document.querySelectorAll('#guests li')].find((row) => row.innerText.includes('Ada'))"
         in_mid_answer(phone)
-        for _ in ("Put out", "Really put out"):
+        for _ in ("Remove", "Confirm removal"):
             home.owner.browser.js(f"{row}.querySelector('button').click()")
         phone.sees("no longer a guest")
         home.owner.browser.until(f"!{row}")
@@ -222,7 +222,7 @@ def test_a_guest_has_a_name_needs_no_second_code_and_is_put_out(home: Home) -> N
         assert home.received() - before < PIECE / 4
     with home.browser("phone") as stranger:
         stranger.open(unspent)
-        stranger.sees("used already")
+        stranger.sees("already used")
         stranger.open(unspent.partition("#")[0])
         stranger.sees("This page is for guests")
         assert "Send" not in stranger.text()
@@ -233,7 +233,7 @@ def test_two_tabs_of_one_guest_take_turns(home: Home) -> None:
     with drafting(home) as first:
         with home.browser("phone") as second:
             second.open(first.browser.js("document.getElementById('elsewhere').href"))
-            second.click("Fetch and draft")
+            second.click("Download and draft")
             first.sees("Another tab drafts")
             second.ask("hello")
             second.answer()
@@ -273,7 +273,7 @@ def test_a_network_that_falls_silent(home: Home, long_answer: str) -> None:
     with drafting(home) as phone:
         in_mid_answer(phone)
         with home.deaf_after(0):
-            phone.sees("no connection: trying again")
+            phone.sees("Connection lost. Reconnecting")
         assert phone.answer()[0] == long_answer
         phone.sees(DRAFTS)
 
@@ -281,13 +281,13 @@ def test_a_network_that_falls_silent(home: Home, long_answer: str) -> None:
 @pytest.mark.parametrize("closed", [False, True], ids=["by itself", "at the next visit"])
 def test_a_download_goes_on(home: Home, closed: bool) -> None:
     with scanned(home) as phone:
-        phone.sees("Fetch and draft")
+        phone.sees("Download and draft")
         origin = phone.browser.js("location.origin")
         with home.deaf_after(PIECE * 3 // 2):
-            phone.click("Fetch and draft")
+            phone.click("Download and draft")
             phone.browser.until("document.getElementById('loaded').value > 0.5")
             with home.off_the_wifi():
-                phone.sees("It goes on when the connection is back")
+                phone.sees("will resume when the connection is back")
                 if closed:
                     phone.browser.visit("about:blank")
             before = home.received()
@@ -302,10 +302,10 @@ def test_storage_that_is_refused(home: Home) -> None:
     with drafting(home, preferences=no_site_data) as phone:
         with pytest.raises(RuntimeError, match="SecurityError"):
             phone.browser.js("localStorage")
-        phone.sees("does not keep the draft model")
+        phone.sees("cannot store the draft model")
         drafts_the_targets_own_text(home, phone)
         phone.open(phone.browser.js("location.href"))
-        phone.sees("Fetch and draft")
+        phone.sees("Download and draft")
 
 
 def test_storage_that_is_full(home: Home) -> None:
@@ -317,12 +317,12 @@ def test_storage_that_is_full(home: Home) -> None:
         phone.browser.js(fill)
         phone.browser.call("Storage.overrideQuotaForOrigin", origin=origin, quotaSize=1)
         phone.open(address)
-        phone.click("Fetch and draft")
+        phone.click("Download and draft")
         phone.sees(DRAFTS)
         phone.ask("hello", 8)
         assert phone.answer()[0]
-        phone.sees("does not keep the draft model")
-        phone.sees("does not keep the chat: its storage is full")
+        phone.sees("cannot store the draft model")
+        phone.sees("cannot store the chat: its storage is full")
         assert "#guest=" in phone.browser.js("location.href") and phone.thrown() == []
 
 
@@ -331,7 +331,7 @@ def test_memory_that_is_refused(home: Home) -> None:
     take = "window.taken = []; try { for (;;) taken.push(new WebAssembly.Memory({ initial: 1 })); } catch {}"
     with scanned(home) as phone:
         phone.browser.js(take)
-        phone.click("Fetch and draft")
+        phone.click("Download and draft")
         phone.sees("MB of memory that the draft model needs")
         phone.ask("hello", 8)
         assert phone.answer()[0]
@@ -342,6 +342,6 @@ def test_memory_that_is_refused(home: Home) -> None:
 
 def test_a_browser_without_its_compiler(home: Home) -> None:
     with scanned(home, "--js-flags=--jitless") as phone:
-        phone.sees("no WebAssembly with SIMD")
+        phone.sees("WebAssembly SIMD is not available")
         phone.ask("hello", 8)
-        assert phone.answer()[0] and "Fetch and draft" not in phone.text()
+        assert phone.answer()[0] and "Download and draft" not in phone.text()

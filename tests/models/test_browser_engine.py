@@ -215,7 +215,7 @@ def test_damaged_pieces_and_wrong_calls_are_refused(tmp_path: Path) -> None:
     results = in_node(write_job(tab, image.manifest, [call for call, _ in expected]))["results"]
     for (call, words), result in zip(expected, results, strict=True):
         assert result is None if words is None else words in result, call[:2]
-    for changes, words in (({"format": 2}, "Reload the page"), ({"memory": 5 * 10**9}, "give the 5000 MB")):
+    for changes, words in (({"format": 2}, "Reload the page"), ({"memory": 5 * 10**9}, "allocate the 5000 MB")):
         report = in_node(write_job(tab, {**image.manifest, **changes}, []))
         assert words in report["refusal"] and report["fetched"] == []
     for number in (-1, len(puts) + 1):
@@ -306,7 +306,7 @@ def test_a_browser_without_simd_is_told_so(tmp_path: Path) -> None:
     lay_out(tab, image)
     for option in ("--useWasmSIMD=false", "--useWasm=false"):
         report = in_jsc(write_job(tab, image.manifest, []), option)
-        assert "no WebAssembly with SIMD" in report["refusal"] and report["fetched"] == []
+        assert "does not support WebAssembly SIMD" in report["refusal"] and report["fetched"] == []
 
 
 @pytest.mark.slow

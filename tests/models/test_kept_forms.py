@@ -255,7 +255,7 @@ def test_what_cannot_be_kept_works_all_the_same(
         "full disk": "models has 1 MB left",
         "a later version": "by a later",
     }
-    assert "not kept but made anew at each start" in caplog.text and told[why] in caplog.text
+    assert "cannot be cached and are rebuilt at each start" in caplog.text and told[why] in caplog.text
 
 
 def test_packed_weights_change_with_the_layout_only() -> None:

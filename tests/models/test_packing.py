@@ -145,5 +145,5 @@ def test_a_pool_takes_memory_as_it_is_used() -> None:
     pool.put_state(slots, state)
     assert taken() - before < 48 << 20, "of 100 MB; the state has 6, and pages may be large"
     assert np.array_equal(pool.state(slots[5:70]), state[:, :, :, 5:70])
-    with pytest.raises(ModelError, match="has room for 11126784"):
+    with pytest.raises(ModelError, match="supports 11126784"):
         Pool(12, 8, 64, slots=1 << 24, cell=np.float32)

@@ -63,7 +63,7 @@ async def test_it_answers_and_nobody_promises_bits(vague: None, tmp_path: Path, 
     assert [notice["code"] for notice in status["notices"]] == ["answers-not-checked"]
     assert main(["check", receipt, "--home", str(tmp_path)]) == 1
     out, err = capsys.readouterr()
-    assert "tokens 1 to 5 signed" in out and "does not promise equal bits" in err
+    assert "tokens 1 to 5 signed" in out and "does not guarantee bit-identical" in err
 
 
 def test_what_a_client_takes_for_a_promise() -> None:

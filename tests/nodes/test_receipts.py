@@ -196,7 +196,7 @@ def test_a_verifier_that_lies_and_signs_is_found_by_the_model(good: Receipt, tar
 def test_a_certificate_of_another_cluster_is_no_certificate(good: Receipt, tmp_path: Path) -> None:
     other = Town.found(tmp_path)
     assert cluster_id_of(other.cluster.certificate) != cluster_id_of(good.authority)
-    with pytest.raises(BadReceipt, match="was not issued by the cluster's authority"):
+    with pytest.raises(BadReceipt, match="was not issued by the cluster's certificate authority"):
         check_signatures(replace(good, authority=other.cluster.certificate))
 
 
@@ -204,7 +204,7 @@ def test_another_profile_is_said_and_not_judged(good: Receipt, target: LoadedTar
     with pytest.raises(CannotCheck, match="another numeric profile"):
         replay(good, replace(target, offer=load_verifier("tm-1:v=512,s=8").offer))
     vague = replace(good, profile_text=good.profile_text + "promise=same tokens in practice, not bit-identical\n")
-    with pytest.raises(CannotCheck, match="does not promise equal bits"):
+    with pytest.raises(CannotCheck, match="does not guarantee bit-identical"):
         replay(vague, target)
 
 

@@ -91,7 +91,7 @@ async def test_a_drafter_that_calls_itself_a_verifier_gets_no_link_and_its_signa
         assert not leader.links_to() and not node.links_to()
         async with open_session(node, contract(4), receipt=True) as session:
             await session.finish()
-    with pytest.raises(BadReceipt, match="may not verify"):
+    with pytest.raises(BadReceipt, match="not certified as a verifier"):
         check_signatures(receipt_of(session, town.cluster.certificate))
 
 

@@ -92,7 +92,7 @@ def test_the_node_needs_what_the_core_needs_and_trio() -> None:
         ({"peers": ["a:99999"]}, 5, "is not an address"),
         ({"peers": [7]}, 5, "7 is not an address"),
         ({**PEER, "coupled": "yes"}, 5, "coupled is 'yes'; write true or false"),
-        ({**PEER, "identity": 3}, 5, "identity is 3; write a text"),
+        ({**PEER, "identity": 3}, 5, "identity is 3; write a string"),
         ({**PEER, "max_drafters": -1}, 5, "max_drafters is -1; write a whole number from 0"),
         ({**PEER, "requests": True}, 5, "requests is True"),
         ({"discover": False}, 5, "name draft nodes in peers"),
@@ -369,7 +369,7 @@ def test_a_fault_of_the_plugin_is_a_line_in_the_log(
         monkeypatch.setattr(drafting, "say", None)
         assert engine.step([3]) == engine.step([4, 5]) == []
         assert [record.getMessage() for record in caplog.records if record.levelname == "ERROR"] == [
-            "DSDP: a fault of the plugin; decoding goes on without drafts"
+            "DSDP: internal error in the plugin; decoding continues without drafts"
         ]
 
 
@@ -564,7 +564,7 @@ def test_a_node_without_an_identity_says_so(tmp_path: Path, capfd: pytest.Captur
     finally:
         drafts.close()
     (said,) = capfd.readouterr().err.splitlines()
-    assert "the engine goes without drafts" in said and "dsdp join" in said
+    assert "the engine runs without drafts" in said and "dsdp join" in said
 
 
 def test_a_node_that_cannot_start_is_a_line_in_the_log(caplog: pytest.LogCaptureFixture) -> None:

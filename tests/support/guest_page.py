@@ -14,7 +14,7 @@ from dsdpmodels.files.safetensors_files import bf16_bits, write_safetensors
 from tests.support.tiny_hf import PIECES, config_json, random_tensors, tokenizer_json, write_tokenizer
 
 TEMPLATE = "{% for message in messages %}{{ message.content }}\n{% endfor %}"
-DRAFTS = "This device drafts for you"
+DRAFTS = "This device is ready to draft"
 ANDROID = "Mozilla/5.0 (Linux; Android 10; K) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0 Mobile Safari/537.36"
 ENDED = "document.querySelector('#now > .answer:last-child:not(.open)')"
 
@@ -94,7 +94,7 @@ class Person:
         """Once it has ended: its text, and the part of that which is marked as this device's."""
         self.browser.until(ENDED, seconds)
         assert not self.browser.js(f"{ENDED}.querySelector('.fault')?.textContent")
-        marked = f"[...{ENDED}.querySelectorAll('.text [title=\"proposed by this device\"]')]"
+        marked = f"[...{ENDED}.querySelectorAll('.text [title=\"drafted by this device\"]')]"
         return (
             self.browser.js(f"{ENDED}.querySelector('.text').textContent"),
             self.browser.js(f"{marked}.map((each) => each.textContent).join('')"),

@@ -63,7 +63,7 @@ def photograph_guest(path: str, side: HttpSide, directory: Path) -> None:
         phone = Person(browser)
         browser.size(390, 780)
         phone.open(owner.post("/dsdp/guests", json={}).json()["address"])
-        phone.click("Fetch and draft")
+        phone.click("Download and draft")
         phone.sees(DRAFTS)
         phone.ask("Why is the sky blue? Answer in two sentences.", 120)
         phone.answer(300)
