@@ -68,5 +68,5 @@ def open_draft_head(name: str, model: Llama, weights: Mapping[str, Matrix]) -> D
     try:
         return DraftHead(model, weights)
     except UnsupportedModel as error:
-        log.warning("%s: ignoring its draft head, which does not affect the output: %s", name, error)
+        log.warning("%s: not using its draft head, which does not affect the output: %s", name, error)
         return None
