@@ -257,6 +257,26 @@ NOTE_SENT = """window.plain = fetch;
 """Keeps the latest question in ``window.sent``."""
 
 
+def test_a_file_that_exceeds_the_context_gets_a_warning(page: Browser) -> None:
+    context = page.js("import('/page/models.js').then(({ contextLength }) => contextLength())")
+    give(page, "drop", {"fits.txt": f"'a'.repeat({context})", "long.txt": f"'a'.repeat({5 * context})"})
+    page.until("document.querySelectorAll('#attached .file').length === 2")
+    (warning,) = texts(page, "#attach-news p")
+    assert warning.startswith("With long.txt") and f"context of {context:,} tokens" in warning
+
+
+def test_errors_of_a_proxy_and_commands_in_errors_are_readable(page: Browser) -> None:
+    page.js("window.fetch = async () => new Response('<html>413</html>', { status: 413 })")
+    ask(page)
+    assert texts(page, "#now .fault") == ["A proxy rejected the request as too large."]
+    assert "not sent with later ones" in texts(page, ".offer")[0]
+    body = json.dumps({"error": {"message": "Run `dsdp <b>up` first.", "code": "model_not_found"}})
+    page.js(f"window.fetch = async () => new Response({json.dumps(body)}, {{ status: 404 }})")
+    ask(page)
+    page.until("document.querySelector('.fault code')")
+    assert texts(page, "#now .fault") == ["Run dsdp <b>up first."] and texts(page, ".fault code") == ["dsdp <b>up"]
+
+
 def test_chats_move_to_another_browser_with_their_files(page: Browser, side: HttpSide) -> None:
     page.js(NOTE_SENT)
     give(page, "drop", {"<b>.md": repr("```\r\n<img src=x>\r\n"), "a.png": "new Uint8Array([137, 80, 0, 0])"})
@@ -272,6 +292,7 @@ def test_chats_move_to_another_browser_with_their_files(page: Browser, side: Htt
     assert page.js("sent.messages") == [{"role": "user", "content": sent}] and texts(page, "#attached .file") == []
     # What the server does not even read is not sent again either, and its file can be taken away.
     give(page, "drop", {"commas.csv": "','.repeat(3e5)"})
+    page.until("document.querySelector('#attach-news p')")
     ask(page, "And this?")
     page.until("document.querySelector('.offer')?.textContent.includes('not sent with later')")
     click(page, ".offer", "Edit message")

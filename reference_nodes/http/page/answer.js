@@ -2,7 +2,7 @@
 
 import { nameOf } from "./cluster.js";
 import { colour } from "./colours.js";
-import { element } from "./element.js";
+import { element, withCode } from "./element.js";
 import { named, THIS_DEVICE } from "./proposers.js";
 import { Words } from "./words.js";
 import { Written } from "./written.js";
@@ -91,7 +91,7 @@ export class AnswerView {
     this.fold.firstChild.textContent = "Reasoning";
     if (figures?.tokens) this.figures(figures);
     else this.facts.replaceChildren();
-    if (figures?.cut) this.facts.append(element("span", { class: figures.fault && "fault", role: figures.fault && "alert" }, figures.cut));
+    if (figures?.cut) this.facts.append(element("span", { class: figures.fault && "fault", role: figures.fault && "alert" }, ...withCode(figures.cut)));
     this.buttons.replaceChildren(...buttons);
   }
 }

@@ -2,8 +2,10 @@
 
 import { byId, element } from "./element.js";
 import { ask } from "./events.js";
+import { contextLength } from "./models.js";
 
 const MOST_BYTES = 2e6; // per message: about 500,000 tokens, and half of the server's body limit
+const CHARACTERS_PER_TOKEN = 5; // a high estimate, to avoid false warnings
 const [list, news, chooser] = ["attached", "attach-news", "attach-files"].map(byId);
 let waiting = []; // { file, bytes }
 let reading = Promise.resolve();
@@ -52,6 +54,11 @@ async function read(file) {
     const { text } = await (await ask("/dsdp/text", bytes)).json();
     waiting.push({ file: { name: file.name, text }, bytes: file.size });
     draw();
+    const characters = waiting.reduce((sum, { file }) => sum + file.text.length, 0);
+    if (characters > CHARACTERS_PER_TOKEN * contextLength()) {
+      const limit = `the model's context of ${contextLength().toLocaleString("en")} tokens`;
+      news.append(element("p", {}, `With ${file.name}, this message probably exceeds ${limit}. Attach only the relevant part.`));
+    }
   } catch (fault) {
     news.append(element("p", {}, `${file.name} was not attached. ${fault.message}`));
   }

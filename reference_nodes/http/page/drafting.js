@@ -93,7 +93,7 @@ function words() {
   }
   if (state === "slow" && guest.target_ms !== null)
     return [CHATS, `It takes ${ms(stepMs)} per token, and the server ${ms(guest.target_ms)}. Drafting only helps below half the server's time.`];
-  if (state === "ready") return [sessions ? "This device is drafting …" : "This device is ready to draft", ""];
+  if (state === "ready") return [sessions ? "This device is drafting …" : "This device is ready to draft", "Each word is credited to the drafter that proposed it first, which may be the server."];
   return turn === "other" ? ["Another tab drafts for you", ""] : ["This device is connecting …", ""];
 }
 

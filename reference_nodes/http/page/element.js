@@ -25,10 +25,13 @@ export const button = (text, onclick, kind = null) => element("button", { type: 
 
 export const byId = (id) => document.getElementById(id);
 
+// Returns the nodes for a message from the server, with `commands` as code.
+export const withCode = (text) => text.split(/`([^`]+)`/).map((part, place) => (place % 2 ? element("code", {}, part) : part));
+
 // Sets an element's text, and hides it if empty. Writes only on a change, since screen readers announce every write.
 export function say(id, text) {
   byId(id).hidden = !text;
-  if (text && byId(id).textContent !== text) byId(id).textContent = text;
+  if (text && byId(id).textContent !== text.replace(/`([^`]+)`/g, "$1")) byId(id).replaceChildren(...withCode(text));
 }
 
 export const size = (bytes) => (bytes >= 1e9 ? `${(bytes / 1e9).toFixed(1)} GB` : `${Math.max(1, Math.round(bytes / 1e6))} MB`);

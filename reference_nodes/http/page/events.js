@@ -9,8 +9,9 @@ export function useKey(text) {
 
 export class Refused extends Error {
   constructor(error, status) {
-    super(error?.message ?? `The server returned HTTP status ${status}.`);
-    this.code = error?.code;
+    const proxyLimit = status === 413 && !error;
+    super(proxyLimit ? "A proxy rejected the request as too large." : (error?.message ?? `The server returned HTTP status ${status}.`));
+    this.code = proxyLimit ? "too_large" : error?.code;
     this.param = error?.param;
     this.status = status;
   }

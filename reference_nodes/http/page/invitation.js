@@ -1,6 +1,6 @@
 // The "Add a machine" dialog: shows a join command whose token is valid while the dialog is open.
 
-import { byId } from "./element.js";
+import { byId, withCode } from "./element.js";
 import { events } from "./events.js";
 
 const dialog = byId("invitation");
@@ -29,7 +29,7 @@ byId("invite").addEventListener("click", async () => {
       }
     }
   } catch (fault) {
-    if (fault.name !== "AbortError") text.textContent = fault.message;
+    if (fault.name !== "AbortError") text.replaceChildren(...withCode(fault.message));
   }
 });
 

@@ -1,7 +1,7 @@
 // The model picker and the Models dialog: select a model, set the cluster's default, and download models.
 
 import { copyButton } from "./copying.js";
-import { button, byId, element, size } from "./element.js";
+import { button, byId, element, size, withCode } from "./element.js";
 import { ask, events } from "./events.js";
 
 const target = byId("target");
@@ -13,6 +13,9 @@ let picked = ""; // the user's explicit choice; without one, the picker shows it
 
 // Returns the model for the next message. Without an explicit choice, this follows the cluster's default.
 export const chosen = () => target.value || up?.model || "";
+
+// Returns that model's context length in tokens, if it is known.
+export const contextLength = () => listed.find(({ id }) => id === chosen())?.max_input_tokens;
 
 // Updates the model list from a cluster status event.
 export async function followModels(event) {
@@ -114,7 +117,7 @@ const wishing = (name) =>
       list();
       byId("models").scrollTop = 0;
     } catch (fault) {
-      news.textContent = fault.message;
+      news.replaceChildren(...withCode(fault.message));
       news.scrollIntoView();
     }
   });
@@ -142,7 +145,7 @@ fetching.addEventListener("submit", async (event) => {
       await list();
     }
   } catch (fault) {
-    news.textContent = fault.name === "AbortError" ? "" : fault.message;
+    news.replaceChildren(...withCode(fault.name === "AbortError" ? "" : fault.message));
   }
 });
 
