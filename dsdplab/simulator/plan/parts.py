@@ -26,87 +26,87 @@ class Owned:
     """What any device costs its owner."""
 
     price: Amount = 0.0
-    """of an hour, in any currency, whether it computes or not"""
+    """price per hour, in any currency, whether busy or idle"""
     idle_watts: Amount = 0.0
-    """that it takes while it waits"""
+    """power draw while idle, in watts"""
     busy_watts: Amount = 0.0
-    """that it takes while it computes"""
+    """power draw while computing, in watts"""
 
 
 @dataclass(frozen=True, slots=True)
 class Affine(Owned):
-    """A device whose step time is a sum of constants."""
+    """A device whose step time is a linear function of its work."""
 
     kind: ClassVar[str] = "affine"
     base: Seconds
-    """of any forward"""
+    """fixed time per forward pass"""
     per_row: Seconds = 0.0
-    """verifier: one row for the prefix end and one for each draft node; drafter: one for each expanded node"""
+    """time per row; a verifier has one row for the prefix end and one per draft, a drafter one per expanded node"""
     per_session: Seconds = 0.0
-    """for each session in the forward"""
+    """time per session in the forward pass"""
     per_context: Seconds = 0.0
-    """for each token of the prefixes of the sessions in the forward"""
+    """time per context token, over all sessions in the forward pass"""
     per_prefill: Seconds = 0.0
-    """for each prompt position that is computed"""
+    """time per prefilled prompt token"""
     fused: bool = True
-    """a chunk of a prompt is part of the forward that scores others; otherwise it is a forward of its own, before it"""
+    """whether a prefill chunk shares a forward pass with verification; otherwise it runs as a separate pass first"""
     spread: Amount = 0.0
     """standard deviation of the step time's logarithm; the constants are the median"""
     overhead: Seconds = 0.0
-    """of the node around each job; not part of the forward that it reports"""
+    """node overhead per job; not included in the forward pass time that the node reports"""
     per_message: Seconds = 0.0
-    """for each message that comes in while a job runs: its node handles it at the job's expense"""
+    """time added to a running job by each message that arrives during it"""
 
 
 @dataclass(frozen=True, slots=True)
 class Table(Owned):
-    """A device as ``dsdp profile`` measured it."""
+    """A device with step times measured by ``dsdp profile``."""
 
     kind: ClassVar[str] = "table"
     profile: str
-    """file, relative to the scenario's"""
+    """profile file, relative to the scenario file"""
     scale: Positive = 1.0
-    """of all its times"""
+    """factor applied to all measured times"""
     spread: Literal["measured", "none"] = "measured"
-    """whether times vary as they did when they were measured, or are the medians"""
+    """measured: times vary as they did in the measurement; none: use the medians"""
 
 
 @dataclass(frozen=True, slots=True)
 class Live(Owned):
-    """A real model, computed while the run goes on: each forward runs alone, and what it took is what it takes."""
+    """A real model that runs during the simulation. Forward passes run one at a time and take their measured time."""
 
     kind: ClassVar[str] = "live"
     model: str
-    """as ``dsdp serve`` takes it: its ``--model`` for a verifier, its ``--draft-model`` for a drafter"""
+    """model name, as for ``dsdp serve``: ``--model`` for a verifier, ``--draft-model`` for a drafter"""
     layers_times: Number = 1
-    """of a verifier: so many times its layers. Those that are added cost what the others cost, and add nothing: the
-    text stays the same"""
+    """emulate a verifier with this many times the layers; the extra layers are fully computed but do not change the
+    output"""
     scale: Positive = 1.0
-    """of the times of its forwards; 2: a machine half as fast as this one"""
+    """factor applied to forward pass times; 2 is a machine half as fast as this one"""
     overhead: Seconds = 0.0012
-    """of the node around each job, as ``dsdp profile`` measures it (``node`` in its file)"""
+    """node overhead per job, as measured by ``dsdp profile`` (``node`` in its file)"""
     per_session: Seconds = 0.0003
-    """the same for each session that is verified"""
+    """node overhead per verified session"""
     per_message: Seconds = 0.0004
-    """for each message that comes in while a job runs"""
+    """time added to a running job by each message that arrives during it"""
 
 
 @dataclass(frozen=True, slots=True)
 class Stages(Owned):
-    """A target whose layers are spread over several machines, one behind the other; to everybody else it is one
-    verifier. What it costs is said here, for all machines together."""
+    """A target whose layers are split across several machines in a pipeline; other nodes see a single verifier. Set
+    price and power here, as totals for all its machines."""
 
     kind: ClassVar[str] = "stages"
     stages: tuple[str, ...]
-    """names of other devices, in the order of the layers: each says what its own layers take"""
+    """names of other devices, in layer order; each gives the time for its own layers"""
     rtt: Seconds = 0.0
-    """from the first machine to any other, there and back"""
+    """round-trip time from the first machine to any other"""
     per_hop: Seconds = 0.0
-    """of the nodes, each time that another machine computes rows"""
+    """node overhead each time that another machine computes rows"""
     bandwidth: Bandwidth = 0.0
-    """between two machines; 0: no limit"""
+    """bandwidth between two machines; 0: no limit"""
     row_bytes: Number = 16384
-    """that a row has on its way: four for each number of the model's width"""
+    """bytes of activations per row: four times the model's hidden size"""
 
 
 Device = Affine | Table | Live | Stages
@@ -119,30 +119,30 @@ RoleName = Literal["client", "leader", "verifier", "drafter", "voter"]
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """Nodes that are alike: ``name-0`` to ``name-(count-1)``."""
+    """Identical nodes, named ``name-0`` to ``name-(count-1)``."""
 
     name: str
-    """at most 20 bytes"""
+    """group name, at most 20 bytes"""
     count: Number
-    """of nodes"""
+    """number of nodes"""
     roles: tuple[RoleName, ...]
-    """of each of them"""
+    """roles of each node"""
     device: str = ""
-    """what its verifier or drafter computes on"""
+    """name of the device that the verifier or drafter runs on"""
     drafter_device: str = ""
-    """the same for the drafter alone, where a node is both; empty: ``device``"""
+    """a separate device for the drafter, if a node has both roles; empty: use ``device``"""
     draft_model: str = "default"
-    """names the entry of ``acceptance``"""
+    """name of the ``acceptance`` entry for these drafters"""
     slots: Number = 1
-    """jobs of a node at the same time; its roles share them"""
+    """concurrent jobs per node, shared by its roles"""
     sync: Seconds = 0.0
-    """of a write to its disk"""
+    """time for a durable disk write"""
     join: Seconds = 0.0
-    """when they start; 0: they are there from the beginning"""
+    """time at which the nodes start; 0: present from the beginning"""
     leave: Seconds = 0.0
-    """when they leave: their sessions go on elsewhere or end first, for which they have a minute; 0: they stay"""
+    """time at which the nodes start to drain; their sessions get a minute to move or finish; 0: they stay"""
     apart: Seconds = 0.0
-    """from one of them that joins or leaves to the next"""
+    """interval between successive nodes joining or leaving"""
 
     def computes_on(self, role: str) -> tuple[str, str]:
         """What ``"verifier"`` or ``"drafter"`` computes on: (the key that says so, name of the device)."""
@@ -152,20 +152,20 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """How nodes of two groups are connected, each with each."""
+    """The network between two groups. Every node of one is connected to every node of the other."""
 
     between: tuple[str, str]
-    """names of two groups, or twice the same"""
+    """names of two groups, or the same name twice"""
     rtt: Seconds = 0.0
-    """there and back, without jitter"""
+    """round-trip time, without jitter"""
     jitter: Seconds = 0.0
-    """each way takes up to this much longer, evenly distributed"""
+    """maximum extra delay in each direction, uniformly distributed"""
     bandwidth: Bandwidth = 0.0
-    """each way and each pair of nodes; 0: no limit"""
+    """bandwidth per direction and pair of nodes; 0: no limit"""
     loss: Share = 0.0
-    """chance of a segment to be lost: it comes a retransmission later, and all behind it wait"""
+    """probability that a segment is lost; it is retransmitted, and delays the data after it"""
     retransmit: Seconds = 0.0
-    """until a lost segment is sent again; 0: twice the round trip plus 10 ms, as a tail-loss probe takes"""
+    """time until a lost segment is retransmitted; 0: twice the round-trip time plus 10 ms, like a tail-loss probe"""
 
 
 # ---------------------------------------------------------------- workload
@@ -173,52 +173,52 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class Constant:
-    """Always the same."""
+    """A fixed length."""
 
     kind: ClassVar[str] = "constant"
     SHORTHAND: ClassVar[str] = "tokens"
     tokens: Number
-    """a number alone means the same: ``output = 128``"""
+    """length in tokens; a plain number is shorthand for this kind: ``output = 128``"""
 
 
 @dataclass(frozen=True, slots=True)
 class Lognormal:
-    """Many short and few long ones."""
+    """Log-normally distributed lengths: many short and a few long."""
 
     kind: ClassVar[str] = "lognormal"
     median: Positive
-    """tokens"""
+    """median length in tokens"""
     sigma: Amount
     """standard deviation of the logarithm"""
     low: Number = 1
-    """what is less becomes this"""
+    """minimum; shorter lengths are clamped to it"""
     high: Number = 1 << 16
-    """what is more becomes this"""
+    """maximum; longer lengths are clamped to it"""
 
 
 @dataclass(frozen=True, slots=True)
 class FromTrace:
-    """As the requests of a trace, drawn at random where arrivals are not the trace's own."""
+    """Lengths from a request trace, sampled at random unless the arrivals come from the trace too."""
 
     kind: ClassVar[str] = "trace"
     file: str
-    """as of a workload of kind ``trace``; relative to the scenario's"""
+    """trace file, as for a workload of kind ``trace``; relative to the scenario file"""
 
 
 @dataclass(frozen=True, slots=True)
 class FromRecord:
-    """As the streams that acceptance was recorded on."""
+    """The lengths of the streams on which acceptance was recorded."""
 
     kind: ClassVar[str] = "recorded"
 
 
 @dataclass(frozen=True, slots=True)
 class FromPrompts:
-    """Of a prompt alone, and with live devices: real questions, one after the other."""
+    """Real prompts, used in order. Only for ``prompt``, and only with live devices."""
 
     kind: ClassVar[str] = "prompts"
     file: str
-    """one ``{"prompt": "..."}`` a line; relative to the scenario's"""
+    """file with one ``{"prompt": "..."}`` per line; relative to the scenario file"""
 
 
 Length = Constant | Lognormal | FromTrace | FromRecord | FromPrompts
@@ -226,46 +226,46 @@ Length = Constant | Lognormal | FromTrace | FromRecord | FromPrompts
 
 @dataclass(frozen=True, slots=True)
 class Poisson:
-    """Requests come independently of each other, at a rate, over all clients."""
+    """Requests arrive as a Poisson process, spread over all clients."""
 
     kind: ClassVar[str] = "poisson"
     rate: Rate
-    """requests per second, all clients together"""
+    """requests per second, over all clients"""
     prompt: Length = Constant(64)
-    """its length, tokens"""
+    """prompt length in tokens"""
     output: Length = Constant(128)
-    """length of the answer, tokens"""
+    """response length in tokens"""
 
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """Each client asks again when it has its answer, after thinking."""
+    """A closed loop: each client sends its next request after the previous response and a think time."""
 
     kind: ClassVar[str] = "closed"
     clients: Number
-    """spread over the client nodes in turn"""
+    """number of clients, assigned round-robin to the client nodes"""
     think: Seconds = 0.0
-    """mean; exponentially distributed"""
+    """mean think time, exponentially distributed"""
     ramp: Seconds = 0.0
-    """the first requests come evenly within this time"""
+    """the first requests are spread evenly over this time"""
     prompt: Length = Constant(64)
-    """its length, tokens"""
+    """prompt length in tokens"""
     output: Length = Constant(128)
-    """length of the answer, tokens"""
+    """response length in tokens"""
 
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """The requests of a file: one JSON object a line with ``arrival_ms``, ``prompt_tokens`` and ``target_tokens``, or
-    the traces of Mooncake, Azure and BurstGPT as they are published."""
+    """Requests from a file: one JSON object per line with ``arrival_ms``, ``prompt_tokens`` and ``target_tokens``, or
+    the published traces of Mooncake, Azure and BurstGPT."""
 
     kind: ClassVar[str] = "trace"
     file: str
-    """relative to the scenario's"""
+    """trace file, relative to the scenario file"""
     speed: Positive = 1.0
-    """2: arrivals twice as fast"""
+    """replay speed; 2 makes requests arrive twice as fast"""
     repeat: bool = False
-    """begin again at its end, until the scenario's"""
+    """repeat the trace until the scenario ends"""
 
 
 Workload = Poisson | Closed | Trace
@@ -276,39 +276,39 @@ Workload = Poisson | Closed | Trace
 
 @dataclass(frozen=True, slots=True)
 class Iid:
-    """Each position by itself."""
+    """Acceptance is independent at each position."""
 
     kind: ClassVar[str] = "iid"
     rates: tuple[Share, ...]
-    """chance that the target's token is the drafter's first choice, its second, and so on; together at most 1"""
+    """probability that the target's token is the drafter's first choice, second choice and so on; sum at most 1"""
 
 
 @dataclass(frozen=True, slots=True)
 class Markov:
-    """Two kinds of text, easy and hard, that come in stretches."""
+    """Acceptance alternates between stretches of easy and hard text."""
 
     kind: ClassVar[str] = "markov"
     good: tuple[Share, ...]
-    """rates, as of kind ``iid``, in an easy stretch"""
+    """rates in an easy stretch, as for kind ``iid``"""
     bad: tuple[Share, ...]
-    """the same in a hard one"""
+    """rates in a hard stretch"""
     worsens: Share
-    """chance to go from good to bad at a position"""
+    """probability per position of switching from good to bad"""
     improves: Share
-    """chance to go from bad to good"""
+    """probability per position of switching from bad to good"""
 
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """What a real pair did: a file of ``dsdp record``, or of SpecDecode-Bench as it is published."""
+    """Acceptance of a real model pair: a file from ``dsdp record``, or a published one from SpecDecode-Bench."""
 
     kind: ClassVar[str] = "recorded"
     file: str
-    """relative to the scenario's"""
+    """record file, relative to the scenario file"""
     order: Literal["cycle", "random"] = "cycle"
-    """which stream a session follows: session n the n-th, or any"""
+    """which recorded stream a session replays; cycle: session n gets the n-th; random: any"""
     drafter: str = ""
-    """whose drafts are meant, where a file has those of several: ``eagle`` or ``ngram`` of SpecDecode-Bench"""
+    """which drafter to use if the file has several: ``eagle`` or ``ngram`` for SpecDecode-Bench"""
 
 
 Acceptance = Iid | Markov | Recorded

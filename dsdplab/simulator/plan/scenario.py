@@ -92,60 +92,60 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class Adaptive:
-    """What a live leader does by default."""
+    """The default window policy of live leaders."""
 
     kind: ClassVar[str] = "adaptive"
 
 
 @dataclass(frozen=True, slots=True)
 class Static:
-    """Always the same window: synchronous speculation, or with drafts ``ahead`` of it."""
+    """A fixed window: synchronous speculation, unless ``ahead`` allows drafting beyond the window."""
 
     kind: ClassVar[str] = "static"
     size: Count = 4
-    """draft tokens; 0 is the target alone"""
+    """draft tokens per round; 0 disables drafting"""
     ahead: Count = 0
     """draft tokens that a drafter may have outstanding beyond the window"""
     patience: Period = 5.0
-    """after so long a round goes on with what there is"""
+    """timeout after which a round proceeds with the drafts available"""
 
 
 @dataclass(frozen=True, slots=True)
 class Threshold:
-    """A window that grows and shrinks with the recent acceptance."""
+    """A window that grows and shrinks with the recent acceptance rate."""
 
     kind: ClassVar[str] = "threshold"
     size: Count = 4
-    """to begin with"""
+    """initial window, in draft tokens"""
     ahead: Count = 0
-    """as of kind ``static``"""
+    """as for kind ``static``"""
     patience: Period = 5.0
-    """as of kind ``static``"""
+    """as for kind ``static``"""
     low: Share = 0.5
-    """acceptance below which the window shrinks"""
+    """acceptance rate below which the window shrinks"""
     high: Share = 0.8
-    """acceptance above which it grows"""
+    """acceptance rate above which the window grows"""
     least: Count = 1
-    """draft tokens"""
+    """minimum window, in draft tokens"""
     most: Number = 12
-    """draft tokens"""
+    """maximum window, in draft tokens"""
 
 
 @dataclass(frozen=True, slots=True)
 class Optimum:
-    """The closed-form window for the acceptance seen so far."""
+    """The closed-form optimal window for the acceptance rate seen so far."""
 
     kind: ClassVar[str] = "optimum"
     draft: Period
-    """of one draft token, and of a row more in the forward"""
+    """time per draft token, including its additional row in the target's forward pass"""
     fixed: Seconds = 0.0
-    """of a round besides queue, forward and drafting: the round trip"""
+    """time per round other than queueing, the forward pass and drafting: the round trip"""
     most: Number = 12
-    """draft tokens"""
+    """maximum window, in draft tokens"""
     ahead: Count = 0
-    """as of kind ``static``"""
+    """as for kind ``static``"""
     patience: Period = 5.0
-    """as of kind ``static``"""
+    """as for kind ``static``"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,11 +154,11 @@ class Awc:
 
     kind: ClassVar[str] = "awc"
     rtt: Seconds
-    """what the controller is told of the link"""
+    """round-trip time given to the controller as input"""
     ahead: Count = 0
-    """as of kind ``static``"""
+    """as for kind ``static``"""
     patience: Period = 5.0
-    """as of kind ``static``"""
+    """as for kind ``static``"""
 
 
 Window = Adaptive | Static | Threshold | Optimum | Awc
@@ -169,44 +169,44 @@ class Routing:
     """Which leader a session goes to."""
 
     kind: Literal["round-robin", "random", "shortest-queue", "goodput"] = "round-robin"
-    """shortest-queue: fewest sessions; goodput: where link, queue and forward let expect tokens fastest"""
+    """shortest-queue: fewest sessions; goodput: fastest expected tokens, given link, queue and forward pass time"""
     view: Literal["client", "fleet"] = "client"
-    """who routes: each client node for itself, knowing its own sessions, or one balancer that knows all of them"""
+    """client: each client node routes alone, knowing only its own sessions; fleet: one load balancer knows them all"""
 
 
 @dataclass(frozen=True, slots=True)
 class Batching:
-    """Which sessions share a forward."""
+    """Which sessions share a forward pass."""
 
     kind: Literal["fifo", "length-aware", "fair"] = "fifo"
-    """fifo: as they came; length-aware: alike in length; fair: who has had least"""
+    """fifo: arrival order; length-aware: similar lengths together; fair: least served first"""
 
 
 @dataclass(frozen=True, slots=True)
 class Drafting:
-    """Knobs of leader and drafter, as in ``LeaderConfig`` and ``DrafterConfig``."""
+    """Leader and drafter settings, as in ``LeaderConfig`` and ``DrafterConfig``."""
 
     drafters: Count = 1
-    """for each session at most"""
+    """maximum drafters per session"""
     width: Number = 3
-    """children of a node of the draft tree at most; 1 is a chain"""
+    """maximum children per node of the draft tree; 1 is a chain"""
     credit: Count = 48
     """draft tokens of a session that a drafter may have outstanding"""
     message_nodes: Number = 8
-    """nodes that a drafter is asked to send at once"""
+    """draft tokens that a drafter is asked to send per message"""
     max_ahead: Number = 64
     """draft-ahead depth: how far beyond the last verdict a draft may reach"""
     expansions: Number = 2
-    """nodes of a session's tree that are expanded in one forward"""
+    """nodes of a session's tree that are expanded in one forward pass"""
     sessions_per_job: Number = 8
-    """sessions in one forward of a drafter"""
+    """sessions per drafter forward pass"""
     max_sessions: Number = 32
-    """of one drafter"""
+    """maximum sessions per drafter"""
     floor: Count = 0
-    """paths less likely than 2^(-floor/16) are not drafted; 0: what suits the window, 48 or, where it waits until it is
-    full (all but adaptive), none"""
+    """paths less likely than 2^(-floor/16) are not drafted; 0: automatic, which is 48 for the adaptive window and no
+    limit for the others, since they wait until they are full"""
     sibling_floor: Count = 32
-    """the same for a node's choices after the first: 32 is a chance of 1/4, 255 lets all pass that ``width`` does"""
+    """the same limit for choices after a node's first; 32 is a probability of 1/4, 255 leaves only ``width``"""
 
 
 KV_TOKENS = 1 << 16
@@ -218,124 +218,121 @@ class Verifying:
     """Limits of verifiers and leaders, as in ``VerifierConfig`` and ``LeaderConfig``."""
 
     max_nodes: Number = 63
-    """draft tokens of one session in one forward"""
+    """maximum draft tokens per session and forward pass"""
     max_rows: Number = 64
-    """of one forward, all sessions together"""
+    """maximum rows per forward pass, over all sessions"""
     max_sessions: Number = 64
-    """that one verifier computes at one time"""
+    """maximum concurrent sessions per verifier"""
     max_waiting: Count = 256
-    """that wait for room at one verifier; a request beyond is refused"""
+    """maximum queued sessions per verifier; further requests are refused"""
     max_wait: Period = 600.0
-    """that a new one may have to wait there, as far as the verifier can tell; beyond, it is refused"""
+    """maximum estimated queueing time at a verifier; a request that would wait longer is refused"""
     max_context: Number = 1 << 17
-    """tokens of prompt and answer; a request beyond is refused"""
+    """maximum tokens of prompt and response; longer requests are refused"""
     leader_sessions: Number = 256
-    """of one leader; a request beyond is refused"""
+    """maximum sessions per leader; further requests are refused"""
     kv_tokens: Count = KV_TOKENS
-    """tokens that a verifier holds; sessions that do not fit wait for room; 0: no limit"""
+    """KV cache size per verifier, in tokens; sessions that do not fit are queued; 0: no limit"""
 
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """What a verifier does with a session that another one has: what that has computed can pass between them."""
+    """How a verifier gets the KV cache for a session that it takes over from another."""
 
     move: Literal["compute", "both"] = "compute"
-    """compute: it reads the text anew; both: it also fetches the end of what the other has computed, where a link leads
-    there"""
+    """compute: prefill again; both: also transfer the end of the other verifier's KV cache, if the two are linked"""
     bytes_per_token: Number = 1 << 17
-    """keys and values of a position; the default is that of a model of eight billion parameters"""
+    """KV cache bytes per token; the default is for a model of eight billion parameters"""
     per_token: Seconds = 0.0
-    """of a verifier, for each position that it gives or takes"""
+    """verifier time per token that it sends or receives"""
 
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """Prompts that begin alike, as under a system prompt. A verifier reads such a beginning once, keeps it, and has it
-    in memory once."""
+    """Shared prompt prefixes, such as system prompts. A verifier prefills each prefix once, and caches one copy."""
 
     count: Count = 0
-    """beginnings, of which each request has one, drawn at random; 0: prompts have nothing in common"""
+    """number of distinct prefixes; each request gets one at random; 0: no shared prefixes"""
     tokens: Number = 1024
-    """of each; what ``workload`` says of a prompt's length comes behind it"""
+    """length of each prefix, in addition to the prompt length from ``workload``"""
     among: Literal["all", "client"] = "all"
-    """all: one application's users, whose verifiers may use it for each other; client: for the requests of one client
-    node only"""
+    """all: every request may reuse a cached prefix, as for one application's users; client: only requests from the
+    same client node"""
 
 
 @dataclass(frozen=True, slots=True)
 class Following:
-    """Verifiers that read along in a session, to go on with it at once when its own is lost or leaves."""
+    """Followers: hot standby verifiers that take over a session at once when its verifier fails or leaves."""
 
     count: Followers = 0
-    """that clients allow for each session (`dsdp run` allows 1)"""
+    """followers that clients allow per session (`dsdp run` allows 1)"""
     least_seconds: Seconds = 0.5
-    """that reading the text anew must take to be worth one"""
+    """minimum prefill time for a session to get a follower"""
     most_busy: Share = 0.75
-    """of its time that a verifier may be at work for others, to be given more to follow"""
+    """maximum utilization at which a verifier is given more sessions to follow"""
 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Whether sessions go to verifiers that have less to do while they run."""
+    """Whether running sessions move to less loaded verifiers."""
 
     kind: Literal["stay", "even"] = "stay"
-    """stay: only when their own is lost or leaves; even: as live leaders do it"""
+    """stay: only when their verifier fails or leaves; even: rebalance as live leaders do"""
     gain: Positive = 1.25
-    """times that a round must take where a session is what it would take elsewhere"""
+    """factor by which a session's rounds must be slower than they would be on another verifier"""
     patience: Seconds = 5.0
-    """for which it must do so"""
+    """how long they must stay that much slower"""
     worth: Amount = 2.0
-    """times the reading of its text that a move must save"""
+    """minimum time that a move must save, as a multiple of the session's prefill time"""
     rest: Seconds = 30.0
-    """between two moves of a session"""
+    """minimum time between two moves of a session"""
 
 
 @dataclass(frozen=True, slots=True)
 class Slo:
-    """What a user is content with; 0: no limit."""
+    """The service level objective; 0: no limit."""
 
     ttft: Seconds = 0.0
-    """from a request's arrival to its first token"""
+    """maximum time from a request's arrival to its first token"""
     tpot: Seconds = 0.0
-    """for each further token, mean of the request"""
+    """maximum mean time per token after the first"""
 
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """What a client does when it is refused."""
+    """Client retries and timeouts."""
 
     retries: Count = 0
-    """how often it asks again"""
+    """retries after a refusal"""
     wait: Period = 0.25
-    """before the first time; then twice as long each time"""
+    """delay before the first retry; it doubles each time"""
     silence: Period = 10.0
-    """without news after which a stream under `quorum` is resumed elsewhere"""
+    """time without messages after which a stream under `quorum` is resumed on another node"""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """Something breaks, once or again and again. Kinds as in the fault network, and ``slow``."""
+    """A fault, injected once or repeatedly. The kinds are those of the fault simulator, plus ``slow``."""
 
     kind: Literal["kill", "power", "pause", "leave", "cut", "one-way", "pair", "isolate", "split", "clog", "slow"]
-    """kill: the process ends, its peers see it; power: they see nothing; pause: it stands still; leave: it says that it
-    will leave, others take over what it verifies, and after ``length`` it is started anew; isolate: nothing gets to it
-    or from it; split: ``who`` and all others are apart; cut: connections between ``who`` and ``other`` are reset;
-    pair, one-way, clog: nothing gets through between them, or only one way; slow: forwards take ``factor`` times as
-    long"""
+    """kill: the process exits and its peers notice; power: it stops silently; pause: it freezes; leave: it drains, and
+    restarts after ``length``; isolate: it can neither send nor receive; split: ``who`` is partitioned from all others;
+    cut: connections between ``who`` and ``other`` are reset; pair, one-way, clog: traffic between them is blocked, in
+    both directions or in one; slow: forward passes take ``factor`` times as long"""
     who: str
-    """a node (``target-0``), or a group: then each strike picks ``count`` of its nodes"""
+    """a node (``target-0``), or a group, of which each occurrence picks ``count`` nodes"""
     other: str = ""
-    """the same, for kinds between two; empty: everybody who is linked"""
+    """the second node or group, for faults between two; empty: all linked nodes"""
     at: Seconds = 0.0
-    """when it strikes, or may first"""
+    """time of the fault, or the earliest time if it repeats"""
     every: Seconds = 0.0
-    """mean time between strikes, exponentially distributed, from ``at`` on; 0: strikes once"""
+    """mean time between occurrences, exponentially distributed, starting from ``at``; 0: occurs once"""
     length: Period = 5.0
-    """until it is over"""
+    """duration of the fault"""
     count: Number = 1
-    """nodes of a group that each strike picks"""
+    """nodes of a group that each occurrence picks"""
     factor: Positive = 3.0
-    """of ``slow``"""
+    """slowdown factor for ``slow``"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,27 +340,27 @@ class Scenario:
     """A whole scenario."""
 
     name: str
-    """what reports call it"""
+    """name used in reports"""
     duration: Period
-    """requests arrive for so long"""
+    """time during which requests arrive"""
     group: tuple[Group, ...]
     """the nodes"""
     link: tuple[Link, ...]
-    """groups without one do not reach each other"""
+    """network links; groups without one cannot reach each other"""
     workload: Workload
     """what clients ask for, and when"""
     device: dict[str, Device]
-    """what nodes compute on, by name"""
+    """the devices that nodes run on, by name"""
     acceptance: dict[str, Acceptance] = field(default_factory=dict)
     """how often drafts are right, by draft model; live devices need none, as their drafts are real"""
     about: str = ""
     """a sentence for `dsdp sim list`"""
     seed: Count = 1
-    """of everything that is drawn at random"""
+    """seed for all random choices"""
     warmup: Seconds = 0.0
-    """what ends before is not counted"""
+    """anything that ends before this time is not counted"""
     drain: Seconds = 0.0
-    """time after ``duration`` in which what has arrived may end"""
+    """time after ``duration`` for open requests to finish"""
     commit: Literal["solo", "quorum"] = "solo"
     """commit profile; ``quorum`` needs three nodes that are leader and voter"""
     window: Window = Adaptive()
@@ -377,28 +374,28 @@ class Scenario:
     verifying: Verifying = Verifying()
     """limits, admission, memory"""
     state: State = State()
-    """how sessions get to other verifiers"""
+    """KV cache transfer between verifiers"""
     shared: Shared = Shared()
-    """what prompts have in common"""
+    """shared prompt prefixes"""
     following: Following = Following()
-    """who could go on with a session at once"""
+    """hot standby verifiers"""
     placement: Placement = Placement()
     """whether sessions move while they run"""
     patience: Patience = Patience()
-    """of clients"""
+    """client retries and timeouts"""
     slo: Slo = Slo()
-    """goodput counts what keeps it"""
+    """service level objective; goodput counts the requests that meet it"""
     fault: tuple[Fault, ...] = ()
-    """what breaks"""
+    """faults to inject"""
     detail: Literal["messages", "rounds"] = "messages"
-    """messages: every message of the protocol; rounds: several times as fast, where nothing interferes (faults, votes,
-    trees of drafts, a verifier that is full); the report says which it was"""
+    """messages: simulate every protocol message; rounds: several times as fast, but falls back to messages for faults,
+    votes, draft trees or a full verifier; the report says which was used"""
     alone: bool = False
-    """run the same requests with the target alone as well: ``speedup`` in the report says what drafts are worth"""
+    """also run the same requests without drafts, and report the ``speedup``"""
     times: Number = 1
-    """the same, so many times as large: nodes of each group, and requests"""
+    """scale factor for the number of nodes in each group and for the load"""
     series: Seconds = 0.0
-    """width of the windows of figures over time; 0: none"""
+    """interval for time series in the report; 0: none"""
     folder: str = ""
     """what file names are relative to; set by the loader"""
 
