@@ -1,4 +1,4 @@
-"""``dsdp bench elastic``: verifiers follow the load, by the leader's metric."""
+"""``dsdp bench elastic``: autoscaling of verifiers, driven by the leader's metric."""
 
 from __future__ import annotations
 
@@ -17,35 +17,40 @@ def add(kinds: Any) -> None:
         "elastic",
         run,
         "autoscaling: reaction time to a fourfold load increase",
-        "The load rises fourfold and falls again. A loop reads dsdp_verifiers_needed from the leader, starts verifiers "
-        "that join with a fleet token and are found in the DNS, and drains them with SIGTERM. Each node is a process; "
-        "the target is the test model on a stated device. Reports time per token, how soon it is back within 1.3 of "
-        "its quiet value, and verifiers over time. Needs Linux, dnsmasq and namespaces, in which it has a network and "
-        "a resolver of its own. Exit code 1 if a stream fails or differs from that of the target alone.",
+        "Raise the load fourfold, then lower it again. An autoscaler reads dsdp_verifiers_needed from the leader, "
+        "starts verifiers that join with a fleet token and are discovered through DNS, and drains them with SIGTERM. "
+        "Each node is a process; the target is the test model with simulated latency. Reports time per token, how soon "
+        "it returns to within 1.3 times its low-load value, and the number of verifiers over time. Needs Linux, "
+        "dnsmasq and namespaces, which give it a private network and resolver. Exit code 1 if a stream fails or "
+        "differs from the target's output without drafts.",
         "dsdp bench elastic --json\ndsdp bench elastic --max-tokens 4000     long sessions, which have to move",
     )
     parser.add_argument(
         "--device",
         default="60,6,6",
         metavar="MS,MS,MS",
-        help="a forward, each further row, each position of a prompt (default: %(default)s)",
+        help="simulated milliseconds per forward pass, per additional row and per prompt token (default: %(default)s)",
     )
     parser.add_argument(
-        "--users", type=count(1, 17), default=3, metavar="N", help="at once, while it is quiet (default: %(default)s)"
+        "--users", type=count(1, 17), default=3, metavar="N", help="concurrent users at low load (default: %(default)s)"
     )
     parser.add_argument(
         "--max-tokens",
         type=count(2, 16_000),
         default=200,
         metavar="N",
-        help="answers have between half as many and so many (default: %(default)s)",
+        help="maximum tokens per response; each has between N/2 and N (default: %(default)s)",
     )
-    phases = (("quiet", 16, "before the rise"), ("high", 60, "of the fourfold load"), ("after", 30, "after the fall"))
+    phases = (
+        ("quiet", 16, "seconds of low load before the increase"),
+        ("high", 60, "seconds of fourfold load"),
+        ("after", 30, "seconds of low load after the decrease"),
+    )
     for name, default, text in phases:
         parser.add_argument(
             f"--{name}", type=count(4), default=default, metavar="SECONDS", help=f"{text} (default: %(default)s)"
         )
-    parser.add_argument("--seed", type=count(0), default=1, metavar="S", help="of the questions (default: 1)")
+    parser.add_argument("--seed", type=count(0), default=1, metavar="S", help="seed for the prompts (default: 1)")
     add_json(parser)
 
 

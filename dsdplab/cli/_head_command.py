@@ -1,4 +1,4 @@
-"""``dsdp bench head``: a model's own draft head, beside llama.cpp's server."""
+"""``dsdp bench head``: the speedup from a model's draft head, compared with llama.cpp's server."""
 
 from __future__ import annotations
 
@@ -17,16 +17,23 @@ def add(kinds: Any) -> None:
         "head",
         run,
         "speedup from a model's draft head, against llama.cpp",
-        "Decode with a GGUF file that has a draft head (multi-token prediction), in turn: alone, with the head, with a "
-        "drafter too, and in llama.cpp's server without and with the head. Without --model the weights are random, and "
-        "the head is right three times in four by construction. That takes some five minutes and 8 GB of memory.",
+        "Decode with a GGUF file that has a draft head (multi-token prediction): in DSDP without drafts, with the "
+        "head, and with head and drafter; and in llama.cpp's server without and with the head. Without --model, the "
+        "weights are random and the head is built to be right 75% of the time. That takes about five minutes and 8 GB "
+        "of memory.",
         "dsdp bench head\ndsdp bench head --model my-model.gguf --draft-model ngram --json",
     )
-    parser.add_argument("--model", "-m", metavar="MODEL", help="a GGUF file (default: one with random weights)")
-    parser.add_argument("--draft-model", metavar="MODEL", help="beside the head (default: none for a --model)")
-    parser.add_argument("--threads", type=count(1, 1 << 12), metavar="N", help="of each target (default: all cores)")
-    parser.add_argument("--rounds", type=count(1, 10), default=5, metavar="N", help="answers of each (default: 5)")
-    parser.add_argument("--max-tokens", "-n", type=count(8, 512), default=64, metavar="N", help="(default: 64)")
+    parser.add_argument("--model", "-m", metavar="MODEL", help="target GGUF file (default: one with random weights)")
+    parser.add_argument(
+        "--draft-model", metavar="MODEL", help="draft model to use with the head (default: none if --model is given)"
+    )
+    parser.add_argument(
+        "--threads", type=count(1, 1 << 12), metavar="N", help="threads per target (default: one per performance core)"
+    )
+    parser.add_argument("--rounds", type=count(1, 10), default=5, metavar="N", help="responses per setup (default: 5)")
+    parser.add_argument(
+        "--max-tokens", "-n", type=count(8, 512), default=64, metavar="N", help="max tokens per response (default: 64)"
+    )
     add_json(parser)
 
 

@@ -1,4 +1,4 @@
-"""``dsdp bench phone``: how fast a browser's tab drafts, and what that brings to a slow target."""
+"""``dsdp bench phone``: how fast a browser tab drafts, and how much that speeds up a slow target."""
 
 from __future__ import annotations
 
@@ -20,31 +20,35 @@ def add(kinds: Any) -> None:
         "phone",
         run,
         "drafting speed in a browser, and the resulting speedup",
-        "Times the page's draft engine in a headless Chromium beside the native engine. Replays the target's answers "
-        "to everyday questions on a simulated clock, with that tab as a guest at several round trips, without and "
-        "with a drafter of the server's own. Then the tab drafts for a real node. Exit code 1 if a text is not that of "
-        "the target alone, or no draft of the tab was accepted. Needs Chromium.",
+        "Time the web UI's draft engine in headless Chromium against the native engine. Replay the target's responses "
+        "to everyday prompts on a simulated clock, with the tab as a guest drafter at several round-trip times, with "
+        "and without a drafter on the server. Then let the tab draft for a real node. Exit code 1 if any output "
+        "differs from the target's without drafts, or if none of the tab's drafts was accepted. Needs Chromium.",
         "dsdp bench phone\ndsdp bench phone --model smollm2-360m --max-prompts 4 --max-tokens 32 --json",
     )
-    parser.add_argument("--model", "-m", default="smollm2-1.7b", metavar="MODEL", help="target (default: %(default)s)")
+    parser.add_argument(
+        "--model", "-m", default="smollm2-1.7b", metavar="MODEL", help="target model (default: %(default)s)"
+    )
     parser.add_argument(
         "--draft-model",
         default="smollm2:q4",
         metavar="MODEL",
-        help="of the tab and of the server's own drafter, in four bits (default: %(default)s)",
+        help="draft model for the tab and the server's drafter, run with 4-bit weights (default: %(default)s)",
     )
     parser.add_argument(
         "--prompts",
         type=Path,
         metavar="FILE.jsonl",
-        help='one {"prompt": "..."} a line, and a "class" if you like (default: up to 12 everyday questions)',
-    )
-    parser.add_argument("--max-prompts", type=count(0), default=8, metavar="N", help="0: all (default: %(default)s)")
-    parser.add_argument(
-        "--max-tokens", type=count(2), default=64, metavar="N", help="of each answer (default: %(default)s)"
+        help='file with one {"prompt": "..."} per line; "class" is optional (default: up to 12 everyday prompts)',
     )
     parser.add_argument(
-        "--rtt", type=delays, nargs="+", metavar="MS", help="round trips between server and tab (default: 5 40 100)"
+        "--max-prompts", type=count(0), default=8, metavar="N", help="prompts to run, 0 for all (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--max-tokens", type=count(2), default=64, metavar="N", help="max tokens per response (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--rtt", type=delays, nargs="+", metavar="MS", help="round-trip times to the tab, in ms (default: 5 40 100)"
     )
     add_json(parser)
 

@@ -1,4 +1,4 @@
-"""``dsdp bench prefill``: the first token behind a long prompt, on one machine and with others that help."""
+"""``dsdp bench prefill``: time to first token for a long prompt, on one machine and with pipelined prefill."""
 
 from __future__ import annotations
 
@@ -16,18 +16,20 @@ def add(kinds: Any) -> None:
         "prefill",
         run,
         "time to first token, with and without distributed prefill",
-        "A verifier prefills a prompt alone, with stages that hold the layers of `dsdp up --assist-prefill`, and "
-        "with one of these killed halfway. The real models take turns in this process, and each machine's clock moves "
-        "by what its own work took. The links are simulated. Exit code 1 if the logits differ in a bit.",
+        "Prefill a prompt on one verifier, then with stages that hold layers as in `dsdp up --assist-prefill`, then "
+        "with one stage killed halfway. The real models take turns in this process, and each machine's clock advances "
+        "by the time its own work took. The links are simulated. Exit code 1 unless the logits are bit-identical.",
         "dsdp bench prefill\ndsdp bench prefill --model smollm2-1.7b --tokens 4096 --machines 2 --json",
     )
-    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target (default: %(default)s)")
+    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
     parser.add_argument(
-        "--tokens", type=count(16), default=2048, metavar="N", help="of the prompt (default: %(default)s)"
+        "--tokens", type=count(16), default=2048, metavar="N", help="prompt length in tokens (default: %(default)s)"
     )
-    parser.add_argument("--machines", type=count(1, 5), default=3, metavar="N", help="at most (default: %(default)s)")
     parser.add_argument(
-        "--megabits", type=count(1), default=1000, metavar="N", help="a second, of each link (default: %(default)s)"
+        "--machines", type=count(1, 5), default=3, metavar="N", help="measure 1 to N machines (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--megabits", type=count(1), default=1000, metavar="N", help="link bandwidth in Mbit/s (default: %(default)s)"
     )
     add_json(parser)
 

@@ -1,4 +1,4 @@
-"""``dsdp bench quality``: what quantised weights cost in accuracy."""
+"""``dsdp bench quality``: the accuracy loss from quantized weights."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ def add(kinds: Any) -> None:
         kinds,
         "quality",
         run,
-        "the KL divergence of :q4 from the full weights, beside llama.cpp's formats",
-        "Run a text through a model with its full weights and through each quantised format, and compare the "
-        "next-token distributions. llama.cpp's formats need llama-quantize on PATH. The reference takes 2 bytes on "
-        "disk for each position and vocabulary entry: 1 GB with the defaults.",
+        "KL divergence of :q4 from the full weights, against llama.cpp's formats",
+        "Run a text through a model with its full weights and with each quantized format, and compare the "
+        "next-token distributions. llama.cpp's formats need llama-quantize on PATH. The reference distributions take 2 "
+        "bytes on disk per position and vocabulary entry: 1 GB with the defaults.",
         "dsdp bench quality\ndsdp bench quality --model smollm2-1.7b --cache kl --formats q4 --json",
     )
     parser.add_argument(
-        "--model", "-m", default="smollm2-360m", metavar="MODEL", help="with full weights (default: %(default)s)"
+        "--model", "-m", default="smollm2-360m", metavar="MODEL", help="unquantized model (default: %(default)s)"
     )
-    parser.add_argument("--text", type=Path, metavar="FILE", help="(default: the topics of Python's help())")
+    parser.add_argument("--text", type=Path, metavar="FILE", help="text to evaluate (default: Python's help() topics)")
     parser.add_argument(
         "--positions", type=count(1), default=10_000, metavar="N", help="tokens to compare (default: %(default)s)"
     )
@@ -37,10 +37,10 @@ def add(kinds: Any) -> None:
         type=names,
         default=names(FORMATS),
         metavar="NAME,...",
-        help=f"q4, and types of llama-quantize (default: {FORMATS})",
+        help=f"formats to compare: q4, or any llama-quantize type (default: {FORMATS})",
     )
     parser.add_argument("--cache", type=Path, metavar="DIR", help="keep the reference and GGUF files for later runs")
-    parser.add_argument("--threads", type=count(1), metavar="N", help="(default: one for each core)")
+    parser.add_argument("--threads", type=count(1), metavar="N", help="number of CPU threads (default: one per core)")
     add_json(parser)
 
 

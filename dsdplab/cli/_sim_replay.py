@@ -1,4 +1,4 @@
-"""``dsdp sim replay``: runs of the fault simulator, held against the model of the `quorum` profile."""
+"""``dsdp sim replay``: check fault simulator runs against the formal model of the `quorum` profile."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ def add(kinds: Any, seed_range: Callable[[str], range]) -> None:
         "replay",
         _replay,
         "check simulated runs against the formal quorum model",
-        "Run seeds of the swarm, and have Spin take what leaders and voters did through the actions of the Promela "
-        "model of the quorum profile. Ends with exit code 1 at the first run that the model does not allow, and prints "
-        "its last steps. Needs spin and gcc.",
+        "Run randomized fault scenarios, and use Spin to replay the actions of leaders and voters in the Promela "
+        "model of the quorum profile. At the first run that the model does not allow, print its last steps and exit "
+        "with code 1. Needs spin and gcc.",
         "dsdp sim replay --seeds 1-100\ndsdp sim replay --takeovers\ndsdp sim replay --mutant minority-commits",
     )
     parser.add_argument(
-        "--seeds", type=seed_range, default=range(1, 101), metavar="FIRST-LAST", help="(default: 1-100)"
+        "--seeds", type=seed_range, default=range(1, 101), metavar="FIRST-LAST", help="seeds to run (default: 1-100)"
     )
-    parser.add_argument("--takeovers", action="store_true", help="leaders are struck again and again: many views")
+    parser.add_argument("--takeovers", action="store_true", help="fail leaders repeatedly, to cause many view changes")
     plain = [name for name, bug in MUTANTS.items() if not (bug.followers or bug.parts or bug.machines or bug.guests)]
-    parser.add_argument("--mutant", choices=plain, default=None, metavar="NAME", help="with a planted bug")
+    parser.add_argument("--mutant", choices=plain, default=None, metavar="NAME", help="inject this bug")
     parser.add_argument(
-        "--model", type=Path, default=MODEL, metavar="FILE", help="(default: spec/model/quorum.pml of the checkout)"
+        "--model", type=Path, default=MODEL, metavar="FILE", help="Promela model (default: spec/model/quorum.pml)"
     )
     add_json(parser)
 

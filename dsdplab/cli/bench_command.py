@@ -83,18 +83,16 @@ def add(parsers: Any) -> None:
         "identity",
         _identity,
         "check that output is bit-identical to the target alone",
-        "Compare the streams of many settings (no drafter, one, three of different kinds; chains and trees; four "
-        "sessions "
-        "sharing the verifier; greedy and T = 0.8) with the target decoding alone in this process, one token at a "
-        "time. "
-        "Beside it: transformers' assisted generation against transformers' own plain greedy decoding. "
-        "Exit code 1 if any stream differs.",
+        "Compare the output of many configurations (zero, one or three drafters of different kinds; chains and trees; "
+        "four sessions sharing the verifier; greedy and T = 0.8) with the target decoding alone in this process, one "
+        "token at a time. For reference, also compare transformers' assisted generation with its plain greedy "
+        "decoding. Exit code 1 if any stream differs.",
         "dsdp bench identity\n"
         "dsdp bench identity --prompts questions.jsonl --max-prompts 0 --json     all prompts of a file",
     )
     speed_command.add_questions(identity, "3", TOKENS)
     add_compute(identity)
-    identity.add_argument("--seed", type=count(0), default=1, metavar="S", help="of the noise at T = 0.8 (default: 1)")
+    identity.add_argument("--seed", type=count(0), default=1, metavar="S", help="sampling seed at T = 0.8 (default: 1)")
     speed_command.add(kinds)
     split_command.add(kinds)
     engines_command.add(kinds)
@@ -112,16 +110,15 @@ def add(parsers: Any) -> None:
         "wire",
         _wire,
         "protocol overhead: bytes per token and time per round",
-        "What a round costs on a drafter's link: DSDP's bytes and time at 80 % and at full agreement (TM-1, chains of "
-        "8), beside the "
-        "same exchange as ZMQ + pickle, as HTTP + JSON, and beside a bare TLS echo of the same bytes.",
+        "Measure the bytes and time per round on a drafter's link, at 80 % and 100 % acceptance (TM-1, chains of 8). "
+        "Compare with the same exchange over ZMQ + pickle and HTTP + JSON, and with a bare TLS echo of the same bytes.",
         "dsdp bench wire\ndsdp bench wire --rounds 2000 --json",
     )
     wire.add_argument(
-        "--rounds", type=count(1), default=400, metavar="N", help="in each repetition (default: %(default)s)"
+        "--rounds", type=count(1), default=400, metavar="N", help="rounds per repetition (default: %(default)s)"
     )
     wire.add_argument(
-        "--repeat", type=count(1), default=9, metavar="N", help="repetitions, in turn (default: %(default)s)"
+        "--repeat", type=count(1), default=9, metavar="N", help="interleaved repetitions (default: %(default)s)"
     )
     add_json(wire)
     _add_load(kinds)
@@ -140,32 +137,34 @@ def _add_load(kinds: Any) -> None:
         "load",
         _load,
         "throughput when sessions exceed the KV cache",
-        "So many sessions begin at once on one node whose cache holds eight of them: throughput against the best of "
-        "the runs, and the longest that anybody waited for a token.",
+        "Start many sessions at once on a node whose KV cache holds eight. Reports throughput relative to the best "
+        "run, and the longest wait for a token.",
         "dsdp bench load --json\ndsdp bench load --model smollm2 --sessions 8,14 --prompt-tokens 1792 --max-tokens 256",
     )
-    load.add_argument("--model", "-m", default="tm-1:v=4096,s=7", metavar="MODEL", help="target (default: %(default)s)")
     load.add_argument(
-        "--sessions", type=counts, default=[8, 14, 64], metavar="N,N", help="of each run (default: 8,14,64)"
+        "--model", "-m", default="tm-1:v=4096,s=7", metavar="MODEL", help="target model (default: %(default)s)"
     )
     load.add_argument(
-        "--prompt-tokens", type=count(1), default=1024, metavar="N", help="of each prompt (default: %(default)s)"
+        "--sessions", type=counts, default=[8, 14, 64], metavar="N,N", help="session counts to run (default: 8,14,64)"
     )
     load.add_argument(
-        "--max-tokens", "-n", type=count(1), default=1024, metavar="N", help="of each answer (default: %(default)s)"
+        "--prompt-tokens", type=count(1), default=1024, metavar="N", help="tokens per prompt (default: %(default)s)"
+    )
+    load.add_argument(
+        "--max-tokens", "-n", type=count(1), default=1024, metavar="N", help="response tokens (default: %(default)s)"
     )
     load.add_argument(
         "--long-prompt",
         type=count(0),
         default=0,
         metavar="N",
-        help="also ask one prompt of N tokens beside eight chats: how long are these without a token?",
+        help="also send an N-token prompt during eight chats, and measure how long they stall",
     )
-    load.add_argument("--cache-tokens", type=count(1), metavar="N", help="that the node holds (default: 8 sessions)")
+    load.add_argument("--cache-tokens", type=count(1), metavar="N", help="KV cache size (default: fits 8 sessions)")
     load.add_argument(
-        "--repeat", type=count(1), default=1, metavar="N", help="runs of each, of which the best counts (default: 1)"
+        "--repeat", type=count(1), default=1, metavar="N", help="runs per load; the best is reported (default: 1)"
     )
-    load.add_argument("--seed", type=count(0), default=1, metavar="S", help="of the prompts (default: %(default)s)")
+    load.add_argument("--seed", type=count(0), default=1, metavar="S", help="prompt seed (default: %(default)s)")
     add_json(load)
 
 
@@ -176,55 +175,66 @@ def _add_quorum(kinds: Any) -> None:
         "failover",
         _failover,
         "recovery: stream pause when a node fails under quorum",
-        "Three nodes that lead, verify and vote, two drafters and a client, on loopback over TLS. In each run a node "
-        "is killed (kill -9) or stopped (SIGSTOP) in mid-stream; afterwards it comes back with its journal. "
-        "Reports how long the stream stood still, and tokens lost, repeated and changed against the target alone. Exit "
-        "code 1 if there are any.",
+        "Start three nodes that lead, verify and vote, two drafters and a client, on loopback over TLS. Each run kills "
+        "(kill -9) or stops (SIGSTOP) a node mid-stream, then brings it back with its journal. Reports how long the "
+        "stream paused, and tokens lost, repeated or changed compared with the target alone. Exit code 1 if there are "
+        "any.",
         "dsdp bench failover --runs 30 --json\ndsdp bench failover --fault stop-leader --model tm-1:v=4096,s=7",
     )
     failover.add_argument(
-        "--runs", type=count(1), default=30, metavar="N", help="streams with one fault each (default: %(default)s)"
+        "--runs", type=count(1), default=30, metavar="N", help="streams to run, one fault each (default: %(default)s)"
     )
     failover.add_argument(
         "--fault",
         choices=("kill-leader", "stop-leader", "kill-follower", "stop-follower"),
         default="kill-leader",
-        help="which node, and how (default: %(default)s)",
+        help="which node fails, and how (default: %(default)s)",
     )
     failover.add_argument(
-        "--patience", type=seconds, default=30.0, metavar="SECONDS", help="of the client (default: %(default)s)"
+        "--patience",
+        type=seconds,
+        default=30.0,
+        metavar="SECONDS",
+        help="seconds without a token before the client gives up (default: %(default)s)",
     )
     commit = add_command(
         kinds,
         "commit",
         _commit,
         "throughput of quorum and solo commit",
-        "Each prompt in turn under both commit profiles, on the same leader of a cluster of three voters on loopback; "
-        "ratios are taken prompt by prompt.",
+        "Run each prompt under both commit profiles, on the same leader of a three-voter cluster on loopback. "
+        "Ratios are computed per prompt.",
         "dsdp bench commit --repeat 5 --json",
     )
     commit.add_argument(
-        "--repeat", type=count(1), default=5, metavar="N", help="pairs for each prompt (default: %(default)s)"
+        "--repeat", type=count(1), default=5, metavar="N", help="pairs of runs per prompt (default: %(default)s)"
     )
     for kind in (failover, commit):
-        kind.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target (default: %(default)s)")
+        kind.add_argument(
+            "--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)"
+        )
         kind.add_argument(
             "--drafters",
             default="2",
             metavar="N|NAMES",
-            help="draft models, 0 for none (default: %(default)s of the usual ones)",
+            help="draft model names, or how many of the default ones to use; 0 for none (default: %(default)s)",
         )
         kind.add_argument(
-            "--prompts", type=Path, metavar="FILE.jsonl", help='one {"prompt": "..."} a line (default: three)'
+            "--prompts", type=Path, metavar="FILE.jsonl", help='one {"prompt": "..."} per line (default: 3 built-in)'
         )
         kind.add_argument(
-            "--max-tokens", type=count(8), default=96, metavar="N", help="of each answer (default: %(default)s)"
+            "--max-tokens", type=count(8), default=96, metavar="N", help="max response tokens (default: %(default)s)"
         )
         kind.add_argument(
-            "--temperature", "-t", type=float, default=0.0, metavar="T", help="0 is greedy (default: %(default)s)"
+            "--temperature",
+            "-t",
+            type=float,
+            default=0.0,
+            metavar="T",
+            help="sampling temperature; 0 is greedy (default: %(default)s)",
         )
         kind.add_argument(
-            "--seed", type=count(0), default=1, metavar="S", help="of noise and of faults (default: %(default)s)"
+            "--seed", type=count(0), default=1, metavar="S", help="seed for sampling and faults (default: %(default)s)"
         )
         add_json(kind)
 
@@ -235,9 +245,9 @@ def _add_simulator(kinds: Any) -> None:
         "simulator",
         _simulator,
         "speed of the planning simulator",
-        "Each scenario is run as often as asked, in turn, on one core and without the codec. Messages between roles of "
-        "one node do not count. Without scenarios named, `ms_per_request` says what a request takes in the set-up of "
-        "the DSD paper, 20 targets and 600 drafters, run in rounds.",
+        "Time each scenario on one core, without encoding messages. Messages between roles on the same node are not "
+        "counted. If no scenario is named, `ms_per_request` also reports the time per request for the DSD paper's "
+        "setup (20 targets and 600 drafters), simulated at round level.",
         "dsdp bench simulator --json\ndsdp bench simulator campus --repeat 1",
     )
     simulator.add_argument(
@@ -245,11 +255,11 @@ def _add_simulator(kinds: Any) -> None:
         nargs="*",
         default=list(SCENARIOS),
         metavar="SCENARIO",
-        help=f"of the gallery, or files (default: {', '.join(SCENARIOS)})",
+        help=f"built-in scenario names, or scenario files (default: {', '.join(SCENARIOS)})",
     )
     add_settings(simulator, "each file")
     simulator.add_argument(
-        "--repeat", type=count(1), default=3, metavar="N", help="runs of each, in turn (default: %(default)s)"
+        "--repeat", type=count(1), default=3, metavar="N", help="interleaved runs per scenario (default: %(default)s)"
     )
     add_json(simulator)
 

@@ -1,4 +1,4 @@
-"""``dsdp bench engines``: the own engine, llama.cpp and PyTorch on the same weights."""
+"""``dsdp bench engines``: compare the built-in engine, llama.cpp and PyTorch on the same weights."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ def add(kinds: Any) -> None:
         "engines",
         run,
         "forward pass latency of each engine, for 1 to 16 rows",
-        "Time forwards of one session in the own engine, llama.cpp and PyTorch, in turn, on the same weights: in four "
-        "bits (llama.cpp as it is fastest, promising nothing), then in sixteen. Models are random ones of 135 and 640 "
-        "million parameters, made on the spot, or those that you name. It takes some five minutes and 6 GB of memory. "
-        "Qwen 3.5 and mixtures of experts are compared on one GGUF file, in the own engine and llama.cpp.",
+        "Time one session's forward passes in the built-in engine, llama.cpp and PyTorch, on the same weights: first "
+        "4-bit (llama.cpp with its fastest settings, without batch invariance), then 16-bit. By default it generates "
+        "random models of 135 and 640 million parameters, and takes about five minutes and 6 GB of memory. "
+        "Qwen 3.5 and mixture-of-experts models are compared on one GGUF file, in the built-in engine and llama.cpp.",
         "dsdp bench engines\n"
         "dsdp bench engines --models smollm2 --rounds 15 --json\n"
         "dsdp bench engines --models 640m --threads 1,4 --four-bits\n"
@@ -32,21 +32,21 @@ def add(kinds: Any) -> None:
         type=names,
         default=names(SIZES),
         metavar="MODEL,...",
-        help="random ones (135m, 640m; qwen3.8-27b and qwen3.6-35b-a3b with four layers), or models of the own engine "
-        f"as --model takes them elsewhere (default: {SIZES})",
+        help="random models (135m, 640m; qwen3.8-27b and qwen3.6-35b-a3b with four layers), or any model that the "
+        f"built-in engine supports (default: {SIZES})",
     )
     parser.add_argument(
-        "--rounds", type=count(2), default=9, metavar="N", help="timings of each (default: %(default)s)"
+        "--rounds", type=count(2), default=9, metavar="N", help="timings per measurement (default: %(default)s)"
     )
     parser.add_argument(
-        "--threads", type=numbers, default=(), metavar="N,...", help="(default: 1, and as many as there are cores)"
+        "--threads", type=numbers, default=(), metavar="N,...", help="thread counts (default: 1, and one per core)"
     )
-    parser.add_argument("--four-bits", action="store_true", help="leave out the engines with weights of sixteen bits")
+    parser.add_argument("--four-bits", action="store_true", help="measure only 4-bit weights, and skip 16-bit")
     add_json(parser)
 
 
 def names(text: str) -> tuple[str, ...]:
-    """An argparse type: words with commas between them."""
+    """Parse a comma-separated list of names, for argparse."""
     found = tuple(filter(None, text.split(",")))
     if not found:
         raise argparse.ArgumentTypeError("give at least one model")
@@ -54,7 +54,7 @@ def names(text: str) -> tuple[str, ...]:
 
 
 def numbers(text: str) -> tuple[int, ...]:
-    """An argparse type: numbers of threads."""
+    """Parse a comma-separated list of thread counts, for argparse."""
     return tuple(map(count(1, 1 << 12), text.split(",")))
 
 

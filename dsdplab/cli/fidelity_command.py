@@ -1,4 +1,4 @@
-"""``dsdp bench fidelity``: predicted runs beside real ones."""
+"""``dsdp bench fidelity``: compare the planning simulator's predictions with real runs."""
 
 from __future__ import annotations
 
@@ -22,40 +22,46 @@ def add(kinds: Any) -> None:
         "fidelity",
         run,
         "accuracy of the planning simulator against real nodes",
-        "Run a target and a drafter as processes on this machine, on loopback and with delay added between them, with "
-        "one session and with four; predict the same runs with `dsdp sim`'s machinery from profiles, a record of "
-        "acceptance and a PING; report both and the error of each figure. Profiles and live runs take turns, and each "
-        "repeat has nodes of its own. It takes some twelve minutes, --quick two. With --engine vllm the target is vLLM "
-        "with our plugin, which needs an environment of its own: `make vllm` makes one.",
+        "Run a target and a drafter as local processes, on loopback with added delay, with one and with four sessions. "
+        "Predict the same runs with the `dsdp sim` simulator, from latency profiles, recorded acceptance and a PING. "
+        "Report both, and the error of each metric. Profiling and live runs alternate, and each repetition starts new "
+        "nodes. Takes about twelve minutes, or two with --quick. With --engine vllm the target is vLLM with the DSDP "
+        "plugin, which needs a separate environment: create it with `make vllm`.",
         "dsdp bench fidelity\ndsdp bench fidelity --quick --json\n"
         "dsdp bench fidelity --rtt 0,20 --sessions 1,2 --prompts questions.jsonl --max-prompts 8 --keep results",
     )
     parser.add_argument(
-        "--engine", choices=("dsdp", "vllm"), default="dsdp", help="what computes the target (default: %(default)s)"
+        "--engine", choices=("dsdp", "vllm"), default="dsdp", help="engine that runs the target (default: %(default)s)"
     )
-    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target (default: %(default)s)")
-    parser.add_argument("--draft-model", default="smollm2-draft", metavar="MODEL", help="(default: %(default)s)")
+    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
     parser.add_argument(
-        "--prompts", type=Path, metavar="FILE.jsonl", help='one {"prompt": "..."} a line (default: eight of our own)'
-    )
-    parser.add_argument("--max-prompts", type=count(0), default=0, metavar="N", help="0: all (default)")
-    parser.add_argument("--max-tokens", "-n", type=count(2), default=64, metavar="N", help="(default: %(default)s)")
-    parser.add_argument("--temperature", "-t", type=float, default=0.0, metavar="T", help="0 is greedy (default)")
-    parser.add_argument("--seed", type=count(0), default=1, metavar="S", help="of the noise, where T is above 0")
-    parser.add_argument(
-        "--rtt", type=delays, default=RTT, metavar="MS,MS,...", help="delays to add (default: 0,10,40,80)"
+        "--draft-model", default="smollm2-draft", metavar="MODEL", help="draft model (default: %(default)s)"
     )
     parser.add_argument(
-        "--sessions", type=several, default=SESSIONS, metavar="N,N,...", help="sessions at once (default: 1,4)"
+        "--prompts", type=Path, metavar="FILE.jsonl", help='one {"prompt": "..."} per line (default: 8 built-in)'
     )
-    parser.add_argument("--repeat", type=count(1), default=5, metavar="N", help="runs of each cell (default: 5)")
+    parser.add_argument("--max-prompts", type=count(0), default=0, metavar="N", help="prompts to run (default: 0, all)")
     parser.add_argument(
-        "--profile-every", type=count(1), default=1, metavar="N", help="cells between two profiling rounds (default: 1)"
+        "--max-tokens", "-n", type=count(2), default=64, metavar="N", help="max response tokens (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--temperature", "-t", type=float, default=0.0, metavar="T", help="sampling temperature (default: 0, greedy)"
+    )
+    parser.add_argument("--seed", type=count(0), default=1, metavar="S", help="sampling seed, used when T is above 0")
+    parser.add_argument(
+        "--rtt", type=delays, default=RTT, metavar="MS,MS,...", help="added round-trip ms (default: 0,10,40,80)"
+    )
+    parser.add_argument(
+        "--sessions", type=several, default=SESSIONS, metavar="N,N,...", help="concurrent sessions (default: 1,4)"
+    )
+    parser.add_argument("--repeat", type=count(1), default=5, metavar="N", help="runs per configuration (default: 5)")
+    parser.add_argument(
+        "--profile-every", type=count(1), default=1, metavar="N", help="profile every N configurations (default: 1)"
     )
     where = parser.add_mutually_exclusive_group()
-    where.add_argument("--keep", type=Path, metavar="DIR", help="leave profiles, record and live runs there")
-    where.add_argument("--again", type=Path, metavar="DIR", help="measure nothing: predict anew from what --keep left")
-    parser.add_argument("--quick", action="store_true", help="four prompts of 32 tokens, each cell twice")
+    where.add_argument("--keep", type=Path, metavar="DIR", help="save profiles, acceptance and live runs in DIR")
+    where.add_argument("--again", type=Path, metavar="DIR", help="only predict, from measurements saved by --keep")
+    parser.add_argument("--quick", action="store_true", help="run four prompts of 32 tokens, twice per configuration")
     add_json(parser)
 
 
@@ -66,7 +72,7 @@ def delays(text: str) -> tuple[float, ...]:
     except ValueError:
         values = (math.nan,)
     if not all(0.0 <= value <= 10_000.0 for value in values):
-        raise argparse.ArgumentTypeError(f"{text!r}: give milliseconds from 0 to 10000, as 0,10,40")
+        raise argparse.ArgumentTypeError(f"{text!r}: expected milliseconds from 0 to 10000, such as 0,10,40")
     return values
 
 
@@ -83,7 +89,7 @@ def run(args: argparse.Namespace) -> int:
 
         need_vllm("dsdp bench fidelity --engine vllm")
         if args.temperature:
-            raise UsageError("--temperature: vLLM's answers are compared at 0; leave it out")
+            raise UsageError("--temperature: vLLM is only compared at temperature 0; omit this option")
     from dsdplab.bench.fidelity import bench_fidelity, fidelity_text
     from reference_nodes.cli.demo_command import ensure_model, log_directory
 
@@ -99,7 +105,7 @@ def run(args: argparse.Namespace) -> int:
             raise UsageError(f"--keep {args.keep}: {error.strerror}") from error
     most = max(args.sessions)
     if args.again is None and len(prompts) < most:
-        raise UsageError(f"{len(prompts)} prompts are not enough for {most} sessions at once: one each at least")
+        raise UsageError(f"{len(prompts)} prompts are not enough for {most} concurrent sessions: each needs one")
     if args.again is None:
         ensure_model(args.model)
         ensure_model(args.draft_model, option="--draft-model")

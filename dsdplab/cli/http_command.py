@@ -1,4 +1,4 @@
-"""``dsdp bench http``: what HTTP costs, and how many chats a cluster serves at once."""
+"""``dsdp bench http``: the overhead of the HTTP API, and throughput with concurrent chats."""
 
 from __future__ import annotations
 
@@ -18,35 +18,40 @@ def add(kinds: Any) -> None:
         "http",
         run,
         "HTTP overhead and concurrent chats, against llama.cpp",
-        "Each prompt goes through the native client and through HTTP, in turn; of each way the fastest run counts. "
-        "Then 1, 8 and 32 people chat at once with the cluster and with llama.cpp's server, which has the same "
-        "weights and the same processors.",
+        "Run each prompt through the native client and through HTTP, and compare the fastest run of each. "
+        "Then run 1, 8 and 32 concurrent chats against the cluster, and against llama.cpp's server with the same "
+        "weights and CPUs.",
         "dsdp bench http --json\ndsdp bench http --chats 1,4 --drafters 0 --no-llamacpp",
     )
-    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target (default: %(default)s)")
+    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
     parser.add_argument(
-        "--drafters", default="1", metavar="N|NAMES", help="draft models, 0 for none (default: %(default)s)"
+        "--drafters",
+        default="1",
+        metavar="N|NAMES",
+        help="draft model names, or how many of the default ones to use; 0 for none (default: %(default)s)",
     )
     parser.add_argument(
-        "--prompts", type=Path, metavar="FILE.jsonl", help='one {"prompt": "..."} a line (default: three short ones)'
+        "--prompts", type=Path, metavar="FILE.jsonl", help='one {"prompt": "..."} per line (default: 3 short prompts)'
     )
     parser.add_argument(
-        "--max-tokens", type=count(1), default=32, metavar="N", help="of each answer (default: %(default)s)"
+        "--max-tokens", type=count(1), default=32, metavar="N", help="max tokens per response (default: %(default)s)"
     )
     parser.add_argument(
-        "--pairs", type=count(1), default=25, metavar="N", help="runs of each prompt, both ways (default: %(default)s)"
+        "--pairs", type=count(1), default=25, metavar="N", help="native and HTTP runs per prompt (default: %(default)s)"
     )
     parser.add_argument(
-        "--chats", type=several, default=(1, 8, 32), metavar="N,N,...", help="people at once (default: 1,8,32)"
+        "--chats", type=several, default=(1, 8, 32), metavar="N,N,...", help="concurrent chats (default: 1,8,32)"
     )
     parser.add_argument(
-        "--questions", type=count(1), default=1, metavar="N", help="that each of them asks (default: %(default)s)"
+        "--questions", type=count(1), default=1, metavar="N", help="requests per chat (default: %(default)s)"
     )
     parser.add_argument(
-        "--repeat", type=count(1), default=2, metavar="N", help="runs of each load; the fastest counts (default: 2)"
+        "--repeat", type=count(1), default=2, metavar="N", help="runs per load; the fastest is reported (default: 2)"
     )
-    parser.add_argument("--no-llamacpp", action="store_true", help="leave llama.cpp out")
-    parser.add_argument("--llamacpp-threads", type=count(1, 1025), metavar="N", help="default: one for each processor")
+    parser.add_argument("--no-llamacpp", action="store_true", help="skip the comparison with llama.cpp")
+    parser.add_argument(
+        "--llamacpp-threads", type=count(1, 1025), metavar="N", help="threads for llama.cpp (default: one per CPU)"
+    )
     add_json(parser)
 
 

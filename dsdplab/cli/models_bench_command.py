@@ -1,4 +1,4 @@
-"""``dsdp bench models``: which models each engine computes, and how truly."""
+"""``dsdp bench models``: which model families each engine supports, and how accurately."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ def add(kinds: Any) -> None:
         "models",
         run,
         "correctness of each model family in each engine",
-        "Take SmolLM2 and small random models of 13 families, made on the spot, through each engine that computes "
-        "them. Compare the most likely next tokens with transformers' in float32, and the bits of four sessions that "
-        "draft trees at once with those of the same sessions alone. Prints a Markdown table. Exit code 1 if bits "
-        "differ where an engine promises them.",
+        "Run SmolLM2 and small generated models of 13 families through each engine that supports them. Compare the "
+        "most likely next tokens with those of transformers in float32. Then check that four concurrent sessions with "
+        "draft trees get the same logits, bit for bit, as when run alone. Prints a Markdown table. Exit code 1 if they "
+        "differ in an engine that claims batch invariance.",
         "dsdp bench models\n"
         "dsdp bench models --only qwen3,gemma3_text --engine torch --json\n"
         "dsdp bench models --device cuda",
     )
-    parser.add_argument("--only", metavar="NAME,...", help="some of them, by transformers' model type, or smollm2")
+    parser.add_argument("--only", metavar="NAME,...", help="run only these: transformers model types, or smollm2")
     parser.add_argument(
-        "--tokens", type=count(2, 256), default=24, metavar="N", help="of each session (default: %(default)s)"
+        "--tokens", type=count(2, 256), default=24, metavar="N", help="tokens per session (default: %(default)s)"
     )
     add_compute(parser)
     add_json(parser)
@@ -36,7 +36,7 @@ def run(args: argparse.Namespace) -> int:
 
     names = tuple(args.only.split(",")) if args.only else NAMES
     if unknown := [name for name in names if name not in NAMES]:
-        raise UsageError(f"--only {','.join(unknown)}: there are {', '.join(NAMES)}")
+        raise UsageError(f"--only {','.join(unknown)}: choose from {', '.join(NAMES)}")
     found = bench_models(names, args.tokens, compute_of(args))
     print_report(args, found, models_text)
     broken = [item for item in found["models"] if item["promised"] and item["identical"] < item["positions"]]

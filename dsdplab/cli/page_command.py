@@ -1,4 +1,4 @@
-"""``dsdp bench page``: what a streamed word costs in the browser."""
+"""``dsdp bench page``: the web UI's rendering time per streamed word."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ def add(kinds: Any) -> None:
         "page",
         run,
         "the web UI's rendering time per streamed word",
-        "The page gets a written answer word by word, below 10 and below 500 messages, and at the end of an answer of "
-        "8,000 tokens. Times are the browser's own, a word. Needs Chromium.",
+        "Stream a canned response to the web UI word by word: after 10 messages, after 500 messages, and at the end of "
+        "an 8,000-token response. Times are per word, as measured by the browser. Needs Chromium.",
         "dsdp bench page\ndsdp bench page --words 600 --repeat 5 --json",
     )
-    parser.add_argument("--words", type=count(1), default=300, metavar="N", help="of each run (default: %(default)s)")
+    parser.add_argument("--words", type=count(1), default=300, metavar="N", help="words per run (default: %(default)s)")
     parser.add_argument(
-        "--repeat", type=count(1), default=3, metavar="N", help="runs of each, in turn (default: %(default)s)"
+        "--repeat", type=count(1), default=3, metavar="N", help="interleaved runs per case (default: %(default)s)"
     )
     add_json(parser)
 

@@ -24,29 +24,34 @@ def add(parsers: Any) -> None:
         "profile",
         run,
         COMMANDS["profile"],
-        "Time a verifier's or a drafter's steps by rows, sessions and length of the context, on one thread, every kind "
-        "in turn, and write medians and deciles. With --beside, time them also while another model computes on this "
-        "machine: two that share one memory bus slow each other down. A scenario names the file as a device "
+        "Time a verifier's or drafter's steps on one thread, by number of rows, sessions and context length, and write "
+        "medians and deciles. With --beside, also time them while another model runs on this machine, since models "
+        "that share a memory bus slow each other down. A scenario can use the file as a device "
         '(kind = "table").',
         "dsdp profile verifier -o target.json\n"
         "dsdp profile drafter --draft-model smollm2-draft --beside smollm2 -o draft.json\n"
         "dsdp profile verifier --beside smollm2-draft --quick --json -o target.json",
     )
-    parser.add_argument("role", choices=("verifier", "drafter"), help="what the model is to do")
-    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target (default: %(default)s)")
+    parser.add_argument("role", choices=("verifier", "drafter"), help="the role to profile")
+    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
     parser.add_argument(
-        "--draft-model", default="smollm2-draft", metavar="MODEL", help="of a drafter (default: %(default)s)"
+        "--draft-model", default="smollm2-draft", metavar="MODEL", help="draft model to profile (default: %(default)s)"
     )
     parser.add_argument(
-        "--beside", metavar="MODEL", help="measure also while this computes: a draft model for a verifier, or a target"
+        "--beside", metavar="MODEL", help="also measure while MODEL runs: a draft model for a verifier, else a target"
     )
-    parser.add_argument("--out", "-o", type=Path, required=True, metavar="FILE.json", help="where to write")
-    parser.add_argument("--quick", action="store_true", help="fewer cells, and each fewer times: some ten seconds")
-    for name, what in (("rows", "rows"), ("sessions", "sessions in a step"), ("contexts", "prefix lengths")):
+    parser.add_argument("--out", "-o", type=Path, required=True, metavar="FILE.json", help="output file")
+    parser.add_argument("--quick", action="store_true", help="use a smaller grid and fewer samples (about ten seconds)")
+    for name, what in (("rows", "rows per step"), ("sessions", "sessions per step"), ("contexts", "context lengths")):
         parser.add_argument(f"--{name}", type=numbers, metavar="N,N,...", help=f"{what} to measure")
-    parser.add_argument("--repeat", type=count(1), metavar="N", help="samples of each cell")
+    parser.add_argument("--repeat", type=count(1), metavar="N", help="samples per grid point")
     parser.add_argument(
-        "--temperature", "-t", type=float, default=0.0, metavar="T", help="0 is greedy (default: %(default)s)"
+        "--temperature",
+        "-t",
+        type=float,
+        default=0.0,
+        metavar="T",
+        help="sampling temperature; 0 is greedy (default: %(default)s)",
     )
     add_json(parser, "print the profile as JSON instead of a table")
 
@@ -56,7 +61,7 @@ def numbers(text: str) -> tuple[int, ...]:
     try:
         values = tuple(int(part) for part in text.split(","))
     except ValueError:
-        raise argparse.ArgumentTypeError(f"{text!r}: give whole numbers with commas between them, as 1,2,4") from None
+        raise argparse.ArgumentTypeError(f"{text!r}: expected comma-separated integers, such as 1,2,4") from None
     return values
 
 
@@ -126,5 +131,5 @@ def text(profile: Profile, out: Path) -> str:
     cpu, cores = profile.machine["cpu"], profile.machine["cores"]
     title = f"{profile.role} {profile.model} on {cpu} ({cores} cores), one thread"
     own, per, each = (f"{1e3 * profile.own(what):.2f}" for what in ("overhead", "session", "message"))
-    overhead = f"the node itself: {own} ms a step, {per} for each session in it, {each} for a message meanwhile"
+    overhead = f"node overhead: {own} ms per step, {per} per session in the step, {each} per concurrent message"
     return f"{title}\n\n{table(head, rows)}\n{prefill}\n{overhead}\nwritten to {out}"

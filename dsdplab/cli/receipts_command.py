@@ -1,4 +1,4 @@
-"""``dsdp bench receipts``: can answers be checked, and what does that take?"""
+"""``dsdp bench receipts``: the time to verify a receipt, and whether tampering is detected."""
 
 from __future__ import annotations
 
@@ -16,24 +16,33 @@ def add(kinds: Any) -> None:
         "receipts",
         run,
         "receipt verification time and tamper detection",
-        "24 answers with receipts, greedy, at T = 0.8 and with schemas: with chains, with trees, and while a verifier "
-        "dies. Each is decoded once more by the target alone and checked, in turn. Then one thing at a time is changed "
-        "in them: a token, one that a verifier lies about and signs, the seed, a parameter, a weight. Exit "
-        "code 1 unless all check and every change is found.",
+        "Generate 24 responses with receipts (greedy, at T = 0.8 and with schemas), using chains, using trees, and "
+        "while a verifier dies. Time decoding each again with the target alone, and checking its receipt. Then tamper "
+        "with one thing at a time: a token, a wrong token signed by a lying verifier, the seed, a parameter or a "
+        "weight. Exit code 1 unless every receipt passes and every change is detected.",
         "dsdp bench receipts --json\n"
         "dsdp bench receipts --alone --answers 3 --tries 0 --model HuggingFaceTB/SmolLM2-1.7B-Instruct",
     )
-    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target (default: %(default)s)")
+    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
     parser.add_argument(
-        "--drafters", default="1", metavar="N|NAMES", help="draft models (default: %(default)s of the usual ones)"
+        "--drafters",
+        default="1",
+        metavar="N|NAMES",
+        help="draft model names, or how many of the default ones to use (default: %(default)s)",
     )
-    parser.add_argument("--answers", type=count(1), default=24, metavar="N", help="about as many (default: 24)")
     parser.add_argument(
-        "--max-tokens", type=count(1), default=192, metavar="N", help="of each answer (default: %(default)s)"
+        "--answers", type=count(1), default=24, metavar="N", help="approximate number of responses (default: 24)"
     )
-    parser.add_argument("--tries", type=count(0), default=200, metavar="N", help="changes (default: %(default)s)")
-    parser.add_argument("--alone", action="store_true", help="no cluster: what the target says in this process")
-    parser.add_argument("--seed", type=count(0), default=1, metavar="S", help="of noise and changes (default: 1)")
+    parser.add_argument(
+        "--max-tokens", type=count(1), default=192, metavar="N", help="max tokens per response (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--tries", type=count(0), default=200, metavar="N", help="tampering attempts (default: %(default)s)"
+    )
+    parser.add_argument("--alone", action="store_true", help="run the target in this process, without a cluster")
+    parser.add_argument(
+        "--seed", type=count(0), default=1, metavar="S", help="seed for sampling and tampering (default: 1)"
+    )
     add_json(parser)
 
 

@@ -1,4 +1,4 @@
-"""``dsdp record``: what a drafter gets right, token by token, for the planning simulator."""
+"""``dsdp record``: record a drafter's accuracy token by token, for the planning simulator."""
 
 from __future__ import annotations
 
@@ -21,32 +21,39 @@ def add(parsers: Any) -> None:
         "record",
         run,
         COMMANDS["record"],
-        "Decode prompts on the target alone, ask the drafter at every position, and write where the target's token "
-        "stood among its choices: one stream a line. A scenario names the file as its acceptance "
-        '(kind = "recorded"), and `dsdp sim` then meets the luck of this very pair.',
+        "Decode prompts with the target alone, query the drafter at every position, and write the rank of the target's "
+        "token among the drafter's candidates, one stream per line. A scenario can use the file as its acceptance "
+        '(kind = "recorded"), so that `dsdp sim` replays the hits and misses of this model pair.',
         "dsdp record -o pair.jsonl\n"
         "dsdp record --prompts questions.jsonl --max-prompts 20 -n 128 -o pair.jsonl\n"
         "dsdp record --draft-model ngram --temperature 0.8 --seed 7 -o ngram.jsonl",
     )
-    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target (default: %(default)s)")
+    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
     add_compute(parser)
-    parser.add_argument("--draft-model", default="smollm2-draft", metavar="MODEL", help="(default: %(default)s)")
     parser.add_argument(
-        "--prompts", type=Path, metavar="FILE.jsonl", help='one {"prompt": "..."} a line (default: eight of our own)'
-    )
-    parser.add_argument("--max-prompts", type=count(0), default=0, metavar="N", help="0: all (default)")
-    parser.add_argument(
-        "--max-tokens", "-n", type=count(1), default=96, metavar="N", help="of each answer (default: %(default)s)"
+        "--draft-model", default="smollm2-draft", metavar="MODEL", help="draft model (default: %(default)s)"
     )
     parser.add_argument(
-        "--temperature", "-t", type=float, default=0.0, metavar="T", help="0 is greedy (default: %(default)s)"
+        "--prompts", type=Path, metavar="FILE.jsonl", help='one {"prompt": "..."} per line (default: 8 built-in)'
     )
-    parser.add_argument("--seed", type=count(0), default=1, metavar="S", help="of the noise, where T is above 0")
+    parser.add_argument("--max-prompts", type=count(0), default=0, metavar="N", help="prompts to run (default: 0, all)")
     parser.add_argument(
-        "--width", type=count(1, 17), default=WIDTH, metavar="N", help="choices asked for (default: %(default)s)"
+        "--max-tokens", "-n", type=count(1), default=96, metavar="N", help="max response tokens (default: %(default)s)"
     )
-    parser.add_argument("--out", "-o", type=Path, required=True, metavar="FILE.jsonl", help="where to write")
-    add_json(parser, "print a JSON object of figures instead of text")
+    parser.add_argument(
+        "--temperature",
+        "-t",
+        type=float,
+        default=0.0,
+        metavar="T",
+        help="sampling temperature; 0 is greedy (default: %(default)s)",
+    )
+    parser.add_argument("--seed", type=count(0), default=1, metavar="S", help="sampling seed, used when T is above 0")
+    parser.add_argument(
+        "--width", type=count(1, 17), default=WIDTH, metavar="N", help="candidates per position (default: %(default)s)"
+    )
+    parser.add_argument("--out", "-o", type=Path, required=True, metavar="FILE.jsonl", help="output file")
+    add_json(parser, "print the summary as JSON instead of text")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -88,7 +95,7 @@ def _text(found: dict[str, Any], out: Path) -> str:
         "target, drafter": f"{found['target']}, {found['drafter']} at T = {found['temperature']:g}",
         "recorded": f"{found['tokens']} tokens of {found['streams']} streams",
         "first, second, ... choice right": ranks,
-        "first choices right in a row": f"{found['run_length']:g} in the mean",
+        "first choices right in a row": f"{found['run_length']:g} on average",
         "written to": str(out),
     }
     return figures(rows)

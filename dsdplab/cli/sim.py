@@ -1,4 +1,4 @@
-"""``dsdp sim``: the simulators. Scenario files to plan with; swarms of seeds, charts, planted bugs, a small case."""
+"""``dsdp sim``: the planning simulator (scenario files) and the fault simulator (seeds, charts, injected bugs)."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def add(parsers: Any) -> None:
         "sim",
         None,
         COMMANDS["sim"],
-        "Runs the protocol's own state machines on a virtual clock. With a scenario file they plan: how fast will "
-        "these devices, links and policies be? With a seed they are put on a network where everything goes wrong.",
+        "Run the protocol's real state machines on a virtual clock. With a scenario file, predict the performance of "
+        "its devices, links and policies. With a seed, test them under randomized faults.",
         "dsdp sim list\ndsdp sim run edge-cloud --set link.rtt=0.08\ndsdp sim swarm --seeds 1-100000 --jobs 2\n"
         "dsdp sim run --seed 7 --chart\ndsdp sim chart leader-crash\ndsdp sim mutants",
     )
@@ -53,23 +53,23 @@ def add(parsers: Any) -> None:
         "chart",
         _chart,
         "print a sequence chart from the specification",
-        "Print the sequence chart of a normal case, of the crash of a leader or of a partition.",
+        "Print the sequence chart of normal operation, a leader crash or a network partition.",
         "dsdp sim chart normal\ndsdp sim chart partition",
     )
-    charts.add_argument("example", choices=(*EXAMPLES, "all"), help="all: a page with all of them, in Markdown")
+    charts.add_argument("example", choices=(*EXAMPLES, "all"), help="chart to print, or all for a Markdown page")
     mutants = add_command(
         kinds,
         "mutants",
         _mutants,
         "inject bugs, and report which check catches each",
-        "Take one rule after the other out of the machines and run the swarm until a check notices. Exit code 1 "
-        "if a bug goes unnoticed.",
+        "Remove one rule at a time from the state machines, and run randomized fault scenarios until a check fails. "
+        "Exit code 1 if a bug goes undetected.",
         "dsdp sim mutants\ndsdp sim mutants --only minority-commits,block-is-not-stored --json",
     )
     mutants.add_argument(
-        "--seeds", type=count(1), default=MUTANT_SEEDS, metavar="N", help="seeds 1 to N (default: %(default)s)"
+        "--seeds", type=count(1), default=MUTANT_SEEDS, metavar="N", help="try seeds 1 to N (default: %(default)s)"
     )
-    mutants.add_argument("--only", default="", metavar="NAMES", help="these, with commas between them")
+    mutants.add_argument("--only", default="", metavar="NAMES", help="inject only these bugs (comma-separated)")
     _add_jobs(mutants)
     add_json(mutants)
     sim_explore.add(kinds)
@@ -82,19 +82,17 @@ def _add_swarm(kinds: Any) -> None:
         "swarm",
         _swarm,
         "run many randomized fault scenarios",
-        "Run many scenarios. In phase 1 everything may go wrong and no rule of safety may break; in phase 2 a majority "
-        "is well and the stream must come to its end. Progress is on stderr. A violation is printed with its seed and "
-        "a sequence chart. Exit code 1 if there is any.",
+        "Run one randomized scenario per seed. In phase 1 any fault may occur, and all safety rules must hold. In "
+        "phase 2 a majority is healthy, and the stream must complete. Progress goes to stderr. A violation is printed "
+        "with its seed and a sequence chart. Exit code 1 if there is any.",
         "dsdp sim swarm --seeds 1-100000\ndsdp sim swarm --seeds 1-2000 --check-determinism --json",
     )
     swarm.add_argument(
-        "--seeds", type=seed_range, default=range(1, 1001), metavar="FIRST-LAST", help="(default: 1-1000)"
+        "--seeds", type=seed_range, default=range(1, 1001), metavar="FIRST-LAST", help="seeds to run (default: 1-1000)"
     )
     _add_jobs(swarm)
-    swarm.add_argument("--stop-after", type=count(1), default=None, metavar="K", help="end after K violations")
-    swarm.add_argument(
-        "--check-determinism", action="store_true", help="run each seed twice and compare all that happened"
-    )
+    swarm.add_argument("--stop-after", type=count(1), default=None, metavar="K", help="stop after K violations")
+    swarm.add_argument("--check-determinism", action="store_true", help="run each seed twice and compare the traces")
     _add_followers(swarm)
     _add_mutant(swarm)
     add_json(swarm)
@@ -106,16 +104,18 @@ def _add_run(kinds: Any) -> None:
         "run",
         _run,
         "run one scenario file, or one fault scenario by seed",
-        "Run a scenario file and print what it comes to: latencies, throughput, acceptance, utilisation. Without a "
-        "file, run the scenario of one seed of the swarm and say what it was made of; exit code 1 for a violation.",
+        "Run a scenario file and print its latencies, throughput, acceptance rate and utilization. Without a file, "
+        "run and describe the randomized fault scenario for one seed; exit code 1 for a violation.",
         "dsdp sim run lan-laptops\ndsdp sim run my.toml --set window.kind=static --set window.size=4 --rows out.csv\n"
         "dsdp sim run --seed 7 --chart\ndsdp sim run --seed 7 --chart --last 40\n"
         "dsdp sim run --seed 1 --mutant minority-commits --shrink --chart",
     )
     sim_plan.add_options(one)
-    one.add_argument("--seed", type=count(0), default=None, metavar="N", help="of the swarm, or in place of the file's")
+    one.add_argument(
+        "--seed", type=count(0), default=None, metavar="N", help="fault scenario to run, or override the file's seed"
+    )
     one.add_argument("--chart", action="store_true", help="print the sequence chart")
-    one.add_argument("--last", type=count(1), default=None, metavar="K", help="only its last K lines")
+    one.add_argument("--last", type=count(1), default=None, metavar="K", help="print only the chart's last K lines")
     one.add_argument("--shrink", action="store_true", help="look for the smallest scenario that breaks the same rule")
     _add_followers(one)
     _add_mutant(one)
@@ -128,23 +128,23 @@ def _add_jobs(parser: argparse.ArgumentParser) -> None:
         type=count(1, 1025),
         default=worth_starting(),
         metavar="N",
-        help="processes (default: one for each core)",
+        help="number of worker processes (default: one per core)",
     )
 
 
 def _add_mutant(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--mutant", choices=tuple(MUTANTS), default=None, metavar="NAME", help="with a planted bug")
+    parser.add_argument("--mutant", choices=tuple(MUTANTS), default=None, metavar="NAME", help="inject this bug")
 
 
 def _add_followers(parser: argparse.ArgumentParser) -> None:
     kinds = parser.add_mutually_exclusive_group()
     kinds.add_argument(
-        "--followers", action="store_true", help="sessions also change their verifier, and state passes between them"
+        "--followers", action="store_true", help="also move sessions between verifiers, with KV cache transfer"
     )
-    kinds.add_argument("--guests", action="store_true", help="some sessions name a guest, whose link comes and goes")
-    kinds.add_argument("--split", action="store_true", help="the layers of some targets lie on several machines")
+    kinds.add_argument("--guests", action="store_true", help="also add guest drafters that connect and disconnect")
+    kinds.add_argument("--split", action="store_true", help="also split some targets across machines")
     kinds.add_argument(
-        "--machines", action="store_true", help="machines of `dsdp up` join, die, come back and change their speed"
+        "--machines", action="store_true", help="simulate `dsdp up` machines that join, fail, return and change speed"
     )
 
 
@@ -156,7 +156,7 @@ def seed_range(text: str) -> range:
     except ValueError:
         start, end = 1, 0
     if not 0 <= start <= end:
-        raise argparse.ArgumentTypeError(f"{text!r} is no range of seeds; one is 1-1000")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a range of seeds, such as 1-1000")
     return range(start, end + 1)
 
 
@@ -199,9 +199,9 @@ def _summary(swarm: Swarm) -> str:
         f"of these runs: {figures}",
     ]
     if swarm.totals:
-        lines.append("in all: " + ", ".join(f"{name} {number}" for name, number in sorted(swarm.totals.items())))
+        lines.append("totals: " + ", ".join(f"{name} {number}" for name, number in sorted(swarm.totals.items())))
         times = ", ".join(f"{seconds:.1f} s {name}" for name, seconds in sorted(swarm.longest.items()))
-        lines.append(f"longest time to an answer: {times or 'none was due'}; allowed are {HEALS:g} s without loading")
+        lines.append(f"longest time to an answer: {times or 'none was due'}; the limit is {HEALS:g} s plus loading")
     lines += [f"seed {found.seed}: {found.check}: {found.text.splitlines()[0]}" for found in swarm.found]
     return "\n".join(lines)
 
@@ -209,17 +209,17 @@ def _summary(swarm: Swarm) -> str:
 def _run(args: argparse.Namespace) -> int:
     if args.scenario is not None:
         if args.chart or args.shrink or args.mutant or args.last:
-            raise UsageError("--chart, --last, --shrink and --mutant belong to seeds of the swarm, not to files")
+            raise UsageError("--chart, --last, --shrink and --mutant apply to fault scenarios, not to scenario files")
         return sim_plan.run_scenario(args)
     if args.settings or args.rows or args.over_time or args.duration is not None:
         raise UsageError("--set, --rows, --over-time and --duration need a scenario file; `dsdp sim list` names some")
     if args.seed is None:
-        raise UsageError("name a scenario file (`dsdp sim list` names some), or a seed of the swarm: --seed 7")
+        raise UsageError("name a scenario file (see `dsdp sim list`), or a fault scenario such as --seed 7")
     if args.json and args.chart:
         raise UsageError("--json prints one object, --chart a chart: choose one")
     machines = about_machines(args.machines, args.mutant)
     if machines and args.shrink:
-        raise UsageError("a run with --machines draws its events as it goes, and cannot be shrunk: leave out --shrink")
+        raise UsageError("a run with --machines generates its events as it goes and cannot be shrunk; omit --shrink")
     with planted(args.mutant) if args.mutant else nullcontext():
         kind = args.followers, args.mutant, args.split, args.guests
         outcome = play(args.seed) if machines else run(scenario_of(args.seed, *kind))
@@ -251,7 +251,7 @@ def _mutants(args: argparse.Namespace) -> int:
     names = [name.strip() for name in args.only.split(",") if name.strip()] or list(MUTANTS)
     unknown = [name for name in names if name not in MUTANTS]
     if unknown:
-        raise UsageError(f"no mutant {unknown[0]!r}; there are {', '.join(MUTANTS)}")
+        raise UsageError(f"no mutant {unknown[0]!r}; choose from {', '.join(MUTANTS)}")
     results: dict[str, Swarm] = {}
     for number, name in enumerate(names, start=1):
         with SwarmProgress(sys.stderr, f"{name} ({number} of {len(names)})") as progress:

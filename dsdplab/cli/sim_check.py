@@ -1,4 +1,4 @@
-"""``dsdp sim check``: published figures beside ours."""
+"""``dsdp sim check``: compare simulated results with published figures."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ def add(kinds: Any) -> None:
             "check",
             _run,
             "compare simulated results with published figures",
-            "Compute figures anew that others have published: the closed loop and the three unequal targets of the DSD "
-            "paper's simulator, windows beside a fixed one, the round trip up to which remote drafts pay, and what a "
-            "token of a split target takes. Each is within its tolerance, or says why not. Takes a minute or less.",
+            "Reproduce published figures: the closed loop and the three unequal targets of the DSD paper's simulator, "
+            "window policies against a fixed window, the break-even RTT for remote drafts, and the time per "
+            "token of a split target. Each is within its tolerance, or explains why not. Takes a minute or less.",
             "dsdp sim check\ndsdp sim check --json",
         )
     )

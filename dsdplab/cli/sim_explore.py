@@ -13,13 +13,13 @@ from dsdplab.simulator.explore_report import Bounds, Progress, Report
 from reference_nodes.cli.options import add_command, add_json, count
 
 HELP = {
-    "blocks": "blocks of one token each; the last one ends the stream",
-    "views": "views that may be taken up, 0 being the first",
-    "faults": "crashes, broken links and time-outs, all together",
-    "crashes": "crashes, each followed by a restart or not",
-    "drops": "links that break, each to come up again or not",
-    "timeouts": "times that a leader's patience ends",
-    "opens": "times that a client opens the session",
+    "blocks": "number of one-token blocks; the last one ends the stream",
+    "views": "maximum number of views (leader terms), numbered from 0",
+    "faults": "maximum total of crashes, link failures and timeouts",
+    "crashes": "maximum crashes, each with or without a restart",
+    "drops": "maximum link failures, each with or without a reconnect",
+    "timeouts": "maximum leader timeouts",
+    "opens": "maximum times that a client opens the session",
 }
 
 
@@ -29,9 +29,9 @@ def add(kinds: Any) -> None:
         "explore",
         _explore,
         "explore every event order in a three-node cluster",
-        "Visit every state that three nodes can reach from the founding of one session, within bounds: every message, "
-        "disk write, timer, crash and broken link in every order. Prints the number of states; a violation is printed "
-        "with a shortest way to it. Exit code 1 for a violation. Takes minutes, and some 200 bytes of memory a state.",
+        "Visit every state that three nodes can reach from the start of one session, within bounds: every message, "
+        "disk write, timer, crash and link failure in every order. Prints the number of states, and the shortest path "
+        "to any violation. Exit code 1 for a violation. Takes minutes, and about 200 bytes of memory per state.",
         "dsdp sim explore\ndsdp sim explore --faults 0\ndsdp sim explore --faults 2 --blocks 1 --json",
     )
     for bound in fields(Bounds):
@@ -39,11 +39,13 @@ def add(kinds: Any) -> None:
         if bound.name in HELP:
             text = f"{HELP[bound.name]} (default: %(default)s)"
             parser.add_argument(name, type=count(0), default=bound.default, metavar="N", help=text)
-    parser.add_argument("--verify-apart", action="store_true", help="a verdict is a step of its own")
+    parser.add_argument("--verify-apart", action="store_true", help="model each verifier response as a separate step")
     parser.add_argument(
-        "--notice-apart", action="store_true", help="the ends of a broken link notice it one after the other"
+        "--notice-apart", action="store_true", help="let each end of a failed link notice it in a separate step"
     )
-    parser.add_argument("--max-states", type=count(1), default=None, metavar="N", help="stop there, breadth first")
+    parser.add_argument(
+        "--max-states", type=count(1), default=None, metavar="N", help="stop the breadth-first search after N states"
+    )
     add_json(parser)
 
 

@@ -1,4 +1,4 @@
-"""``dsdp sim plan``: which machines do what, and what to type."""
+"""``dsdp sim plan``: recommend each machine's roles, and print the commands that start them."""
 
 from __future__ import annotations
 
@@ -16,13 +16,15 @@ def add(kinds: Any) -> None:
         "plan",
         _run,
         "recommend roles, draft models and layer splits",
-        "A file says which machines there are, how they are linked, what is asked, and whether latency, cost or energy "
-        "counts. All ways to share the work are tried in the simulator, in rounds, and the best one is printed with "
-        "the commands that start it. Ready files: home, office, rented.",
+        "Read a file that describes the machines, their links, the workload and the goal (latency, cost or energy). "
+        "Simulate every way to divide the work, at round level, and print the best one with the commands that start "
+        "it. Built-in examples: home, office, rented.",
         "dsdp sim plan office\ndsdp sim plan my-machines.toml --json",
     )
-    parser.add_argument("file", metavar="FILE", help="machines and wishes, or the name of a ready file")
-    parser.add_argument("--seed", type=count(0), default=1, metavar="N", help="the first of two (default: %(default)s)")
+    parser.add_argument("file", metavar="FILE", help="file with machines and goals, or the name of a built-in example")
+    parser.add_argument(
+        "--seed", type=count(0), default=1, metavar="N", help="simulate with seeds N and N+1 (default: %(default)s)"
+    )
     add_json(parser)
 
 

@@ -1,4 +1,4 @@
-"""``dsdp sim paper``: the DSD paper's set-up, its policies and ours, its claims and what we see."""
+"""``dsdp sim paper``: run the DSD paper's experiments, and compare its claims with the results."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ def add(kinds: Any) -> None:
         "paper",
         _run,
         "run the experiments of the DSD paper",
-        "Run the set-up of the DSD paper (arXiv 2511.21669) on the protocol's own machines: 20 targets, 600 and 1,000 "
-        "drafters, RTT 10 and 30 ms, fixed, dynamic and learned windows and our default, three routers, two batchers; "
-        "and 80 ms against the target alone. Latencies and acceptance are inputs, printed with the result. The whole "
-        "takes about an hour and a half of processor time, --quick less than two minutes with a tenth of the fleet.",
+        "Simulate the setup of the DSD paper (arXiv 2511.21669) with the protocol's state machines: 20 targets, 600 "
+        "and 1,000 drafters, RTT 10 and 30 ms, fixed, dynamic, learned and DSDP's default windows, three routers and "
+        "two batchers; plus RTT 80 ms against the target alone. Latencies and acceptance are inputs, printed with the "
+        "result. Takes about 1.5 hours of CPU time, or under two minutes with --quick (a tenth of the fleet).",
         "dsdp sim paper --quick\ndsdp sim paper --quick --json\ndsdp sim paper --jobs 2 > paper.txt",
     )
-    parser.add_argument("--quick", action="store_true", help="2 targets in place of 20, shorter, fewer cells")
-    parser.add_argument("--seed", type=count(0), default=1, metavar="N", help="(default: %(default)s)")
+    parser.add_argument("--quick", action="store_true", help="use 2 targets instead of 20, and fewer, shorter runs")
+    parser.add_argument("--seed", type=count(0), default=1, metavar="N", help="random seed (default: %(default)s)")
     parser.add_argument(
         "--jobs",
         type=count(1, 1025),
         default=worth_starting(),
         metavar="N",
-        help="processes (default: one for each core)",
+        help="number of worker processes (default: one per core)",
     )
     add_json(parser)
 

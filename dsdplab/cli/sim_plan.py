@@ -53,20 +53,21 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         nargs="?",
         default=None,
         metavar="FILE",
-        help="a scenario file, or a name from `dsdp sim list`; without one, --seed N runs a scenario of the swarm",
+        help="a scenario file, or a name from `dsdp sim list`; without one, --seed N runs a randomized fault scenario",
     )
     add_settings(parser, "the file")
-    parser.add_argument("--duration", type=float, default=None, metavar="SECONDS", help="in place of the file's")
     parser.add_argument(
-        "--rows", type=Path, default=None, metavar="FILE", help="write each request as a line of CSV, or of .parquet"
+        "--duration", type=float, default=None, metavar="SECONDS", help="simulated seconds (default: from the file)"
+    )
+    parser.add_argument(
+        "--rows", type=Path, default=None, metavar="FILE", help="write one row per request, as CSV or .parquet"
     )
     parser.add_argument(
         "--over-time",
         type=Path,
         default=None,
         metavar="FILE",
-        help="write each window of time as a line of CSV; its width is the scenario's `series`, or a hundredth of the "
-        "run",
+        help="write one CSV row per time interval; the interval is the scenario's `series`, or 1/100 of the run",
     )
 
 
@@ -88,11 +89,11 @@ def add_keys(kinds: Any) -> None:
         "keys",
         _keys,
         "describe every key of a scenario file",
-        "Say what a scenario file may hold: tables, keys, units, limits and defaults, out of the schema itself.",
+        "Describe the schema of scenario files: tables, keys, units, limits and defaults.",
         "dsdp sim keys\ndsdp sim keys window\ndsdp sim keys fault --json",
     )
-    keys.add_argument("table", nargs="?", default="", metavar="TABLE", help="only those of one table, as window")
-    keys.add_argument("--markdown", action="store_true", help="as in dsdplab/simulator/planning-reference.md")
+    keys.add_argument("table", nargs="?", default="", metavar="TABLE", help="show only this table, such as window")
+    keys.add_argument("--markdown", action="store_true", help="print the Markdown used in planning-reference.md")
     add_json(keys)
 
 
@@ -100,7 +101,7 @@ def _keys(args: argparse.Namespace) -> int:
     from dsdplab.simulator.plan import keys
 
     if args.markdown and (args.table or args.json):
-        raise UsageError("--markdown prints everything: leave TABLE and --json out")
+        raise UsageError("--markdown prints everything: omit TABLE and --json")
     if args.markdown:
         print(keys.markdown(), end="")
         return 0

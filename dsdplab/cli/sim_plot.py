@@ -1,4 +1,4 @@
-"""``dsdp sim plot``: figures of sweeps and runs, as one would put them into a paper."""
+"""``dsdp sim plot``: publication-quality plots of sweeps and runs."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from dsdplab.simulator.plan.sources import Source
 
 KINDS = {
-    "over": "a figure of the report over a swept parameter",
-    "latency": "distributions of latencies",
-    "waste": "what became of draft tokens",
+    "over": "a metric against a swept parameter",
+    "latency": "latency distributions",
+    "waste": "outcomes of draft tokens",
     "course": "throughput, load and latencies over time",
 }
 WINDOWS = 60
@@ -35,9 +35,9 @@ def add(kinds: Any) -> None:
         "plot",
         _plot,
         "plot a sweep, saved runs or a scenario",
-        "Draw what `dsdp sim sweep --out X.json`, `dsdp sim run --json` or `dsdp sim run --rows` wrote, or run a "
-        "scenario and draw that. Several runs are drawn beside each other. Bands are 95 % confidence intervals of the "
-        "mean over seeds. Needs matplotlib, which the extra `plots` brings.",
+        "Plot the output of `dsdp sim sweep --out X.json`, `dsdp sim run --json` or `dsdp sim run --rows`, or run a "
+        "scenario and plot it. Several runs are plotted side by side. Bands are 95 % confidence intervals of the "
+        "mean over seeds. Needs matplotlib, from the `plots` extra.",
         "dsdp sim plot rtt.json --out rtt-by-link\n"
         "dsdp sim plot rtt.json --figure over --x link.rtt --show latency.tpot.p95 --out tpot.pdf\n"
         "dsdp sim plot flaky-home --figure course --show tokens_per_second,ttft --format svg\n"
@@ -46,41 +46,43 @@ def add(kinds: Any) -> None:
         "dsdp sim plot before.json after.json --figure latency --show ttft,itl --width column",
     )
     parser.add_argument(
-        "sources", nargs="+", metavar="FILE", help="results (.json, .csv, .parquet), or a scenario: a file, or a name"
+        "sources", nargs="+", metavar="FILE", help="result files (.json, .csv, .parquet), or a scenario file or name"
     )
     what = "; ".join(f"{name}: {text}" for name, text in KINDS.items())
-    parser.add_argument("--figure", choices=tuple(KINDS), default=None, help=f"{what} (default: all that can be drawn)")
+    parser.add_argument("--figure", choices=tuple(KINDS), default=None, help=f"{what} (default: all that apply)")
     parser.add_argument(
         "--x",
         default=None,
         metavar="KEY",
-        help="of over: along which key of the sweep, or figure of the report (verifiers.load)",
+        help="x axis for --figure over: a swept key, or a metric such as verifiers.load",
     )
     parser.add_argument(
         "--show",
         default="",
         metavar="NAMES",
-        help="what to draw, a panel each, with commas between them; over: figures by their path in the report "
-        "(latency.tpot.p95), latency: ttft, tpot, itl, e2e, course: names of the report's series",
+        help="comma-separated metrics, one panel each. For over: paths in the report (latency.tpot.p95); for latency: "
+        "ttft, tpot, itl, e2e; for course: names of the report's time series",
     )
-    parser.add_argument("--best", action="store_true", help="of over: a ring around the best point of each line")
+    parser.add_argument("--best", action="store_true", help="with --figure over: circle the best point of each line")
     parser.add_argument(
         "--where",
         action="append",
         default=[],
         metavar="KEY=VALUE",
-        help="only the points of a sweep at which a swept key has this value; may be repeated",
+        help="plot only the sweep points where a swept key has this value; may be repeated",
     )
     parser.add_argument(
-        "--out", "-o", type=Path, default=None, metavar="NAME", help="NAME.pdf and so on (default: after the source)"
+        "--out", "-o", type=Path, default=None, metavar="NAME", help="output base name (default: from the source)"
     )
     parser.add_argument(
-        "--format", type=formats, default=None, metavar="KINDS", help="of pdf, svg, png, with commas (default: pdf,png)"
+        "--format", type=formats, default=None, metavar="KINDS", help="any of pdf,svg,png (default: pdf,png)"
     )
-    parser.add_argument("--width", choices=("page", "column"), default="page", help="of the figure (default: page)")
+    parser.add_argument("--width", choices=("page", "column"), default="page", help="figure width (default: page)")
     add_settings(parser, "a scenario that is run now")
-    parser.add_argument("--duration", type=float, default=None, metavar="SECONDS", help="of such a scenario")
-    parser.add_argument("--seed", type=count(0), default=None, metavar="N", help="of such a scenario")
+    parser.add_argument(
+        "--duration", type=float, default=None, metavar="SECONDS", help="simulated seconds, when running a scenario"
+    )
+    parser.add_argument("--seed", type=count(0), default=None, metavar="N", help="random seed, when running a scenario")
     add_json(parser, "print the names of the files as JSON")
 
 
@@ -90,7 +92,7 @@ def formats(text: str) -> tuple[str, ...]:
 
     kinds = tuple(dict.fromkeys(part.strip().lower() for part in text.split(",") if part.strip()))
     if not kinds or not set(kinds) <= set(FORMATS):
-        raise argparse.ArgumentTypeError(f"{text!r}: give some of {', '.join(FORMATS)}, with commas between them")
+        raise argparse.ArgumentTypeError(f"{text!r}: expected a comma-separated subset of {', '.join(FORMATS)}")
     return kinds
 
 
@@ -100,11 +102,11 @@ def _plot(args: argparse.Namespace) -> int:
 
     stem, kinds = _target(args)
     if args.show and args.figure is None:
-        raise UsageError("--show belongs to one figure: name it, as --figure over")
+        raise UsageError("--show applies to one figure: select it, for example with --figure over")
     if args.x is not None and args.figure not in (None, "over"):
-        raise UsageError(f"--x belongs to --figure over, not to {args.figure}")
+        raise UsageError(f"--x applies to --figure over, not to {args.figure}")
     if args.best and args.figure not in (None, "over"):
-        raise UsageError(f"--best belongs to --figure over, not to {args.figure}")
+        raise UsageError(f"--best applies to --figure over, not to {args.figure}")
     written: list[Path] = []
     with styled():
         source = joined([(name, _source(args, name)) for name in args.sources])
@@ -137,7 +139,7 @@ def _target(args: argparse.Namespace) -> tuple[Path, tuple[str, ...]]:
     ending = stem.suffix[1:].lower()
     if ending in FORMATS:
         if kinds is not None and kinds != (ending,):
-            raise UsageError(f"--out {args.out} says {ending}, and --format {','.join(kinds)}: give one of them")
+            raise UsageError(f"--out {args.out} implies {ending}, but --format is {','.join(kinds)}: use only one")
         stem, kinds = stem.with_suffix(""), (ending,)
     if not stem.absolute().parent.is_dir():
         raise UsageError(f"--out {args.out}: there is no directory {stem.absolute().parent}")
@@ -152,7 +154,7 @@ def _source(args: argparse.Namespace, name: str) -> Source:
     path = Path(name)
     if path.suffix in (".json", ".csv", ".parquet"):
         if args.settings or args.seed is not None or args.duration is not None:
-            raise UsageError(f"--set, --seed and --duration are for scenarios that are run now; {name} holds results")
+            raise UsageError(f"--set, --seed and --duration apply only to scenarios; {name} holds results")
         return read_source(path, args.where)
     if args.where:
         raise UsageError(f"--where picks points of a sweep, and {name} is a scenario")
@@ -201,4 +203,4 @@ def _parts(name: str, lines: Mapping[str, Any]) -> Iterator[tuple[str, dict[str,
 def _why_not(figure: str) -> str:
     if figure == "over":
         return "it needs a sweep over at least one key (`dsdp sim sweep FILE --over KEY=VALUES --out X.json`)"
-    return "rows of requests have latencies only; give the report (`dsdp sim run FILE --json`)"
+    return "per-request rows contain only latencies; pass the report instead (`dsdp sim run FILE --json`)"

@@ -29,7 +29,7 @@ class RunsProgress:
         self._last, self._shown = now, True
         fresh = done - cached
         left = f", {duration((now - self._began) / fresh * (total - done))} left" if fresh else ""
-        text = f"{done} of {total} runs{f', {cached} of them known' if cached else ''}{left}"
+        text = f"{done} of {total} runs{f', {cached} of them cached' if cached else ''}{left}"
         if self._terminal:
             bar = "#" * (30 * done // total)
             text = f"\r\x1b[K[{bar:<30}] {text}"
@@ -48,8 +48,8 @@ def add(kinds: Any) -> None:
         "sweep",
         _sweep,
         "run a scenario over a parameter grid",
-        "Run a scenario with every combination of the values given, each with several seeds if asked for. All points "
-        "meet the same seeds. What was run before, with this very program, is not run again.",
+        "Run a scenario with every combination of the given values, optionally with several seeds. All points use the "
+        "same seeds. Results are cached, and reused as long as the program is unchanged.",
         "dsdp sim sweep edge-cloud --over link.rtt=0.01,0.03,0.08 --repeat 3 --out rtt.json\n"
         "dsdp sim sweep lan-laptops --set window.kind=static --over window.size=0:8 --out windows.csv\n"
         'dsdp sim sweep my.toml --over \'window={kind="static", size=4},{kind="adaptive"}\' --repeat 5',
@@ -63,27 +63,29 @@ def add(kinds: Any) -> None:
         help="values separated by commas, or first:last or first:last:step (the last included); may be repeated",
     )
     add_settings(parser, "the file at every point")
-    parser.add_argument("--duration", type=float, default=None, metavar="SECONDS", help="in place of the file's")
-    parser.add_argument("--seed", type=count(0), default=None, metavar="N", help="the first one (default: the file's)")
-    parser.add_argument("--repeat", type=count(1), default=1, metavar="N", help="seeds at each point (default: 1)")
+    parser.add_argument(
+        "--duration", type=float, default=None, metavar="SECONDS", help="simulated seconds (default: from the file)"
+    )
+    parser.add_argument("--seed", type=count(0), default=None, metavar="N", help="first seed (default: from the file)")
+    parser.add_argument("--repeat", type=count(1), default=1, metavar="N", help="seeds per point (default: 1)")
     parser.add_argument(
         "--jobs",
         type=count(1, 1025),
         default=worth_starting(),
         metavar="N",
-        help="processes (default: one for each core)",
+        help="number of worker processes (default: one per core)",
     )
     parser.add_argument(
-        "--out", type=Path, default=None, metavar="FILE", help="write all figures: .csv, or .json for `dsdp sim plot`"
+        "--out", type=Path, default=None, metavar="FILE", help="write all metrics: .csv, or .json for `dsdp sim plot`"
     )
     parser.add_argument(
         "--show",
         action="append",
         default=[],
         metavar="FIGURE",
-        help="a column of the table, by its path in the report, for example latency.tpot.p95; may be repeated",
+        help="metric to show as a column, by its path in the report, such as latency.tpot.p95; may be repeated",
     )
-    parser.add_argument("--no-cache", action="store_true", help="run everything anew, and keep nothing")
+    parser.add_argument("--no-cache", action="store_true", help="neither read nor write cached results")
     add_json(parser, "print everything as one JSON object instead of a table")
 
 
@@ -96,7 +98,7 @@ def _sweep(args: argparse.Namespace) -> int:
     if not args.over and args.repeat == 1:
         raise UsageError("nothing to sweep over: give --over key=values, or --repeat N for several seeds")
     if args.out is not None and args.out.suffix not in (".csv", ".json"):
-        raise UsageError(f"--out {args.out}: the name ends in .csv or .json")
+        raise UsageError(f"--out {args.out}: the name must end in .csv or .json")
     if args.out is not None and not args.out.absolute().parent.is_dir():
         raise UsageError(f"--out {args.out}: there is no directory {args.out.absolute().parent}")
     settings = list(args.settings)

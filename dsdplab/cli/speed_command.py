@@ -1,4 +1,4 @@
-"""``dsdp bench speed``: against other engines, live with ``dsdp up``, on a running cluster, or simulated apart."""
+"""``dsdp bench speed``: decoding speed, against other engines, with real nodes, or on simulated machines."""
 
 from __future__ import annotations
 
@@ -42,12 +42,11 @@ def add(kinds: Any) -> None:
         "speed",
         run,
         "tokens per second with and without drafters, against transformers and llama.cpp",
-        "For each prompt, in turn: the target alone (its backend, and through DSDP), DSDP with one and with two "
-        "drafters over loopback TLS, transformers plain, with prompt lookup, and with our draft as assistant, and "
-        "llama.cpp plain and with its own kinds of drafts. The target and transformers use all cores, and llama.cpp "
-        "as many as it is fastest with. --live and --cluster time real nodes against the target alone. --apart "
-        "simulates a machine for each node: real models take turns in this process, and each forward pass advances "
-        "its own machine's clock.",
+        "Run each prompt with: the target alone (directly and through DSDP); DSDP with one and two drafters over "
+        "loopback TLS; transformers plain, with prompt lookup, and with DSDP's draft model as assistant; and llama.cpp "
+        "plain and with its own drafting methods. The target and transformers use all cores, and llama.cpp its fastest "
+        "thread count. --live and --cluster time real nodes against the target alone. --apart simulates one machine "
+        "per node: real models take turns in this process, and each forward pass advances its own machine's clock.",
         "dsdp bench speed\n"
         "dsdp bench speed --live\n"
         "dsdp bench speed --live --scaling\n"
@@ -60,10 +59,8 @@ def add(kinds: Any) -> None:
     speed.add_argument(
         "--transformers-threads", type=count(1, 1025), metavar="N", help="threads for transformers (default: all)"
     )
-    speed.add_argument(
-        "--tuning", action="store_true", help="ask the half of the usual questions that is for tuning, not for figures"
-    )
-    speed.add_argument("--no-llamacpp", action="store_true", help="leave llama.cpp out")
+    speed.add_argument("--tuning", action="store_true", help="use the tuning prompts instead of the held-out prompts")
+    speed.add_argument("--no-llamacpp", action="store_true", help="skip the comparison with llama.cpp")
     live = speed.add_argument_group("wall-clock speed of real nodes")
     live.add_argument(
         "--live",
@@ -82,84 +79,88 @@ def add(kinds: Any) -> None:
     add_node(speed, client=True)
     add_network(speed)
     speed.set_defaults(model=None)
-    apart = speed.add_argument_group("each node on a machine of its own")
-    apart.add_argument("--apart", action="store_true", help="measure that, instead of all nodes on this machine")
+    apart = speed.add_argument_group("simulated separate machines")
+    apart.add_argument("--apart", action="store_true", help="simulate one machine per node")
     apart.add_argument(
-        "--rtt", type=delays, nargs="+", metavar="MS", help="round trips between the machines (default: 0.5)"
+        "--rtt", type=delays, nargs="+", metavar="MS", help="round-trip times between machines, in ms (default: 0.5)"
     )
     apart.add_argument(
         "--layers-times",
         type=multiples,
         metavar="N,N,...",
-        help="costs of the target, in multiples of its layers; those that are added are computed in full and add "
-        "nothing, so that its text stays the same (default: 1,5,20; of a large target 1)",
+        help="emulate larger targets with N times the layers; the extra layers are fully computed but do not change "
+        "the output (default: 1,5,20, or 1 for a large target)",
     )
     apart.add_argument(
         "--temperature",
         type=heat,
         metavar="T",
-        help=f"at which the questions are asked beside greedy; 0: greedy alone (default: {TEMPERATURE})",
+        help=f"also sample at this temperature; 0 for greedy only (default: {TEMPERATURE})",
     )
     apart.add_argument(
         "--remember",
         action="store_true",
-        help="also with a drafter that remembers: the calls of tools after a thousand tokens of other calls, or those "
-        "of --prompts one after the other",
+        help="also measure a drafter that reuses past responses: on tool calls after 1,000 tokens of other calls, or "
+        "on --prompts in order",
     )
     apart.add_argument(
         "--measure-nodes",
         action="store_true",
-        help="measure first what nodes need around forwards on this machine, a minute or two (default: typical times)",
+        help="first measure node overhead on this machine, which takes 1-2 minutes (default: use typical values)",
     )
 
 
 def add_questions(parser: argparse.ArgumentParser, drafters: str, tokens: int | None) -> None:
-    """What `identity` and `speed` have in common: models and prompts.
+    """Add the model and prompt options shared by `identity` and `speed`.
 
     :param drafters: default of ``--drafters``.
-    :param tokens: default of ``--max-tokens``; None: that depends, and so do the drafters.
+    :param tokens: default of ``--max-tokens``, or None if it and the default drafters depend on ``--apart``.
     """
     usual = TOKENS if tokens is None else tokens
     apart = f"; with --apart {TOKENS_APART}" if tokens is None else ""
-    few = f"{PROMPTS_TOGETHER}; with --apart 20, 13, 12 or 6, by cost" if tokens is None else PROMPTS
-    which = "a mix of what people ask" if tokens is None else "questions of GSM8K and HumanEval"
-    best = "; with --apart the best for a machine of its own" if tokens is None else ""
+    few = f"{PROMPTS_TOGETHER}; with --apart 20, 13, 12 or 6, depending on target size" if tokens is None else PROMPTS
+    which = "a mix of everyday prompts" if tokens is None else "prompts from GSM8K and HumanEval"
+    best = "; with --apart the best model for a dedicated machine" if tokens is None else ""
     parser.add_argument(
         "--prompts",
         type=Path,
         metavar="FILE.jsonl",
-        help=f'one {{"prompt": "..."}} a line, and a "class" if you like (default: {which})',
+        help=f'file with one {{"prompt": "..."}} per line; "class" is optional (default: {which})',
     )
-    parser.add_argument("--max-prompts", type=count(0), metavar="N", help=f"0: all (default: {few})")
+    parser.add_argument("--max-prompts", type=count(0), metavar="N", help=f"prompts to run, 0 for all (default: {few})")
     parser.add_argument(
-        "--max-tokens", type=count(1), default=tokens, metavar="N", help=f"of each answer (default: {usual}{apart})"
+        "--max-tokens",
+        type=count(1),
+        default=tokens,
+        metavar="N",
+        help=f"max tokens per response (default: {usual}{apart})",
     )
-    parser.add_argument("--model", "-m", default=MODEL, metavar="MODEL", help=f"target (default: {MODEL})")
+    parser.add_argument("--model", "-m", default=MODEL, metavar="MODEL", help=f"target model (default: {MODEL})")
     parser.add_argument(
         "--drafters",
         default=None if tokens is None else drafters,
         metavar="N|NAMES",
-        help=f"draft models (default: {drafters} of the usual ones{best})",
+        help=f"draft model names, or how many of the default ones to use (default: {drafters}{best})",
     )
-    parser.add_argument("--no-transformers", action="store_true", help="leave transformers out")
+    parser.add_argument("--no-transformers", action="store_true", help="skip the comparison with transformers")
     add_json(parser)
 
 
 def multiples(text: str) -> tuple[int, ...]:
-    """An argparse type: ``1,5,20``, each once."""
+    """Parse a list such as ``1,5,20`` for argparse, dropping duplicates."""
     parse = count(1, 1001)
     return tuple(dict.fromkeys(parse(part.strip()) for part in text.split(",")))
 
 
 def heat(text: str) -> float:
-    """An argparse type: a temperature."""
+    """Parse a temperature, for argparse."""
     if not 0.0 <= float(text) <= 2.0:
         raise argparse.ArgumentTypeError(f"{text} is not between 0 and 2")
     return float(text)
 
 
 def mix(args: argparse.Namespace, limit: int) -> list[Prompt]:
-    """Of the first ``limit`` questions of the mix, 0: all, those that the target has room for. Raises UsageError."""
+    """Return those of the mix's first ``limit`` prompts (0 for all) that fit the context. Raises UsageError."""
     from dsdplab.bench._mix import KEPT_OUT, TUNING
     from dsdpmodels.files._context import own_context
     from reference_nodes.cli.output import say
@@ -169,14 +170,14 @@ def mix(args: argparse.Namespace, limit: int) -> list[Prompt]:
     room = (own_context(vocabulary.files.path) or math.inf) - (args.max_tokens or TOKENS_APART)
     fit = [prompt for prompt in prompts if len(vocabulary.encode(prompt)) <= room]
     if not fit:
-        raise UsageError(f"{args.model} has no room for a question and its answer; lower --max-tokens")
+        raise UsageError(f"no prompt and its response fit the context of {args.model}; lower --max-tokens")
     if len(fit) < len(prompts):
-        say(f"{len(prompts) - len(fit)} of the questions are left out: {args.model} has no room for them and an answer")
+        say(f"skipping {len(prompts) - len(fit)} prompt(s): prompt and response exceed the context of {args.model}")
     return fit
 
 
 def asked(args: argparse.Namespace, usual: int) -> list[Prompt]:
-    """The prompts of ``--prompts`` or those that ship, ``usual`` of them where nothing else is said; 0: all."""
+    """Return prompts from ``--prompts`` or the built-in set. ``usual`` is the default limit (0 for all)."""
     limit = usual if args.max_prompts is None else args.max_prompts
     return read_prompts(args.prompts, limit) if args.prompts else questions(limit)
 
@@ -188,11 +189,11 @@ def run(args: argparse.Namespace) -> int:
     if not args.apart:
         for name in APART_ONLY:
             if getattr(args, name):
-                raise UsageError(f"--{name.replace('_', '-')} is for machines apart: add --apart, or leave it out")
+                raise UsageError(f"--{name.replace('_', '-')} applies to simulated machines: add --apart, or omit it")
     elif args.transformers_threads is not None:
-        raise UsageError("--transformers-threads: transformers takes no part in --apart; leave it out")
+        raise UsageError("--transformers-threads: --apart does not run transformers; omit this option")
     if args.prompts and args.tuning:
-        raise UsageError("--tuning chooses among the usual questions, and --prompts names others; leave one out")
+        raise UsageError("--tuning selects built-in prompts, so it cannot be combined with --prompts")
     usual = 0 if args.apart else PROMPTS_TOGETHER
     limit = usual if args.max_prompts is None else args.max_prompts
     given = read_prompts(args.prompts, limit) if args.prompts else []
@@ -293,7 +294,7 @@ def _apart(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     check_models(args.model, drafters)
     nodes = Nodes()
     if args.measure_nodes:
-        # One in three may meet a busy moment of the machine.
+        # Take the median of three, since one may coincide with other load on the machine.
         nodes = Nodes.of(middle([run_trio(pair_costs, args.model, drafters[0], say) for _ in range(3)]))
     plan = Plan.usual(args.model, tuple(drafters))
     plan = replace(

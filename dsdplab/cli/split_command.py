@@ -1,4 +1,4 @@
-"""``dsdp bench split``: a target whose layers lie on several machines."""
+"""``dsdp bench split``: a target whose layers are split across machines."""
 
 from __future__ import annotations
 
@@ -22,33 +22,45 @@ def add(kinds: Any) -> None:
         "split",
         run,
         "speed, output and memory of a model split across machines",
-        "One target whole, on two machines and on three, with and without drafts, at several round trips. Every node "
-        "has a machine of its own: real models take turns in this process, and each forward moves the clock by what it "
-        "took. Reports tokens per second, whether the text is that of the whole target alone, and the memory that each "
-        "machine needs. Exit code 1 if any text differs.",
+        "Run a target on one, two and three machines, with and without drafts, at several round-trip times. Machines "
+        "are simulated: real models take turns in this process, and each forward pass advances the clock by its "
+        "duration. Reports tokens per second, whether the output equals that of the unsplit target without drafts, and "
+        "the memory that each machine needs. Exit code 1 if any output differs.",
         "dsdp bench split --json\ndsdp bench split --model smollm2 --parts 1,2 --rtt 0.5,5 --max-prompts 1",
     )
-    parser.add_argument("--model", "-m", default="smollm2-1.7b", metavar="MODEL", help="target (default: %(default)s)")
-    parser.add_argument("--drafters", metavar="NAMES", help="draft models (default: the best for a machine of its own)")
-    parser.add_argument("--parts", type=counts, default=[1, 2, 3], metavar="N,N", help="machines (default: 1,2,3)")
     parser.add_argument(
-        "--rtt", type=delays, default=(0.0, 1.0, 5.0, 20.0), metavar="MS,MS", help="round trips (default: 0,1,5,20)"
+        "--model", "-m", default="smollm2-1.7b", metavar="MODEL", help="target model (default: %(default)s)"
     )
-    parser.add_argument("--gigabits", type=float, default=1.0, metavar="R", help="of each link (default: %(default)s)")
-    parser.add_argument("--max-prompts", type=count(1), default=2, metavar="N", help="(default: %(default)s)")
+    parser.add_argument("--drafters", metavar="NAMES", help="draft models (default: the best for a dedicated machine)")
     parser.add_argument(
-        "--max-tokens", type=count(2), default=64, metavar="N", help="of each answer (default: %(default)s)"
+        "--parts", type=counts, default=[1, 2, 3], metavar="N,N", help="machines to split across (default: 1,2,3)"
     )
-    parser.add_argument("--no-memory", action="store_true", help="do not load each part once more to see what it takes")
     parser.add_argument(
-        "--lost", type=counts, default=[], metavar="N,N", help="also lose the last machine behind a text of N tokens"
+        "--rtt",
+        type=delays,
+        default=(0.0, 1.0, 5.0, 20.0),
+        metavar="MS,MS",
+        help="round-trip times in ms (default: 0,1,5,20)",
+    )
+    parser.add_argument(
+        "--gigabits", type=float, default=1.0, metavar="R", help="link bandwidth in Gbit/s (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--max-prompts", type=count(1), default=2, metavar="N", help="prompts to run (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--max-tokens", type=count(2), default=64, metavar="N", help="max tokens per response (default: %(default)s)"
+    )
+    parser.add_argument("--no-memory", action="store_true", help="skip reloading each stage to measure its memory")
+    parser.add_argument(
+        "--lost", type=counts, default=[], metavar="N,N", help="also time recovery if the last machine fails at token N"
     )
     parser.add_argument(
         "--llamacpp",
         type=Path,
         metavar="DIR",
-        help="folder with llama-server and rpc-server, built with GGML_RPC=ON: measure llama.cpp's RPC with the same "
-        "weights, cuts and round trips beside, by the clock on the wall, which wants an idle machine",
+        help="directory with llama-server and rpc-server, built with GGML_RPC=ON: also measure llama.cpp's RPC with "
+        "the same weights, splits and round-trip times. This uses wall-clock time, so the machine should be idle",
     )
     add_json(parser)
 
@@ -81,7 +93,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def split_text(found: dict[str, Any]) -> str:
-    """For people."""
+    """Format the report as text."""
     rows = [
         (
             cell["parts"],

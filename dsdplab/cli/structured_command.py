@@ -1,4 +1,4 @@
-"""``dsdp bench structured``: do answers fit their schemas, and is that quick?"""
+"""``dsdp bench structured``: the correctness and speed of structured output."""
 
 from __future__ import annotations
 
@@ -16,30 +16,33 @@ def add(kinds: Any) -> None:
         "structured",
         run,
         "correctness and speed of structured output and tool calls",
-        "24 requests, greedy and at T = 0.8: schemas of the public JSON Schema test suite, facts out of a text, calls "
-        "of tools. Each is answered without drafters, with chains, with trees, and while a verifier dies, and is held "
-        "against the target alone, which says one token for each forward. Beside it: llama.cpp's server with the same "
-        "weights and schemas. Exit code 1 if an answer does not fit or a stream differs.",
+        "Run 24 requests, greedy and at T = 0.8: schemas from the public JSON Schema test suite, fact extraction and "
+        "tool calls. Each runs without drafters, with chains, with trees, and while a verifier dies, and is compared "
+        "with the target alone at one token per forward pass. Also runs llama.cpp's server with the same weights and "
+        "schemas. Exit code 1 if a response violates its schema or a stream differs.",
         "dsdp bench structured --json\ndsdp bench structured --model HuggingFaceTB/SmolLM2-360M-Instruct",
     )
-    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target (default: %(default)s)")
+    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
     parser.add_argument(
-        "--drafters", default="1", metavar="N|NAMES", help="draft models (default: %(default)s of the usual ones)"
+        "--drafters",
+        default="1",
+        metavar="N|NAMES",
+        help="draft model names, or how many of the default ones to use (default: %(default)s)",
     )
     parser.add_argument(
-        "--max-tokens", type=count(1), default=250, metavar="N", help="of each answer (default: %(default)s)"
+        "--max-tokens", type=count(1), default=250, metavar="N", help="max tokens per response (default: %(default)s)"
     )
     parser.add_argument(
-        "--requests", type=count(1), default=24, metavar="N", help="about as many of them (default: %(default)s)"
+        "--requests", type=count(1), default=24, metavar="N", help="approximate request count (default: %(default)s)"
     )
-    parser.add_argument("--seed", type=count(0), default=1, metavar="S", help="of the noise (default: %(default)s)")
-    parser.add_argument("--no-llamacpp", action="store_true", help="leave llama.cpp out")
+    parser.add_argument("--seed", type=count(0), default=1, metavar="S", help="sampling seed (default: %(default)s)")
+    parser.add_argument("--no-llamacpp", action="store_true", help="skip the comparison with llama.cpp")
     parser.add_argument(
         "--threads",
         type=count(1, 1025),
         default=2,
         metavar="N",
-        help="of llama.cpp, and of the target where no draft model shares its cores (default: %(default)s)",
+        help="threads for llama.cpp, and for the target unless a draft model shares its cores (default: %(default)s)",
     )
     add_json(parser)
 

@@ -19,41 +19,43 @@ def add(kinds: Any) -> None:
         "takeover",
         run,
         "recovery: stream pause when a verifier fails, drains or is overloaded",
-        "A leader and a verifier that another one joins, on loopback over TLS. In mid-stream the verifier at work is "
-        "killed (kill -9) or drained (`dsdp drain`), or the leader moves the session, as others keep that one busy. "
-        "The other one goes on: with a follower, which had read along, or without. Reports the pause, and tokens lost, "
-        "repeated and changed against the target alone. Exit code 1 if there are any. With tm-1@FORWARD,ROW,POSITION "
-        "the target takes so many milliseconds for a forward, each further row and each position of a prompt, and no "
-        "processor time: several clusters can run side by side.",
+        "Start a leader and two verifiers, on loopback over TLS. Mid-stream, the active verifier is killed (kill -9), "
+        "drained (`dsdp drain`), or overloaded so that the leader moves the session. The other verifier takes over, "
+        "either cold or as a follower (a hot standby that keeps the KV cache). Reports the pause, and tokens lost, "
+        "repeated or changed compared with the target alone. Exit code 1 if there are any. With "
+        "tm-1@FORWARD,ROW,POSITION the target sleeps that many milliseconds per forward pass, additional row and "
+        "prompt token, and uses no CPU, so several clusters can run in parallel.",
         "dsdp bench takeover --json\ndsdp bench takeover --how kill --context 2000 --followers 0,1 --runs 10\n"
         "dsdp bench takeover --model tm-1@14,2,2.5 --context 200,2000,6000 --runs 30 --jobs 4",
     )
-    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target (default: %(default)s)")
+    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
     parser.add_argument(
-        "--how", type=_some(HOW), default=HOW, metavar="HOW", help="kill, drain, rebalance (default: all)"
+        "--how", type=_some(HOW), default=HOW, metavar="HOW", help="causes: any of kill,drain,rebalance (default: all)"
     )
     parser.add_argument(
-        "--context", type=counts, default=[200, 2000], metavar="N,N", help="tokens of the prompt (default: 200,2000)"
+        "--context", type=counts, default=[200, 2000], metavar="N,N", help="prompt tokens (default: 200,2000)"
     )
-    parser.add_argument("--followers", type=_numbers, default=(0, 1), metavar="N,N", help="(default: 0,1)")
     parser.add_argument(
-        "--commit", type=_some(COMMIT), default=COMMIT, metavar="PROFILE", help="solo, quorum (default: both)"
+        "--followers", type=_numbers, default=(0, 1), metavar="N,N", help="hot standby verifiers (default: 0,1)"
     )
-    parser.add_argument("--runs", type=count(1), default=3, metavar="N", help="of each (default: %(default)s)")
     parser.add_argument(
-        "--jobs", type=count(1), default=1, metavar="N", help="clusters side by side (default: %(default)s)"
+        "--commit", type=_some(COMMIT), default=COMMIT, metavar="PROFILE", help="solo or quorum commit (default: both)"
+    )
+    parser.add_argument("--runs", type=count(1), default=3, metavar="N", help="runs per case (default: %(default)s)")
+    parser.add_argument(
+        "--jobs", type=count(1), default=1, metavar="N", help="clusters to run in parallel (default: %(default)s)"
     )
     add_json(parser)
 
 
 def _some(known: tuple[str, ...]) -> Callable[[str], tuple[str, ...]]:
-    """An argparse type: some of these words, with commas between them."""
+    """Return an argparse type that parses a comma-separated subset of ``known``."""
 
     def parse(text: str) -> tuple[str, ...]:
         words = tuple(text.split(","))
         wrong = [word for word in words if word not in known]
         if wrong:
-            raise argparse.ArgumentTypeError(f"{wrong[0]!r} is none of {', '.join(known)}")
+            raise argparse.ArgumentTypeError(f"{wrong[0]!r} is not one of {', '.join(known)}")
         return words
 
     return parse

@@ -1,4 +1,4 @@
-"""``dsdp bench vllm``: what the cluster's drafts do for vLLM. Runs where vLLM is installed."""
+"""``dsdp bench vllm``: the effect of DSDP drafts on vLLM. Needs an environment with vLLM installed."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ def add(kinds: Any) -> None:
         "vllm",
         run,
         "vLLM's speed with DSDP drafts, prompt lookup or neither",
-        "Four engines of vLLM's CPU build take turns, prompt by prompt: is the text the same with drafts, greedy and "
-        "at a temperature, how many steps does the target need for a token, and how fast is it? Before that, what a "
-        "step of the engine waits for the plugin, with many pretended requests. Needs an environment with vLLM: "
-        "`make vllm` makes one. Exit code 1 if any stream differs.",
+        "Run each prompt on four engines of vLLM's CPU build. Reports whether drafts change the output (greedy and "
+        "sampled), target steps per token, and speed. First, measures how long an engine step waits for the plugin, "
+        "with many simulated requests. Needs an environment with vLLM: create it with `make vllm`. Exit code 1 if any "
+        "stream differs.",
         "dsdp bench vllm --json\ndsdp bench vllm --drafters ngram --max-prompts 2 --max-tokens 32",
     )
-    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target (default: %(default)s)")
+    parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
     parser.add_argument(
         "--drafters", default="smollm2:q4", metavar="N|NAMES", help="draft models (default: %(default)s)"
     )
@@ -34,19 +34,25 @@ def add(kinds: Any) -> None:
         "--prompts",
         type=Path,
         metavar="FILE.jsonl",
-        help='one {"prompt": "..."} a line (default: questions of GSM8K and HumanEval)',
+        help='file with one {"prompt": "..."} per line (default: prompts from GSM8K and HumanEval)',
     )
-    parser.add_argument("--max-prompts", type=count(0), metavar="N", help=f"0: all (default: {PROMPTS})")
     parser.add_argument(
-        "--max-tokens", type=count(1), default=TOKENS, metavar="N", help="of each answer (default: %(default)s)"
+        "--max-prompts", type=count(0), metavar="N", help=f"prompts to run, 0 for all (default: {PROMPTS})"
     )
-    parser.add_argument("--drafts", type=count(1, 13), default=6, metavar="K", help="of each step (default: 6)")
     parser.add_argument(
-        "--temperature", "-t", type=float, default=0.8, metavar="T", help="of every second answer (default: 0.8)"
+        "--max-tokens", type=count(1), default=TOKENS, metavar="N", help="max response tokens (default: %(default)s)"
     )
-    parser.add_argument("--seed", type=count(0), default=1, metavar="S", help="of the noise (default: %(default)s)")
+    parser.add_argument("--drafts", type=count(1, 13), default=6, metavar="K", help="drafts per step (default: 6)")
     parser.add_argument(
-        "--requests", type=counts, default=[1, 16, 64, 256], metavar="N,N", help="pretended (default: 1,16,64,256)"
+        "--temperature", "-t", type=float, default=0.8, metavar="T", help="temperature of sampled runs (default: 0.8)"
+    )
+    parser.add_argument("--seed", type=count(0), default=1, metavar="S", help="sampling seed (default: %(default)s)")
+    parser.add_argument(
+        "--requests",
+        type=counts,
+        default=[1, 16, 64, 256],
+        metavar="N,N",
+        help="numbers of simulated requests for timing the plugin (default: 1,16,64,256)",
     )
     add_json(parser)
 
