@@ -1,4 +1,4 @@
-"""The workshop beside the nodes: benchmarks, simulators, profiles, and the training of the draft model.
+"""Development tools for DSDP: benchmarks, simulators, profilers and draft model training.
 
 Nothing here is needed to run a node; `reference_nodes` never imports it.
 """

@@ -1,7 +1,7 @@
-"""``dsdp bench elastic``: the load rises fourfold and falls again, and an autoscaler follows the leader's metric.
+"""``dsdp bench elastic``: the load rises fourfold and falls again, while an autoscaler follows the leader's metric.
 
-Each user asks again as soon as the last answer is over. *Time per token* is the mean gap between a user's tokens,
-averaged over the users. Every stream is compared with that of the target alone.
+Each user sends the next request as soon as the previous response ends. *Time per token* is the mean gap between a
+user's tokens, averaged over the users. Every stream is compared with the target's output without drafts.
 """
 
 from __future__ import annotations
@@ -35,30 +35,30 @@ from reference_nodes.node import Node
 TM1 = "v=4096,s=7"
 RISE = 4
 PROMPT = 8
-"""Tokens."""
+"""Prompt length in tokens."""
 WITHIN = 1.3
-"""Times its quiet value from which on the time per token counts as back."""
+"""Time per token counts as recovered once it is within this factor of its low-load value."""
 STEP = 2.0
-"""Seconds of a row of the series."""
+"""Seconds covered by one row of the time series."""
 
 
 @dataclass(slots=True)
 class User:
-    """Asks from ``begin`` to ``end``, in seconds of the run."""
+    """A simulated user who sends requests from ``begin`` to ``end`` (seconds since the start of the run)."""
 
     begin: float
     end: float
     streams: list[tuple[Contract, Run]] = field(default_factory=list)
-    """each with the contract whose whole text it must be"""
+    """The user's responses, each with the contract whose complete output it must equal."""
 
     def gaps(self, since: float, until: float) -> list[float]:
-        """Seconds before each token that came in this time, but the first of a stream."""
+        """Return the inter-token gaps, in seconds, that ended in this interval."""
         pairs = (pair for _, run in self.streams for pair in itertools.pairwise(run.times))
         return [late - early for early, late in pairs if since <= late < until]
 
 
 async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> dict[str, Any]:
-    """The whole benchmark, within its namespaces. Keys as printed by ``--json``. Raises ChildFailed."""
+    """Run the benchmark inside its namespaces and return the ``--json`` report. Raises ChildFailed."""
     model = f"tm-1:{TM1}@{args.device}"
     rise, fall, end = itertools.accumulate((args.quiet, args.high, args.after))
     users = [User(0.0, end) for _ in range(args.users)] + [User(rise, fall) for _ in range((RISE - 1) * args.users)]
@@ -66,7 +66,7 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
     load = os.getloadavg()[0]
     say("starting a DNS server, a leader and its first verifier")
     async with open_fleet(model, folder, logs) as (fleet, client):
-        say(f"{args.users} users, {len(users)} from {rise:g} s to {fall:g} s, the end at {end:g} s")
+        say(f"{args.users} users, rising to {len(users)} from {rise:g} s to {fall:g} s; the run ends at {end:g} s")
         zero = trio.current_time()
         async with trio.open_nursery() as asking:
             for number, user in enumerate(users):
@@ -112,7 +112,7 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
 
 
 async def _ask(client: Node, user: User, zero: float, max_tokens: int, draw: random.Random) -> None:
-    """One question after the other; the answer that is under way at the user's end is stopped."""
+    """Send requests back to back. Stop the response that is still in progress at ``user.end``."""
     vocabulary, sampling = vocabulary_of(locate(f"tm-1:{TM1}")), SamplingParameters.from_floats(0.8)
     await trio.sleep_until(zero + user.begin + draw.random())
     while trio.current_time() < zero + user.end:
@@ -137,15 +137,15 @@ async def _ask(client: Node, user: User, zero: float, max_tokens: int, draw: ran
 
 
 def time_per_token(users: list[User], since: float, until: float) -> float | None:
-    """Milliseconds; None: no token came in this time."""
+    """Return the mean time per token in milliseconds, or None if no token arrived in this interval."""
     means = [fmean(gaps) for user in users if (gaps := user.gaps(since, until))]
     return round(1000 * fmean(means), 1) if means else None
 
 
 def back_after(rows: list[tuple[float, float | None]], most: float) -> float | None:
-    """Seconds from which on the time per token stays at or below ``most``; None: the last row is above it.
+    """Return the time in seconds after which time per token stays at or below ``most``, or None if it never does.
 
-    :param rows: when each ends, and its time per token.
+    :param rows: the end time and the time per token of each row.
     """
     slow = [at for at, ms in rows if ms is None or ms > most]
     return None if not rows or rows[-1][0] in slow else max(slow, default=0.0)
@@ -163,7 +163,7 @@ def _compared(users: list[User]) -> dict[str, Any]:
 
 
 def elastic_text(found: dict[str, Any]) -> str:
-    """For people."""
+    """Format the report as text."""
     rows = [(f"{row['at_s']:g}", row["needed"], row["verifiers"], row["ms_per_token"]) for row in found["series"]]
     back, pace = found["back_after_s"], found["ms_per_token"]
     said = {

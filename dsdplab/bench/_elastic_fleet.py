@@ -1,4 +1,4 @@
-"""The cluster of ``dsdp bench elastic``: a leader, and verifiers that come and go as the pods of a deployment do."""
+"""The cluster for ``dsdp bench elastic``: a leader, and verifiers that are scaled like Kubernetes pods."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.paths import CLIENT_NAME
 from reference_nodes.trust import load_identity
 
-# The network is the run's own, so no port is taken.
+# The run has its own network namespace, so these ports are free.
 PORT, HTTP = 7171, 7180
 LEADER = f"127.0.0.1:{PORT}"
 VERIFIERS = f"verifiers.{ZONE}"
 NETWORK = ("--port", str(PORT), "--no-mdns", "--peer", f"dns:{VERIFIERS}:{PORT}")
-"""Verifiers too look the name up: one that knows of no other does not wait to hand its sessions over."""
+"""Verifiers resolve the name too: a draining verifier that knows of no other does not wait to hand off sessions."""
 MOST = 16
-"""Verifiers at one time."""
+"""Maximum number of concurrent verifiers."""
 JOINING = 40.0
-"""Seconds in which a verifier must serve. One that is stuck ends the run with its log, and is not merely missed."""
+"""Seconds for a verifier to become ready. A stuck one fails the run and shows its log, so it cannot go unnoticed."""
 PERIOD, CALM = 2.0, 10.0
-"""Seconds between two looks of the autoscaler, and for which the need must be lower before it drains. Kubernetes has
-15 and 300 unless it is told otherwise."""
+"""Seconds between autoscaler polls, and seconds that demand must stay lower before scaling down. The Kubernetes
+defaults are 15 and 300."""
 
 
 @dataclass(slots=True, eq=False)
 class Fleet:
-    """Made by :func:`open_fleet`."""
+    """The leader, its verifiers and their autoscaler. Created by :func:`open_fleet`."""
 
     model: str
     folder: Path
@@ -48,19 +48,19 @@ class Fleet:
     leader: Child
     tasks: trio.Nursery
     replicas: list[Child] = field(default_factory=list)
-    """started and not told to end, the oldest first"""
+    """Verifiers that were started and have not been told to stop, oldest first."""
     ready: dict[Child, str] = field(default_factory=dict)
-    """those that serve or drain, with their addresses"""
+    """Addresses of the verifiers that are serving or draining."""
     needed: float = 0.0
-    """as the leader said last"""
+    """The number of verifiers needed, as last reported by the leader."""
     startups: list[float] = field(default_factory=list)
-    """seconds from the start of each verifier until the leader had a link to it"""
+    """Seconds from the start of each verifier until the leader had a link to it."""
     drains: list[float] = field(default_factory=list)
-    """seconds from each SIGTERM to the end of the process"""
+    """Seconds from each SIGTERM until the process exited."""
     _numbers: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
 
     async def autoscale(self) -> None:
-        """What a HorizontalPodAutoscaler does with an external metric and an average value of 1; never returns."""
+        """Scale forever, like a HorizontalPodAutoscaler with an external metric and a target average value of 1."""
         wishes: list[tuple[float, int]] = []
         while True:
             self.needed = await trio.to_thread.run_sync(_gauge, "dsdp_verifiers_needed")
@@ -74,7 +74,7 @@ class Fleet:
             await trio.sleep(PERIOD)
 
     async def _start(self) -> None:
-        """A verifier with an empty home and an address of its own. It has the token from our environment."""
+        """Start a verifier with an empty data directory and its own address. It inherits the join token."""
         number = next(self._numbers)
         name, address = f"verifier-{number}", f"127.1.{number // 250}.{number % 250 + 1}"
         options = ("--home", str(self.folder / name), "--roles", "verifier", "--model", self.model, "--host", address)
@@ -82,7 +82,7 @@ class Fleet:
         self.tasks.start_soon(self._watch, self.replicas[-1], address)
 
     async def _watch(self, child: Child, address: str) -> None:
-        """It is in the DNS from when it is ready until it has ended. Raises ChildFailed if it ends unasked."""
+        """List the verifier in DNS from ready until exit. Raises ChildFailed if it exits unexpectedly."""
         began = trio.current_time()
         try:
             await self.children.wait_ready(child, seconds=JOINING)
@@ -110,7 +110,7 @@ class Fleet:
 
     @property
     def linked(self) -> int:
-        """Verifiers that the leader has a link to."""
+        """Number of verifiers that the leader has a link to."""
         return sum("verifier" in link["roles"] for link in self.leader.links.values())
 
 
@@ -122,7 +122,7 @@ def _gauge(name: str) -> float:
 
 
 async def _dsdp(home: Path, *words: str) -> str:
-    """What a command prints. Raises ChildFailed."""
+    """Run a `dsdp` command and return its stdout. Raises ChildFailed."""
     command = [sys.executable, "-m", "reference_nodes.cli.main", *words, "--home", str(home)]
     done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
     if done.returncode:
@@ -132,15 +132,15 @@ async def _dsdp(home: Path, *words: str) -> str:
 
 @asynccontextmanager
 async def open_fleet(model: str, folder: Path, logs: Path) -> AsyncIterator[tuple[Fleet, Node]]:
-    """Within the namespaces: a leader under the autoscaler, once that has brought its first verifier, and a client.
+    """Start a leader, the autoscaler and a client, and yield once the first verifier is linked.
 
-    Raises ChildFailed. All processes end with the block.
+    Must run inside the benchmark's namespaces. All processes stop when the block exits. Raises ChildFailed.
     """
     home = folder / "leader"
-    for inherited in ("DSDP_TOKEN", "DSDP_API_KEY"):  # These are of the user's own cluster.
+    for inherited in ("DSDP_TOKEN", "DSDP_API_KEY"):  # These belong to the user's real cluster.
         os.environ.pop(inherited, None)
     await _dsdp(home, "init", "--node", "leader")
-    # A verifier that was drained keeps its place until its certificate has run out.
+    # A drained verifier occupies one of the token's slots until its certificate expires.
     token = await _dsdp(home, "token", "--fleet", str(16 * MOST), "--roles", "verifier", "--advertise", LEADER)
     async with open_dns(folder, logs) as dns, open_children(home, logs) as children:
         options = ("--roles", "leader", "--no-voter", "--host", "127.0.0.1", "--http", str(HTTP))

@@ -1,4 +1,4 @@
-"""``dsdp bench head``: what a model's own draft head brings, beside llama.cpp's server with the same file."""
+"""``dsdp bench head``: the speedup from a model's draft head, compared with llama.cpp's server on the same file."""
 
 from __future__ import annotations
 
@@ -26,23 +26,23 @@ from reference_nodes.cli.output import Progress, table
 from reference_nodes.text.vocabulary import Vocabulary
 
 MADE = Widths(64, 1280, 6, 1, 4, 12, 4352, 248320 // 4)
-"""Qwen3.8-27B with all its layers and a quarter of each width, so that a guess costs the same share of a forward."""
+"""Qwen3.8-27B with all layers but a quarter of each width, which preserves the cost ratio of draft to forward pass."""
 DRAFTER = replace(MADE, layers=4, hidden=256, heads=1, key_heads=1, value_heads=1, inner=256)
-"""So small that it takes next to nothing from the target, like one on another machine."""
+"""A draft model so small that, like a remote drafter, it takes almost no CPU time from the target."""
 ALONE, HEAD, BOTH = "DSDP alone", "DSDP with the head", "DSDP with the head and a drafter"
 WARM_UP = 24
-"""Tokens, in which the leader also learns what the head is worth."""
+"""Warm-up length in tokens. During warm-up the leader also measures the benefit of the head."""
 
 Answer = Callable[[Contract], Awaitable[tuple[float, Sequence[int], int]]]
-"""Tokens a second behind the first one; the tokens; the rounds, or 0."""
+"""Runs one request. Returns tokens per second after the first token, the tokens, and the number of rounds (or 0)."""
 
 
 async def bench_head(
     model: str | None, drafter: str | None, threads: int, rounds: int, tokens: int, logs: Path
 ) -> dict[str, Any]:
-    """The whole benchmark. Keys as printed by ``--json``.
+    """Run the benchmark and return the ``--json`` report.
 
-    :param model: a GGUF file; None: one that is made on the spot, and a drafter for it.
+    :param model: a GGUF file, or None to generate a random model and a drafter for it.
 
     Raises UsageError, ModelError, BackendError.
     """
@@ -55,9 +55,9 @@ async def bench_head(
             drafter = drafter or str(write_qwen(folder / "random-drafter.gguf", DRAFTER, drafter=True))
         gguf = ensure_model(model).gguf
         if gguf is None:
-            raise UsageError(f"{model} is no GGUF file, which llama.cpp needs: name one, as in ORG/NAME-GGUF:Q4_K_M")
+            raise UsageError(f"{model} is not a GGUF file, which llama.cpp needs; use one such as ORG/NAME-GGUF:Q4_K_M")
         vocabulary, modes, clusters = Vocabulary(model), dict[str, Answer](), []
-        # Whatever takes long comes before the nodes, which would miss this process's heartbeats.
+        # Do the slow work before starting the nodes, which would otherwise miss this process's heartbeats.
         asked = _questions(vocabulary, made, rounds + 1, tokens)
         flash = llamacpp.flash_attention_is_faster(gguf, threads, asked[0].prompt)
         servers = [
@@ -98,7 +98,7 @@ async def bench_head(
 
 
 def _questions(vocabulary: Vocabulary, made: bool, count: int, tokens: int) -> list[Contract]:
-    """For a real model the short ones of the mix. A random one begins at other places of its cycle."""
+    """Return short prompts from the mix, or for a random model, prompts that start at different points of its cycle."""
     if made:
         (usual,) = contracts(vocabulary, [Prompt("t0", raw=True)], tokens, 0.0, 0)
         return [replace(usual, prompt=(*usual.prompt, 300 + number)) for number in range(count)]
@@ -133,7 +133,7 @@ async def _theirs(engine: llamacpp.Engine, contract: Contract) -> tuple[float, S
 
 
 def head_text(found: dict[str, Any]) -> str:
-    """For people."""
+    """Format the report as text."""
     rows = [
         (name, spread_text(rate), found["tokens_a_round"].get(name, "")) for name, rate in found["tokens_per_s"].items()
     ]

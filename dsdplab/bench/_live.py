@@ -1,6 +1,6 @@
-"""``dsdp bench speed --live`` and ``--cluster``: wall-clock speed of real nodes, against the target alone.
+"""``dsdp bench speed --live`` and ``--cluster``: wall-clock speed of real nodes, compared with the target alone.
 
-All setups answer each question in turn, in rotating order and without a prefix cache. Ratios are taken per question,
+All setups run each prompt in turn, in rotating order and without a prefix cache. Ratios are computed per prompt,
 and reported as their geometric mean.
 """
 
@@ -35,16 +35,16 @@ from reference_nodes.text.figures import Generation, drafter_list
 from reference_nodes.text.generation import generate
 
 SETTLE_S = 60.0
-"""After joining, two machines time themselves twice and the second loads the target, which would disturb the others."""
+"""Seconds to wait after joining: both machines benchmark themselves twice, and the second loads the target."""
 CLUSTER_LIMIT_S = 180.0
-"""After this, ``--cluster`` starts no further question."""
+"""Seconds after which ``--cluster`` starts no further prompt."""
 IDLE_SAMPLE_S = 2.0
 IDLE_TIMEOUT_S = 5.0
 
 
 @dataclass(slots=True)
 class Setup:
-    """One way to answer, and its answers so far."""
+    """One configuration under test, and its responses so far."""
 
     name: str
     client: Node
@@ -107,7 +107,7 @@ async def _ask_in_turn(setups: list[Setup], asked: Sequence[Contract], limit_s: 
 
 
 async def until_idle() -> None:
-    """Wait while a node measures its drafter on the last answer, which would slow down the next setup."""
+    """Wait while a node scores its drafter on the last response, which would slow down the next setup."""
     with trio.move_on_after(IDLE_TIMEOUT_S):
         await trio.sleep(IDLE_DELAY_S)
         while max(await trio.to_thread.run_sync(partial(psutil.cpu_percent, 0.1, percpu=True))) > 60:
@@ -121,11 +121,11 @@ def decode_rate(answer: Generation) -> float:
 
 
 def summarize(setup: Setup, baseline: Setup) -> dict[str, Any]:
-    """Return one row of the report. Raises UsageError if no answer was long enough to time."""
+    """Return one row of the report. Raises UsageError if no response was long enough to time."""
     pairs = list(zip(setup.answers, baseline.answers, strict=True))
     rates = [(decode_rate(one), decode_rate(alone)) for one, alone in pairs if decode_rate(one) and decode_rate(alone)]
     if not rates:
-        raise UsageError("the answers were too short to time; raise --max-tokens, or ask other questions")
+        raise UsageError("the responses were too short to time; raise --max-tokens, or use other prompts")
     ratios = [one / alone for one, alone in rates]
     speedup = statistics.geometric_mean(ratios)
     error = statistics.stdev(map(log, ratios)) / sqrt(len(ratios)) if len(ratios) > 1 else 0.0

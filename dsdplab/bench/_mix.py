@@ -1,7 +1,7 @@
-"""What people really ask, in seven classes: the questions of `dsdp bench speed`.
+"""The prompt mix for `dsdp bench speed`: seven classes of everyday requests.
 
-They were written for this benchmark, in two halves of the same make. Whoever changes a constant of the engine or of a
-policy looks at `TUNING` alone. Published figures are of `KEPT_OUT`.
+The prompts were written for this benchmark, as two sets with the same structure. Use only `TUNING` when tuning engine
+or policy constants. Published figures use the held-out set, `KEPT_OUT`.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ AGENT = (
     + '\nWrite nothing but the call, like this:\n<tool_call>[{"name": "...", "arguments": {...}}]</tool_call>'
 )
 TICKETS = 77
-"""So many come to a little more than 4,096 tokens of SmolLM2."""
+"""Number of tickets in the long prompt, which makes it a little over 4,096 SmolLM2 tokens."""
 
 
 @dataclass(frozen=True, slots=True)
 class Half:
-    """Questions by class."""
+    """One set of prompts, by class."""
 
     chat: tuple[str, ...]
     arithmetic: tuple[str, ...]
@@ -38,14 +38,14 @@ class Half:
     tools: tuple[str, ...]
     edits: tuple[str, ...]
     turns: tuple[tuple[str, str, str], ...]
-    """a question, its answer, and the next question"""
+    """Multi-turn chats: a question, its answer, and a follow-up question."""
     long: str
-    """about a list of tickets"""
+    """A request about a long list of support tickets."""
     seed: int
-    """of that list"""
+    """Seed for generating the ticket list."""
 
     def prompts(self) -> list[Prompt]:
-        """The classes take turns, so that a short run has all of them. The long question is the thirteenth."""
+        """Return the prompts with classes interleaved, so a short run covers them all. The long prompt is the 13th."""
         classes = [
             [Prompt(text, kind="chat") for text in self.chat],
             [Prompt(text, kind="arithmetic") for text in self.arithmetic],
@@ -60,7 +60,7 @@ class Half:
 
 
 def tool_request(text: str) -> Prompt:
-    """Something that the office's agent is told to do."""
+    """Return a prompt that gives an instruction to the tool-calling office agent."""
     return _talk("tools", ("system", AGENT), ("user", text))
 
 
@@ -69,7 +69,7 @@ def _talk(kind: str, *messages: tuple[str, str]) -> Prompt:
 
 
 def _tickets(seed: int) -> str:
-    """A made-up tool's result, such as fills an agent's context."""
+    """Generate a synthetic tool result, like those that fill an agent's context."""
     things = ("kettle", "desk lamp", "office chair", "rain jacket", "bicycle pump", "toaster", "backpack", "tent")
     towns = ("Leeds", "Porto", "Ghent", "Turin", "Malmo", "Graz", "Lyon", "Cork", "Brno", "Basel")
     troubles = (
@@ -82,7 +82,7 @@ def _tickets(seed: int) -> str:
     )
     wishes = ("wants the money back", "asks for a new one", "would accept a voucher", "wants to be called back")
     states = ("open", "waiting for the warehouse", "waiting for the customer", "closed")
-    # Only `random()` is promised to give the same numbers in every version of Python.
+    # Only `random()` is guaranteed to produce the same numbers in every Python version.
     draw = random.Random(seed).random
 
     def one(some: tuple[str, ...]) -> str:
@@ -223,4 +223,4 @@ EARLIER = (
     "Let the drivers know that the north gate is closed next week.",
     "Has the hospital returned anything? Show two orders at most.",
 )
-"""What others have told the agent before: about a thousand tokens of calls, for a drafter that remembers."""
+"""Earlier requests to the agent. Their tool calls (about 1,000 tokens) prime a drafter that uses past responses."""

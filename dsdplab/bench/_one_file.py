@@ -1,7 +1,7 @@
-"""The own engine and llama.cpp on one and the same GGUF file, for `dsdp bench engines`.
+"""Run the built-in engine and llama.cpp on the same GGUF file, for `dsdp bench engines`.
 
-The text only grows, so that llama.cpp never has to take a recurrent state back. It keeps no snapshots for that either,
-and has its weights rearranged. The own engine is as a verifier has it.
+The sequence only grows, so llama.cpp never has to roll back recurrent state. It therefore runs without state
+snapshots, and with repacked weights. The built-in engine is configured as it is in a verifier.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from dsdpmodels.loading import load_target
 
 @dataclass(frozen=True, slots=True)
 class Growing:
-    """One engine with a text."""
+    """An engine with an append-only token sequence."""
 
     name: str
     forward: Callable[[Sequence[int]], None]
     """Append these ids, and compute the logits of each."""
     read: Callable[[Sequence[int]], None]
-    """Begin the text anew with a prompt."""
+    """Discard the sequence and prefill a new prompt."""
 
 
 def own(files: ModelFiles, threads: int) -> Growing:
-    """Raises UnsupportedModel, ModelError."""
+    """Load the model with the built-in engine. Raises UnsupportedModel, ModelError."""
     target, text = load_target(files, SLOTS, SLOTS, compute=Compute("own", "cpu", threads)), list[int]()
 
     def forward(ids: Sequence[int]) -> None:
@@ -46,7 +46,7 @@ def own(files: ModelFiles, threads: int) -> Growing:
 
 
 def llama_cpp(files: ModelFiles, threads: int) -> Growing:
-    """Raises BackendError."""
+    """Load the model with llama.cpp. Raises BackendError."""
     from dsdpmodels.llamacpp.devices import PROCESSOR
     from dsdpmodels.llamacpp.library import load_library
     from dsdpmodels.llamacpp.model import Model, Row

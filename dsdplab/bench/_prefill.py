@@ -1,7 +1,7 @@
-"""``dsdp bench prefill``: the first token behind a long prompt, on one machine and with others that help.
+"""``dsdp bench prefill``: time to first token for a long prompt, on one machine and with pipelined prefill.
 
-The role machines and the models are the real ones, and take turns in this process. Each machine's clock moves by what
-its own work took. The links are simulated.
+The real state machines and models take turns in this process. Each machine's clock advances by the time that its own
+work took. The links are simulated.
 """
 
 from __future__ import annotations
@@ -37,21 +37,21 @@ from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.up._helping import share
 
 VERIFIER, LEADER = "verifier", "leader"
-SIMULATED = "Forwards are measured, one machine after the other. The links are simulated."
+SIMULATED = "Forward passes are measured, one machine at a time. The links are simulated."
 DRIFT = 1.03
 DRIFTED = (
     "\nnote: the same work took longer in the first run than in a later one, so 'times as soon' is too high there. "
-    "It cannot be more than the machines that were at work in the mean."
+    "It cannot exceed the mean number of machines at work."
 )
 
 
 @dataclass(slots=True)
 class _Timed(Target):
-    """Any executor, by the processor time of its thread."""
+    """Wraps any executor and times it by its thread's CPU time."""
 
     results: list[Any] = field(default_factory=list)
     spent: float = 0.0
-    """seconds of the processor so far"""
+    """Total CPU seconds so far."""
 
     def took(self, work: Any) -> float:
         begin, spent = time.perf_counter(), time.thread_time()
@@ -71,7 +71,7 @@ class _Lan(Shaped):
 
 
 class Machines:
-    """A verifier, a leader that only asks, and stages, linked at so many Gbit/s."""
+    """A verifier, its stages and a stub leader that only sends requests, on links of `gigabits` Gbit/s."""
 
     def __init__(self, target: LoadedTarget, stages: Sequence[LoadedStage], gigabits: float) -> None:
         self.timed = timed = [_Timed(each) for each in (target, *stages)]  # type: ignore[arg-type]
@@ -89,9 +89,9 @@ class Machines:
             self.world.connect(name, VERIFIER, DELAY)
 
     def ask(self, prompt: tuple[int, ...], midway: Callable[[], None] | None = None) -> tuple[float, str]:
-        """Seconds until the first token, and a digest of the logits behind the prompt and a draft.
+        """Return the seconds to first token, and a digest of the logits after the prompt and after a draft.
 
-        :param midway: what happens when half of the prompt is read together.
+        :param midway: called once half of the prompt has been prefilled through the pipeline.
         """
         world, offer, verdicts = self.world, self.target.offer, self._listener.verdicts
         leader, link = world.nodes[LEADER].machine, self._listener.links[node_id(VERIFIER)]
@@ -119,15 +119,15 @@ def long_prompt(model: str, tokens: int) -> tuple[int, ...]:
 
 
 def bench_prefill(model: str, tokens: int, most: int, gigabits: float, say: Callable[[str], None]) -> dict[str, Any]:
-    """With 1 to ``most`` machines, and with as many of which one is killed. Keys as printed by ``--json``.
+    """Measure 1 to ``most`` machines, then ``most`` with one killed halfway. Return the ``--json`` report.
 
     Raises UsageError, ModelError, BackendError.
     """
     target = load_verifier(model, say, compute=ONE_THREAD)
     if pipeline_of(target, lambda link: 0).config is None:
-        raise UsageError(f"stages cannot help with the prompts of {model}: it is no model of the own engine")
+        raise UsageError(f"stages cannot help prefill {model}: it does not run on the built-in engine")
     if tokens >= target.offer.max_context - COMPARED:
-        raise UsageError(f"--tokens {tokens}: {model} takes {target.offer.max_context} positions, the answer included")
+        raise UsageError(f"--tokens {tokens}: {model} fits {target.offer.max_context} tokens, including the response")
     prompt = long_prompt(model, tokens)
     held, stages = list[tuple[int, int]](), list[LoadedStage]()
     for _ in range(most - 1):
@@ -157,7 +157,7 @@ def bench_prefill(model: str, tokens: int, most: int, gigabits: float, say: Call
 
 
 def prefill_text(found: dict[str, Any]) -> str:
-    """For people."""
+    """Format the report as text."""
     rows = [
         (
             f"{run['machines']}{', one killed halfway' * run['killed']}",

@@ -1,7 +1,7 @@
-"""A real DNS server for a benchmark, in a network of its own: the machine's resolver is neither asked nor changed.
+"""A real DNS server for a benchmark, in a private network. The machine's resolver is neither queried nor changed.
 
-Nodes use the system's resolver, which only ``/etc/resolv.conf`` can point elsewhere. So the benchmark runs once more in
-a user, mount and network namespace, where other files lie over that one and all of 127.0.0.0/8 is free.
+Nodes use the system resolver, which only ``/etc/resolv.conf`` can redirect. So the benchmark re-executes itself in new
+user, mount and network namespaces, where that file is replaced by a bind mount and all of 127.0.0.0/8 is free.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from reference_nodes.cli.processes import ChildFailed, tail
 from reference_nodes.errors import NodeError
 
 INSIDE = "_DSDP_PRIVATE_DNS"
-"""Variable with the folder of a run, set within its namespaces alone."""
+"""Environment variable that holds the run's temporary directory. It is set only inside the namespaces."""
 ZONE = "dsdp.test"
 PROGRAMS = {"dnsmasq": "dnsmasq", "ip": "iproute2", "mount": "mount", "setpriv": "util-linux", "unshare": "util-linux"}
-"""With their packages in Debian."""
+"""Required programs and their Debian packages."""
 WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
-"""Before a command: it ends with us, however we end."""
+"""Command prefix that kills the child when this process exits for any reason."""
 # systemd-resolved and nscd answer through sockets in the file system, which a network namespace does not hide.
 ENTER = """set -e
 ip link set lo up
@@ -40,14 +40,14 @@ exec "$@"
 
 
 def own_folder() -> Path | None:
-    """The temporary folder of this run within its namespaces; None: this process is outside."""
+    """Return the run's temporary directory, or None if this process is outside the namespaces."""
     return Path(os.environ[INSIDE]) if INSIDE in os.environ else None
 
 
 def run_inside(command: Sequence[str]) -> int:
-    """Run a command in new namespaces; gives its exit code. Raises NodeError where this machine cannot do that."""
+    """Run a command in new namespaces and return its exit code. Raises NodeError if this machine cannot."""
     if sys.platform != "linux":
-        raise NodeError("this benchmark needs the namespaces of Linux for its DNS server.", "Run it on Linux.")
+        raise NodeError("this benchmark needs Linux namespaces for its DNS server.", "Run it on Linux.")
     path = os.pathsep.join([os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"])
     missing = [name for name in PROGRAMS if shutil.which(name, path=path) is None]
     if missing:
@@ -60,20 +60,20 @@ def run_inside(command: Sequence[str]) -> int:
         environment = {**os.environ, "PATH": path, INSIDE: folder}
         tried = subprocess.run([*enter, "true"], env=environment, capture_output=True, text=True, check=False)
         if tried.returncode:
-            text = f"this benchmark needs namespaces of its own for its DNS server: {tried.stderr.strip()}"
+            text = f"this benchmark cannot create the namespaces for its DNS server: {tried.stderr.strip()}"
             raise NodeError(text, "Run it as root outside a container, or allow user namespaces.")
         return subprocess.call([*enter, *WITH_PARENT, *command], env=environment)
 
 
 @dataclass(frozen=True, slots=True)
 class Dns:
-    """A running dnsmasq. Made by :func:`open_dns`."""
+    """A running dnsmasq. Created by :func:`open_dns`."""
 
     process: subprocess.Popen[bytes]
     hosts: Path
 
     def publish(self, name: str, addresses: Iterable[str]) -> None:
-        """From now on the server knows this name alone, with these addresses."""
+        """Replace all of the server's records with this name and these addresses."""
         fresh = self.hosts.with_suffix(".new")
         fresh.write_text("".join(f"{address} {name}\n" for address in addresses), "ascii")
         fresh.replace(self.hosts)
@@ -82,19 +82,19 @@ class Dns:
 
 @asynccontextmanager
 async def open_dns(folder: Path, logs: Path) -> AsyncIterator[Dns]:
-    """Within the namespaces: dnsmasq for :data:`ZONE`, as long as the block lasts. Raises ChildFailed."""
+    """Run dnsmasq for :data:`ZONE` during the block. Must run inside the namespaces. Raises ChildFailed."""
     hosts, log = folder / "hosts", logs / "dnsmasq.log"
     hosts.touch()
     command = [*WITH_PARENT, "dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts"]
     command += [f"--addn-hosts={hosts}", f"--local=/{ZONE}/", "--listen-address=127.0.0.1", "--bind-interfaces"]
     with log.open("ab") as file:
-        # Linux takes the thread that starts it for its parent. Trio would use one that ends after ten idle seconds.
+        # The parent-death signal follows the spawning thread. Trio would use a worker that exits after 10 s idle.
         process = subprocess.Popen(command, stdout=file, stderr=file, start_new_session=True)
     try:
-        # A SIGHUP would end it before it has read the file for the first time.
+        # SIGHUP would kill dnsmasq until it has read the hosts file once.
         while str(hosts) not in log.read_text("utf-8", "replace"):
             if process.poll() is not None:
-                raise ChildFailed(f"dnsmasq ended. The end of its log ({log}):\n{tail(log)}")
+                raise ChildFailed(f"dnsmasq exited. The end of its log ({log}):\n{tail(log)}")
             await trio.sleep(0.05)
         yield Dns(process, hosts)
     finally:

@@ -1,6 +1,6 @@
-"""``dsdp bench quality``: how far quantised weights move a model's next-token distribution.
+"""``dsdp bench quality``: how much quantized weights change a model's next-token distribution.
 
-The built-in engine computes every format, so the figures compare weights and not engines.
+The built-in engine runs every format, so the results compare weights rather than engines.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ from reference_nodes.cli.output import Progress, table
 BUILT_IN = "q4"
 QUANTIZE = "llama-quantize"
 WINDOW = 500
-"""Tokens of one context."""
+"""Tokens per evaluation window. Each window starts with an empty context."""
 
 Logits = Callable[[Sequence[int]], np.ndarray]
 """Returns the logits at every position of a text: float32 [positions, vocabulary]."""
 
 
 def default_text() -> str:
-    """The topics of Python's `help()`, which come with the interpreter."""
+    """Return the text of Python's `help()` topics, which ship with the interpreter."""
     from pydoc_data.topics import topics
 
     return "\n".join(topics[name] for name in sorted(topics))
@@ -49,9 +49,9 @@ def default_text() -> str:
 def bench_quality(
     files: ModelFiles, text: str, positions: int, formats: Sequence[str], folder: Path, threads: int | None = None
 ) -> dict[str, Any]:
-    """The whole benchmark. Keys as printed by ``--json``.
+    """Run the benchmark and return the ``--json`` report.
 
-    :param formats: `BUILT_IN`, and types of `llama-quantize`.
+    :param formats: `BUILT_IN`, or `llama-quantize` type names.
     :param folder: caches the reference logits and the GGUF files; a later run resumes from it.
 
     Raises UsageError, ModelError, UnsupportedModel, BackendError.
@@ -77,7 +77,7 @@ def bench_quality(
 
 
 def windows_of(ids: Sequence[int], positions: int) -> list[Sequence[int]]:
-    """So many tokens in all, in evenly spaced windows that do not overlap. Raises UsageError."""
+    """Select `positions` tokens in total, as evenly spaced, non-overlapping windows. Raises UsageError."""
     if len(ids) < positions:
         raise UsageError(f"the text has {len(ids)} tokens, fewer than {positions}. Lower --positions")
     firsts = range(0, positions, WINDOW)
@@ -86,7 +86,7 @@ def windows_of(ids: Sequence[int], positions: int) -> list[Sequence[int]]:
 
 
 def compare(reference: np.ndarray, logits: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """By position: KL(reference, logits) in nats, and whether both have the same top token."""
+    """Return, per position, KL(reference, logits) in nats and whether both have the same top token."""
     p, q = _log_softmax(reference), _log_softmax(logits)
     return (np.exp(p) * (p - q)).sum(1), p.argmax(1) == q.argmax(1)
 
@@ -113,14 +113,14 @@ def _digest(windows: Sequence[Sequence[int]]) -> str:
 
 
 def _references(files: ModelFiles, windows: Sequence[Sequence[int]], folder: Path, threads: int | None) -> list[Path]:
-    """A file of each window's logits with the full weights. Those that are missing are computed."""
+    """Return one file of full-weight logits per window, computing any that are not cached."""
     paths, progress = [folder / f"{_digest([window])[:16]}.npy" for window in windows], Progress()
     model = cache(lambda: _load(files, threads))
     for number, (window, path) in enumerate(zip(windows, paths)):
         progress("reference", number, len(windows))
         if not path.exists():
             logits, partial = model()(window), path.with_suffix(".partial.npy")
-            # Half precision is finest near 0, where the likely tokens then lie.
+            # float16 is most precise near 0, so shift the likely tokens there.
             np.save(partial, (logits - logits.max(1, keepdims=True)).astype(np.float16))
             partial.replace(path)
     progress.finish()
@@ -139,7 +139,7 @@ def _load(files: ModelFiles, threads: int | None) -> Logits:
 
 
 def _quantised(files: ModelFiles, kind: str, folder: Path) -> Path:
-    """The model as `llama-quantize` writes it by default, without an importance matrix."""
+    """Return the model as quantized by `llama-quantize` with default settings and no importance matrix."""
     full, path, partial = (folder / f"{name}.gguf" for name in ("full", kind, "partial"))
     if not full.exists():
         write_gguf(partial, read_config(files.directory), read_weights(files.directory), files.directory, "BF16")
@@ -166,7 +166,7 @@ def _bits_per_weight(files: ModelFiles) -> float:
 
 
 def quality_text(found: dict[str, Any]) -> str:
-    """For people."""
+    """Format the report as text."""
     rows = [
         (
             "built-in :q4" if name == BUILT_IN else f"llama.cpp {name}",

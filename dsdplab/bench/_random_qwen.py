@@ -1,8 +1,9 @@
-"""Qwen 3.5 of any widths as a GGUF file with random weights: how long a forward takes does not depend on what it says.
+"""Write a Qwen 3.5 GGUF file with arbitrary widths and random weights. Forward pass time does not depend on values.
 
-Its text is known all the same. Its layers add next to nothing, and the output head leads from each token to the next
-one of a long cycle. A *hard* token's embedding has two halves: the first is another token's, and only the second leads
-on rightly. A draft head sees the first half alone, so behind hard tokens it is wrong, and as sure as ever.
+The output is still predictable: the layers contribute almost nothing, and the output head maps each token to the next
+one in a long cycle. The embedding of a *hard* token has two halves. The first is copied from another token, and only
+the second leads to the right successor. A draft head sees only the first, so after a hard token it is confidently
+wrong.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ if TYPE_CHECKING:
     from gguf import GGUFWriter
 
 HEAD, DELTA_HEAD, TAPS, INTERVAL, CHOSEN = 256, 128, 4, 4, 8
-"""As all models of the family have them."""
+"""Hyperparameters shared by all models of the family."""
 KIND = "Q4_0"
-"""What llama.cpp computes fastest on a processor. The own engine takes as long for any type of four bits."""
+"""The type that llama.cpp runs fastest on a CPU. The built-in engine is equally fast with any 4-bit type."""
 HARD = 0.25
-"""The share of hard tokens."""
+"""Fraction of tokens that are hard."""
 QUIET = 0.01
-"""What layers add is scaled by this."""
+"""Scale factor for each layer's contribution to the residual stream."""
 DRAWN = 256
-"""Rows of a matrix that are drawn; it repeats them."""
+"""Number of random rows generated per matrix. Larger matrices repeat them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +40,7 @@ class Widths:
     key_heads: int
     value_heads: int
     inner: int
-    """of the MLP, or of each expert"""
+    """Intermediate size of the MLP, or of each expert."""
     vocabulary: int
     experts: int = 0
 
@@ -48,13 +49,14 @@ REAL = {
     "qwen3.8-27b": Widths(4, 5120, 24, 4, 16, 48, 17408, 248320 // 16),
     "qwen3.6-35b-a3b": Widths(4, 2048, 16, 2, 16, 32, 512, 248320 // 10, experts=256),
 }
-"""The real widths with four layers. The vocabulary is cut as much, so that the output head keeps its share."""
+"""Real widths, with four layers. The vocabulary shrinks in proportion, to keep the output head's share of the time."""
 
 
 def write_qwen(path: Path, w: Widths, head: bool = False, drafter: bool = False) -> Path:
-    """The file. `head`: with a draft head. `drafter`: it is wrong about other tokens than a head, and as many.
+    """Write the file. `head` adds a draft head. A `drafter` is wrong as often as a head, but on different tokens.
 
-    Files of one vocabulary have the same cycle. Raises LibraryError without llama.cpp, which rounds the weights.
+    Files with the same vocabulary size share the cycle. Raises LibraryError without llama.cpp, which does the
+    quantization.
     """
     from gguf import GGUFWriter
 
@@ -84,7 +86,7 @@ def write_qwen(path: Path, w: Widths, head: bool = False, drafter: bool = False)
 
 
 def _ends(w: Widths, drafter: bool) -> tuple[np.ndarray, np.ndarray]:
-    """Embedding and output head, float32 [vocabulary, hidden]. The cycle leaves out bytes and the last token."""
+    """Return the embedding and output head, float32 [vocabulary, hidden]. The cycle skips bytes and the last token."""
     cycle = np.random.default_rng(0).permutation(np.arange(len(BYTES), w.vocabulary - 1))
     rng, half = np.random.default_rng(1 + drafter), w.hidden // 2
     embedding, output = np.zeros((2, w.vocabulary, w.hidden), np.float32)
@@ -121,7 +123,7 @@ class _Tensors:
         self._writer.add_tensor(f"{name}.weight", self._made[shape, scale], raw_dtype=self._kind)
 
     def vector(self, name: str, *shape: int, mean: float = 1.0, spread: float = 0.0) -> None:
-        """In float32, which small matrices are too."""
+        """Add a float32 tensor: a vector or a small matrix."""
         self._writer.add_tensor(name, self._rng.normal(mean, spread, shape).astype(np.float32))
 
 

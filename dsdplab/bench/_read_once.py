@@ -1,4 +1,4 @@
-"""A long prompt takes a processor minutes, and a benchmark asks it in many ways. So it is computed only once."""
+"""Prefill a long prompt only once. That takes minutes on a CPU, and a benchmark reuses it in many configurations."""
 
 from __future__ import annotations
 
@@ -12,14 +12,15 @@ from dsdproto.roles.work import PrefillItem, VerifyDone, VerifyWork
 from reference_nodes.runtime.executors import VerifyExecutor
 
 LONG = 128
-"""Positions from which on a prompt is kept."""
+"""Minimum prompt length to cache, in tokens."""
 
 
 class ReadOnce(VerifyExecutor):
-    """Hands out the KV cache of a text that it has read before, piece by piece, and :meth:`clock` moves by what each
-    piece took then. So nodes see what they would see if it were read again.
+    """An executor that serves repeated prefills from a stored KV cache, chunk by chunk.
 
-    :param backend: one that shares prefixes.
+    :meth:`clock` advances by the time that each chunk originally took, so nodes see the timing of a real prefill.
+
+    :param backend: must support prefix sharing.
     """
 
     def __init__(self, backend: TargetBackend, clock: Clock) -> None:
@@ -27,14 +28,14 @@ class ReadOnce(VerifyExecutor):
         assert isinstance(backend, SharesPrefixes)
         self._sharing, self._clock, self._spared = backend, clock, 0.0
         self._seconds: dict[tuple[int, ...], list[float]] = {}
-        """by text, which is its key in the backend too: what each of its positions took"""
+        """Seconds per position, by prompt. The prompt is also the key of its KV cache in the backend."""
 
     def clock(self) -> float:
-        """The given one, and all time that was spared."""
+        """Return the underlying clock's time plus all prefill time that was skipped."""
         return self._clock() + self._spared
 
     def begin(self, key: Hashable, prompt: Sequence[int]) -> None:
-        """Begin a session of the backend with what is kept of its prompt."""
+        """Start a backend session with the cached part of its prompt."""
         self._sharing.share(key, tuple(prompt[:-1]), len(prompt))
 
     def run(self, work: Any) -> Any:

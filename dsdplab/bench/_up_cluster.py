@@ -1,4 +1,4 @@
-"""Start ``dsdp up`` as a user would, with each "machine" a process that has its own cores and an empty home."""
+"""Start ``dsdp up`` as a user would. Each "machine" is a process with its own cores and an empty data directory."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ POLL_S = 0.1
 
 
 def cores() -> list[int]:
-    """Return one processor of each core that a node would use."""
+    """Return one logical CPU for each physical core that a node would use."""
     chosen: list[int] = []
     for processor in sorted(usable_processors()):
         if physical_cores(frozenset([*chosen, processor])) > len(chosen):
@@ -50,7 +50,7 @@ async def open_up_cluster(
 ) -> AsyncIterator[tuple[Node, bytes]]:
     """Yield a client and the first machine's node id. Raises ChildFailed.
 
-    :param machines: the processors of each; at most two machines.
+    :param machines: the CPUs of each machine, for at most two machines.
     :param options: for the first machine. The second gets only the token.
     :param joined: receives the process id of the second machine.
     """

@@ -61,7 +61,7 @@ def decode_side_by_side(
                     break
                 going.append(waiting.pop(0))
                 begin((KEY, going[-1]), texts[going[-1]])
-            progress("the target's own answers", len(texts) - len(waiting) - len(going), len(texts))
+            progress("reference responses", len(texts) - len(waiting) - len(going), len(texts))
             requests = [TreeRequest((KEY, number), tuple(texts[number])) for number in going]
             for number, rows in zip(going, backend.score(requests), strict=True):
                 text = texts[number]

@@ -1,4 +1,4 @@
-"""``dsdp bench speed --apart``: what target and drafters would do on machines of their own, measured on one."""
+"""``dsdp bench speed --apart``: simulate the target and drafters on separate machines, using only one."""
 
 from __future__ import annotations
 
@@ -26,59 +26,60 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 WARM_UP_TOKENS = 16
 ALONE_TOKENS = 32
-"""The target alone needs the same for each token but for a context that grows, which only adds to it: its first tokens
-say enough, and half as many where each takes a third of a second. The rest of its text is that of the plain target."""
+"""Tokens to time without drafts; half as many for slow targets (a third of a second per token). A short sample is
+enough, because time per token only increases with the context. The rest of the output comes from the plain target."""
 LARGE = 500_000_000
-"""Parameters from which on a target is costly enough by itself: its layers are not multiplied unasked."""
+"""Parameter count from which a target is slow enough that its layers are not multiplied by default."""
 NOTE = (
-    "a target of N times the layers: the added ones cost what a layer costs and add nothing, so that the text is that "
+    "a target with N times the layers: the extra layers are fully computed but add nothing, so the output equals that "
     "of the plain model"
 )
-SIMULATED = "Forwards are measured. The network is simulated, and so is the time that nodes need around forwards."
+SIMULATED = "Forward passes are measured. The network is simulated, and so is the nodes' overhead."
 
 Progress = Callable[[str, int, int], None]
-"""Takes a stage, how much of it is done, and of how much."""
+"""Progress callback: takes a label, the amount done and the total."""
 
 
 def is_large(model: str) -> bool:
-    """See :data:`LARGE`."""
+    """Return whether the model has at least :data:`LARGE` parameters."""
     size = size_of(model)
     return size is not None and size.parameters >= LARGE
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What to measure."""
+    """Benchmark settings."""
 
     model: str
     drafters: tuple[str, ...]
     layers_times: tuple[int, ...] = (1, 5, 20)
-    """what the target costs, in multiples of its own layers"""
+    """Target sizes to emulate, as multiples of the model's layer count. 1 is the *plain* target."""
     rtts: tuple[float, ...] = (0.5,)
-    """milliseconds; two machines on one switch have half of one"""
+    """Round-trip times in milliseconds. Two machines on one switch have about 0.5."""
     max_tokens: int = 96
     prompts: int | None = None
-    """for each cost; 0: all; None: as many as take some minutes"""
+    """Prompts per target size: 0 for all, or None for as many as take a few minutes."""
     nodes: Nodes = field(default_factory=Nodes)
-    """what they need around forwards"""
+    """Node overhead around each forward pass."""
     llamacpp: bool = True
-    """beside the plain target, where it is installed"""
+    """Whether to compare the plain target with llama.cpp, if that is installed."""
     llamacpp_prompts: int = 12
-    """that it is given, in each of its modes"""
+    """Prompts to run in each llama.cpp mode."""
     temperature: float = 0.0
-    """above 0, the plain target also answers at this one, over the first round trip"""
+    """If above 0, also sample the plain target at this temperature, at the first round-trip time."""
     earlier: tuple[Prompt, ...] | None = None
-    """not None: a drafter that remembers gets these, and then the calls of tools among the prompts, or else all"""
+    """If set, prime a drafter that reuses past responses with these prompts. Then measure it on the tool-call prompts,
+    or on all prompts if there are none."""
 
     @classmethod
     def usual(cls, model: str, drafters: tuple[str, ...]) -> Plan:
-        """What takes some minutes."""
+        """Return default settings that take a few minutes for this model."""
         if not is_large(model):
             return cls(model, drafters)
         return cls(model, drafters, layers_times=(1,), prompts=13, llamacpp_prompts=6)
 
     def prompts_for(self, times: int, there: int) -> int:
-        """How many of the prompts a target of that cost is given: few where each takes most of a minute."""
+        """Return how many of `there` prompts to run at this target size: few, if each takes most of a minute."""
         if self.prompts is None:
             return min(there, 24 if times < 5 else 12 if times < 20 else 6)
         return min(there, self.prompts or there)
@@ -86,12 +87,12 @@ class Plan:
 
 @dataclass(slots=True)
 class Cell:
-    """One cost of the target at one distance, prompt by prompt."""
+    """Per-prompt results for one target size and one round-trip time."""
 
     layers_times: int
     rtt: float
     kinds: list[str]
-    """of the prompts"""
+    """The class of each prompt."""
     alone: list[Told] = field(default_factory=list)
     drafted: list[Told] = field(default_factory=list)
     same: list[bool] = field(default_factory=list)
@@ -99,18 +100,18 @@ class Cell:
 
     @property
     def timed(self) -> list[int]:
-        """The prompts whose answers have a speed: one that came in a single piece has none. Raises UsageError."""
+        """Indices of the prompts that can be timed: their responses have more than one block. Raises UsageError."""
         pairs = enumerate(zip(self.alone, self.drafted))
         if found := [at for at, (one, other) in pairs if one.seconds_per_token and other.seconds_per_token]:
             return found
-        raise UsageError("each answer came in one piece, and so has no speed; ask for longer ones")
+        raise UsageError("every response arrived in one block, so its speed cannot be measured; request longer ones")
 
     @property
     def speedups(self) -> list[float]:
         return [self.alone[at].seconds_per_token / self.drafted[at].seconds_per_token for at in self.timed]
 
     def document(self) -> dict[str, Any]:
-        """For ``--json``."""
+        """Return this cell's entry in the ``--json`` report."""
         speedups, kinds = self.speedups, [self.kinds[at] for at in self.timed]
         alone, drafted = ([some[at] for at in self.timed] for some in (self.alone, self.drafted))
         first = [1e3 * (told.figures["ttft_s"] or 0.0) for told in self.drafted]
@@ -147,10 +148,10 @@ class Baseline:
     pace: dict[str, list[float]] = field(default_factory=dict)
 
     def ask(self, prompt: Sequence[int], max_tokens: int) -> None:
-        """Every mode in turn."""
+        """Run the prompt in every mode, and record the times."""
         for engine in self.chosen.engines:
             done = engine.answer(prompt, max_tokens)
-            # As forwards are: what other programs take of the processor's time does not count.
+            # Count only our own CPU time, as for DSDP's forward passes.
             self.pace.setdefault(engine.name, []).append(done.seconds_per_token * min(1.0, done.share))
 
     def document(self, kinds: Sequence[str]) -> dict[str, Any]:
@@ -169,7 +170,7 @@ class Baseline:
 
 
 class Bench:
-    """The whole benchmark, cost by cost."""
+    """Runs the benchmark, one target size at a time."""
 
     def __init__(self, plan: Plan, prompts: Sequence[Prompt], progress: Progress, clock: Clock) -> None:
         """Raises ModelError, BackendError, UsageError."""
@@ -184,14 +185,14 @@ class Bench:
         self.remembering: dict[str, Any] | None = None
         self.baseline: Baseline | None = None
         self._texts: dict[tuple[int, float], tuple[int, ...]] = {}
-        """what the plain target says, by prompt and temperature"""
+        """The plain target's output, by prompt and temperature."""
 
     def _asked(self, temperature: float) -> Asked:
         words = self.vocabulary
         return Asked((words.size, words.digest), words.stop_tokens, self.ids, temperature=temperature)
 
     def measure(self, times: int) -> None:
-        """All distances of one cost, in turn on each prompt. Raises ScenarioError, StageError."""
+        """Measure one target size at all round-trip times, interleaved per prompt. Raises ScenarioError, StageError."""
         plan, models = self.plan, self._models(times)
         count = plan.prompts_for(times, len(self.kinds))
         cells = [Cell(times, rtt, self.kinds[:count]) for rtt in plan.rtts]
@@ -219,7 +220,7 @@ class Bench:
         self.sampled += [cell for cell in cells if cell.temperature]
 
     def _remember(self, without: Cell, models: LiveModels) -> dict[str, Any]:
-        """The memory begins empty and meets no question twice: with a known answer it would be a perfect drafter."""
+        """Measure a drafter that reuses past responses. It starts empty and sees no prompt twice, which would cheat."""
         plan, drafters = self.plan, len(self.plan.drafters)
         machines = Machines(plan.model, plan.drafters, 1, without.rtt / 1e3, plan.nodes)
         stage = Stage(machines, models, self.asked, Remembering)
@@ -243,7 +244,7 @@ class Bench:
         return models
 
     def _compare(self, cells: Sequence[Cell], models: LiveModels) -> None:
-        """Hold all texts against what the plain target says without nodes."""
+        """Compare every response with the plain target's output, decoded without nodes."""
         wanted = {(prompt, cell.temperature): None for cell in cells for prompt in range(len(cell.drafted))}
         if missing := [key for key in wanted if key not in self._texts]:
             plain, most = models.target(Live(self.plan.model), "model"), self.plan.max_tokens
@@ -256,7 +257,7 @@ class Bench:
                 cell.same.append(begun and tuple(told.tokens) == self._texts[prompt, cell.temperature])
 
     def over_llamacpp(self) -> dict[str, float]:
-        """By class of prompts, "all" for all: our tokens per second over those of llama.cpp's best mode."""
+        """Return DSDP's tokens per second relative to llama.cpp's best mode, by prompt class and for "all"."""
         if self.baseline is None:
             return {}
         cell = next(cell for cell in self.cells if cell.layers_times == 1)
@@ -270,9 +271,9 @@ class Bench:
 def bench_apart(
     plan: Plan, prompts: Sequence[Prompt], progress: Progress, clock: Clock = time.thread_time
 ) -> dict[str, Any]:
-    """Keys as printed by ``--json``. Raises ScenarioError, StageError, ModelError, BackendError, UsageError.
+    """Return the ``--json`` report. Raises ScenarioError, StageError, ModelError, BackendError, UsageError.
 
-    :param clock: times the forwards; see :class:`LiveModels`.
+    :param clock: times the forward passes; see :class:`LiveModels`.
     """
     bench = Bench(plan, prompts, progress, clock)
     begin, spent = time.perf_counter(), time.process_time()

@@ -1,4 +1,4 @@
-"""The report of ``dsdp bench speed --apart``, for people."""
+"""Format the report of ``dsdp bench speed --apart`` as text."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from dsdplab.bench.spread import spread_text
 from reference_nodes.cli.output import table
 
 BUSY = 0.9
-"""Share of a processor below which others were at work."""
+"""If this process got less than this fraction of a CPU, the report warns that the machine was busy."""
 
 
 def apart_text(found: dict[str, Any]) -> str:
-    """Tables and what one must know to read them."""
+    """Return the tables, with notes on how to read them."""
     head = ("target", "RTT", "speed-up (quartiles)", "least", "ms/token", "alone", "tokens/round", "rows", "accepted")
     rows = [
         (
@@ -40,14 +40,14 @@ def apart_text(found: dict[str, Any]) -> str:
     ]
     if found["processor_share"] < BUSY:
         lines.append(
-            f"note: this process had {found['processor_share']:.0%} of a processor; what others did to caches and "
-            "memory meanwhile is in the figures"
+            f"note: this process got only {found['processor_share']:.0%} of a CPU; the results include cache and "
+            "memory contention from other processes"
         )
     return "\n".join(lines)
 
 
 def headline(found: dict[str, Any]) -> str:
-    """Of the first cost and round trip."""
+    """Return a one-line summary for the first target size and round-trip time."""
     line = found["headline"]
     chat = "" if line["chat"] is None else f", chat {line['chat']:.2f}"
     first = f"the first token after {line['first_token_ms'] / 1e3:.2g} s"
@@ -65,7 +65,7 @@ def _target(cell: dict[str, Any]) -> str:
 
 
 def classes_lines(found: dict[str, Any]) -> list[str]:
-    """Medians by class of prompts, where there are several."""
+    """Return a table of medians by prompt class, if there is more than one class."""
     classes = [kind for kind in found["cells"][0]["speedup_by_class"] if kind != "all"]
     if not classes:
         return []
@@ -83,7 +83,7 @@ def classes_lines(found: dict[str, Any]) -> list[str]:
 
 
 def llamacpp_lines(found: dict[str, Any]) -> list[str]:
-    """What llama.cpp does on the target's machine."""
+    """Return the comparison with llama.cpp on the target's machine."""
     beside = found["llamacpp"]
     if beside is None:
         return [f"note: {found['missing']}"] if found["missing"] else []
@@ -97,7 +97,7 @@ def llamacpp_lines(found: dict[str, Any]) -> list[str]:
 
 
 def differing(found: dict[str, Any]) -> str:
-    """What to say where a stream was not the target's own; empty where all were."""
+    """Return a warning if any stream differed from the target's output without drafts, or else ""."""
     where = ", ".join(
         f"{_target(cell)} at {cell['rtt_ms']:g} ms: {cell['prompts'] - cell['same_text']} of {cell['prompts']}"
         for cell in _cells(found)

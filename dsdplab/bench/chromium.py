@@ -1,4 +1,4 @@
-"""A headless Chromium that tests and benchmarks talk to over a pipe, in the protocol of its developer tools."""
+"""Control headless Chromium over a pipe with the DevTools protocol, for tests and benchmarks."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ FLAGS = (
 
 
 def found() -> str | None:
-    """The browser's path; None where there is none."""
+    """Return the browser's path, or None if it is not installed."""
     return next((path for name in NAMES if (path := shutil.which(name))), None)
 
 
 def needed() -> str:
-    """The same for a command that cannot do without. Raises :class:`UsageError`."""
+    """Return the browser's path. Raises :class:`UsageError` if it is not installed."""
     if (path := found()) is None:
         raise UsageError("this needs a Chromium, which is not installed here; on Debian: apt install chromium")
     return path
 
 
 class Browser:
-    """One page in a browser with a profile of its own. A context manager.
+    """One page in a browser with a temporary profile. Use it as a context manager.
 
-    :param path: of the browser.
+    :param path: the browser executable.
     """
 
     def __init__(self, path: str) -> None:
@@ -44,7 +44,7 @@ class Browser:
         self._profile = tempfile.mkdtemp(prefix="dsdp-chromium-")
         to_browser, self._write = os.pipe()
         self._read, from_browser = os.pipe()
-        # The browser reads commands from descriptor 3 and writes answers to 4.
+        # The browser reads commands from descriptor 3 and writes responses to 4.
         redirected = f'exec "$@" 3<&{to_browser} 4>&{from_browser}'
         self._process = subprocess.Popen(
             ["bash", "-c", redirected, "bash", path, *FLAGS, f"--user-data-dir={self._profile}", "about:blank"],
@@ -77,7 +77,7 @@ class Browser:
         shutil.rmtree(self._profile, ignore_errors=True)
 
     def call(self, method: str, **parameters: Any) -> Any:
-        """One command; its result. Events that come before it are kept. Raises RuntimeError when it is refused."""
+        """Send a command and return its result, storing any events that come first. Raises RuntimeError on an error."""
         self._number += 1
         message: dict[str, Any] = {"id": self._number, "method": method, "params": parameters}
         if self._session:
@@ -92,26 +92,26 @@ class Browser:
             self.events.append(answer)
 
     def open(self, path: Path, fragment: str = "") -> None:
-        """Loads a file and waits until it is there. Forgets the events before."""
+        """Clear the stored events, open a file and wait for it to load."""
         self.visit(path.as_uri() + fragment)
 
     def visit(self, address: str) -> None:
-        """Loads an address and waits until it is there. Forgets the events before."""
+        """Clear the stored events, open a URL and wait for it to load."""
         self.events.clear()
         self.call("Page.navigate", url=address)
         while not any(event.get("method") == "Page.loadEventFired" for event in self.events):
             self.events.append(self._next())
 
     def js(self, expression: str) -> Any:
-        """The value of an expression in the page. Raises RuntimeError with what it throws."""
+        """Evaluate an expression in the page and return its value. Raises RuntimeError if it throws."""
         answer = self.call("Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True)
         if "exceptionDetails" in answer:
             raise RuntimeError(str(answer["exceptionDetails"]))
         return answer["result"].get("value")
 
     def until(self, condition: str, seconds: float = 60.0) -> None:
-        """Waits until an expression in the page is true. Raises TimeoutError."""
-        # The page looks by itself, each time it is drawn or something in it has changed.
+        """Wait until an expression in the page is true. Raises TimeoutError."""
+        # The polling loop runs inside the page.
         watch = f"""new Promise((done) => {{
             const end = performance.now() + {1000 * seconds};
             const look = () => {{
@@ -123,34 +123,34 @@ class Browser:
         }})"""
         if not self.js(watch):
             raise TimeoutError(
-                f"{condition} is not so after {seconds:g} s; the page says: {self.js('document.body.innerText')}"
+                f"{condition} is still false after {seconds:g} s; page text: {self.js('document.body.innerText')}"
             )
 
     def type(self, selector: str, text: str) -> None:
-        """Writes into a field, as a keyboard does."""
+        """Type text into the field that matches ``selector``."""
         self.js(f"document.querySelector({json.dumps(selector)}).focus()")
         self.call("Input.insertText", text=text)
 
     def press(self, key: str) -> None:
-        """One key: Enter, Escape, Tab."""
+        """Press Enter, Escape or Tab."""
         code = {"Enter": 13, "Escape": 27, "Tab": 9}[key]
         text = {"text": "\r"} if key == "Enter" else {}
         for kind in ("keyDown", "keyUp"):
             self.call("Input.dispatchKeyEvent", type=kind, key=key, code=key, windowsVirtualKeyCode=code, **text)
 
     def size(self, width: int, height: int, mobile: bool = False) -> None:
-        """The window, in CSS pixels; a phone has two real ones for each."""
+        """Set the window size in CSS pixels. ``mobile`` also sets a device pixel ratio of 2."""
         scale = 2 if mobile else 1
         self.call(
             "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=scale, mobile=mobile
         )
 
     def picture(self, path: Path) -> None:
-        """The window as PNG."""
+        """Save a PNG screenshot of the window."""
         path.write_bytes(base64.b64decode(self.call("Page.captureScreenshot")["data"]))
 
     def dark(self, on: bool) -> None:
-        """What the page is told of the system's preference."""
+        """Emulate the system's preference for a dark or light color scheme."""
         value = "dark" if on else "light"
         self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": value}])
 
@@ -158,7 +158,7 @@ class Browser:
         while b"\0" not in self._buffer:
             chunk = os.read(self._read, 1 << 16)
             if not chunk:
-                raise RuntimeError("the browser has ended")
+                raise RuntimeError("the browser has exited")
             self._buffer += chunk
         message, _, self._buffer = self._buffer.partition(b"\0")
         return json.loads(message)

@@ -1,4 +1,4 @@
-"""The engines of `dsdp bench engines`, each as something that computes so many new rows of one session."""
+"""The engines that `dsdp bench engines` compares, behind one interface: compute new rows for a single session."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ from dsdpmodels.loading import load_target
 OWN4, LLAMA4 = "own, 4 bits", "llama.cpp, 4 bits"
 OWN16, LLAMA16, TORCH = "own, 16 bits", "llama.cpp, 16 bits", "torch"
 FOUR, SIXTEEN = (OWN4, LLAMA4), (OWN16, LLAMA16, TORCH)
-"""Those that are measured in turn, and so are in memory together."""
+"""Groups of engines whose measurements are interleaved, so they are in memory together."""
 FASTEST_KIND = "Q4_0"
-"""What llama.cpp decodes fastest on a processor: it rearranges these weights for its widest instructions."""
+"""The type that llama.cpp decodes fastest on a CPU, since it repacks these weights for its widest instructions."""
 SLOTS = 1024
 LARGE = 1 << 30
-"""Bytes of weights from which on PyTorch is measured apart: it holds them in float32 on most processors, and beside
-others that would take more than 6 GB."""
+"""Weight size in bytes from which PyTorch is measured separately. On most CPUs it holds weights in float32, which
+together with the other engines would take more than 6 GB."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """One engine with one form of the weights."""
+    """One engine with one weight format."""
 
     name: str
     forward: Callable[[Sequence[int]], None]
-    """Compute these ids as a chain behind the prefix, and the logits of each."""
+    """Compute the logits of each of these ids, as a chain after the prefix."""
 
 
 def together(groups: Sequence[Sequence[str]], weights: int) -> Iterator[Sequence[str]]:
-    """The groups as they fit into memory, for so many bytes of weights."""
+    """Split the groups so that each fits in memory, given `weights` bytes of weights."""
     for names in groups:
         if weights >= LARGE and TORCH in names:
             names = [name for name in names if name != TORCH]
@@ -51,7 +51,7 @@ def together(groups: Sequence[Sequence[str]], weights: int) -> Iterator[Sequence
 def opened(
     names: Sequence[str], files: ModelFiles, ggufs: Path, prefix: Sequence[int], threads: int, left_out: dict[str, str]
 ) -> Iterator[list[Contender]]:
-    """The engines that run here, warm: `prefix` is computed. `left_out` gets the others, with the reason."""
+    """Yield the engines that work here, with `prefix` prefilled. Add the others to `left_out`, with the reason."""
     found: list[Contender] = []
     for name in names:
         try:
@@ -76,7 +76,7 @@ def _open(
 
 
 def made_gguf(files: ModelFiles, folder: Path, kind: str) -> Path:
-    """The weights as a file for llama.cpp, written once."""
+    """Return the path of a GGUF copy of the weights, writing it if needed."""
     path = folder / f"{kind}.gguf"
     if not path.exists():
         assert files.path is not None
@@ -96,7 +96,7 @@ def _scoring(target: TargetBackend, prefix: list[int]) -> Callable[[Sequence[int
 
 
 def _drafting(draft: DraftBackend, prefix: list[int]) -> Callable[[Sequence[int]], None]:
-    """For an engine's fastest kernels, which only drafters may use."""
+    """Return a forward function that uses the engine's fastest kernels, which only drafters may use."""
     draft.expand([ExpandRequest("bench", prefix)])
 
     def forward(ids: Sequence[int]) -> None:
@@ -107,8 +107,6 @@ def _drafting(draft: DraftBackend, prefix: list[int]) -> Callable[[Sequence[int]
 
 
 def random_ids(vocabulary: int, count: int, seed: int) -> list[int]:
-    """Ids to compute. The first is another one for each seed: an engine keeps what it computed, and takes no time for a
-    beginning that it knows.
-    """
+    """Return random ids. The first differs for each seed, so that an engine cannot reuse a cached prefix."""
     rest = np.random.default_rng(seed).integers(0, vocabulary, count - 1)
     return [seed % vocabulary, *map(int, rest)]

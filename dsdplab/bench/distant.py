@@ -78,7 +78,7 @@ async def open_distant(
             create_identity(authority, home, name)
         identity = create_identity(authority, home, CLIENT)
         children = await stack.enter_async_context(open_children(home, logs))
-        say(f"starting {model} and {draft}, with a road of any length between them")
+        say(f"starting {model} and {draft}, with an adjustable delay between them")
         here = ("--host", LOOPBACK, "--no-mdns")
 
         def trace(name: str) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""``dsdp bench engines``: how long a forward takes in each engine, on the same weights, in turn."""
+"""``dsdp bench engines``: forward pass latency of each engine on the same weights, measured interleaved."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from reference_nodes.cli.output import Progress, table
 ROWS = (1, 4, 8, 16)
 CONTEXT = 256
 PROMPT, PROMPT_EVERY = 128, 3
-"""Where both engines read one file: the rows of a prompt, with which every third round begins its text anew."""
+"""When both engines run one GGUF file, every third round restarts the sequence with a prompt of this many tokens."""
 RATIOS = {"plain": 1, "rows4": 4, "rows8": 8, "prompt": PROMPT}
 
 
 @dataclass(slots=True)
 class Timings:
-    """Seconds by engine and rows, round by round, for one number of threads."""
+    """Seconds per round, by engine and row count, for one thread count."""
 
     threads: int
     seconds: dict[str, dict[int, list[float]]] = field(default_factory=dict)
@@ -42,14 +42,14 @@ class Timings:
         self.seconds.setdefault(engine, {}).setdefault(rows, []).append(seconds)
 
     def over(self, rows: int) -> dict[str, float] | None:
-        """How many times as long as the own four bits llama.cpp's take: median and quartiles over the rounds."""
+        """Return llama.cpp's 4-bit time divided by the built-in engine's, as median and quartiles over the rounds."""
         if not {OWN4, LLAMA4} <= self.seconds.keys() or rows not in self.seconds[OWN4]:
             return None
         pairs = zip(self.seconds[LLAMA4][rows], self.seconds[OWN4][rows])
         return spread([theirs / ours for theirs, ours in pairs])
 
     def document(self) -> dict[str, Any]:
-        """Milliseconds; ``least`` is what a busy machine disturbs least."""
+        """Return the times in milliseconds. ``least`` is the minimum, which other load affects least."""
         return {
             engine: {
                 str(rows): {**spread([1e3 * value for value in values], 2), "least": round(1e3 * min(values), 2)}
@@ -62,11 +62,11 @@ class Timings:
 def bench_engines(
     models: Sequence[str], rounds: int, threads: Sequence[int] = (), groups: Sequence[Sequence[str]] = (FOUR, SIXTEEN)
 ) -> dict[str, Any]:
-    """The whole benchmark. Keys as printed by ``--json``.
+    """Run the benchmark and return the ``--json`` report.
 
-    :param models: names of :data:`~dsdplab.bench.random_llama.SIZES` or of the Qwens in real widths, or models of
-        the own engine as `locate` takes them.
-    :param threads: numbers to measure with; none: one, and as many as there are cores.
+    :param models: names from :data:`~dsdplab.bench.random_llama.SIZES`, names of the random Qwens with real widths, or
+        any name that `locate` accepts and the built-in engine supports.
+    :param threads: thread counts to measure; if empty, one and one per core.
 
     Raises ModelError, UnsupportedModel, UsageError.
     """
@@ -98,10 +98,10 @@ def _model(
         files = ModelFiles("llama", name, write_random(scratch / name, SIZES[name])) if made else ensure_model(name)
     if files.kind != "llama" or files.options:
         why = files.refusal or "it has no weights of that type"
-        raise UsageError(f"{name}: engines are compared on Llama-type models, which all of them compute; {why}")
+        raise UsageError(f"{name}: engines are compared on Llama-type models, which all of them support; {why}")
     one_file = not files.dense
     if one_file and files.gguf is None:
-        raise UsageError(f"{name}: engines are compared on a GGUF file of this family; name one")
+        raise UsageError(f"{name}: for this family, engines are compared on a GGUF file; name one")
     size, _ = vocabulary_of(files)
     assert files.path is not None
     weights = sum(file.stat().st_size for file in files.path.glob("*.safetensors"))
@@ -124,7 +124,7 @@ def _model(
 
 
 def _least(ratios: dict[str, dict[str, float] | None]) -> float | None:
-    """The median that holds for any number of threads."""
+    """Return the lowest median ratio over all thread counts."""
     return min((each["median"] for each in ratios.values() if each is not None), default=None)
 
 
@@ -137,13 +137,13 @@ def _measure(
     rounds: int,
     left_out: dict[str, str],
 ) -> None:
-    """One thread's work is timed on that thread, which others on this machine disturb less; several by the wall."""
+    """Time the engines: by thread CPU time for one thread, since other load affects it less, else by wall clock."""
     clock = time.thread_time if timings.threads == 1 else time.perf_counter
     progress, prefix = Progress(), random_ids(vocabulary, CONTEXT, 0)
     label = f"{files.name}, {timings.threads} {'thread' if timings.threads == 1 else 'threads'}"
     progress(f"{label}: loading", 0, rounds)
     with opened(names, files, scratch, prefix, timings.threads, left_out) as contenders:
-        for turn in range(rounds + 1):  # the first pages weights in, and counts for nothing
+        for turn in range(rounds + 1):  # the first round pages in the weights and is discarded
             progress(f"{label}: {', '.join(names)}", turn, rounds + 1)
             for seed, rows in enumerate(ROWS, 1 + turn * len(ROWS)):
                 ids = random_ids(vocabulary, rows, seed)
@@ -158,7 +158,7 @@ def _measure(
 
 
 def _measure_one_file(timings: Timings, files: ModelFiles, vocabulary: int, rounds: int) -> None:
-    """`_measure` for the own engine and llama.cpp on a file as it is."""
+    """Like `_measure`, for the built-in engine and llama.cpp on the same unconverted GGUF file."""
     clock = time.thread_time if timings.threads == 1 else time.perf_counter
     progress, both = Progress(), [make(files, timings.threads) for make in (_one_file.own, _one_file.llama_cpp)]
     for turn in range(rounds + 1):
@@ -175,7 +175,7 @@ def _measure_one_file(timings: Timings, files: ModelFiles, vocabulary: int, roun
 
 
 def _settle(threads: int) -> None:
-    """Wait until the threads of the last engine sleep: they spin for a while, and would take a core from the next."""
+    """Wait for the previous engine's threads to sleep. They spin for a while, and would slow down the next engine."""
     for _ in range(100 if threads > 1 else 0):
         before = time.process_time()
         time.sleep(0.01)
@@ -184,8 +184,8 @@ def _settle(threads: int) -> None:
 
 
 def engines_text(found: dict[str, Any]) -> str:
-    """For people."""
-    lines = [f"{found['machine']['cpu']}; median ms of a forward, logits included"]
+    """Format the report as text."""
+    lines = [f"{found['machine']['cpu']}; median ms per forward pass, logits included"]
     for name, model in found["models"].items():
         for threads, engines in model["threads"].items():
             sizes = list(next(iter(engines.values()), ()))
@@ -196,7 +196,7 @@ def engines_text(found: dict[str, Any]) -> str:
             for what, key in zip(("plain decoding", "4 rows", "8 rows", "a prompt"), RATIOS):
                 if (ratio := model["ratios"][key][threads]) is not None:
                     lines.append(
-                        f"{what}: own engine in 4 bits {spread_text(ratio)} times as fast as llama.cpp in its own"
+                        f"{what}: the built-in engine is {spread_text(ratio)} times as fast as llama.cpp, in 4 bits"
                     )
         lines += [f"left out: {engine}: {why}" for engine, why in model["left_out"].items()]
     return "\n".join(lines)

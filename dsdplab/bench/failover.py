@@ -196,7 +196,7 @@ def report(
 def failover_text(found: dict[str, Any]) -> str:
     """For people."""
     rows = {
-        "stall": f"{found['stall_median_s']:.2f} s in the median, {found['stall_worst_s']:.2f} s at worst",
+        "stall": f"{found['stall_median_s']:.2f} s median, {found['stall_worst_s']:.2f} s at worst",
         "tokens": f"{found['lost']} lost, {found['repeated']} repeated, {found['changed']} changed",
         "interrupted": f"{found['interrupted']} of {found['runs']} streams, {found['failed']} failed",
     }

@@ -295,8 +295,8 @@ def fidelity_text(found: dict[str, Any]) -> str:
         f"mean error: {mean}",
         f"worst: {worst}",
         f"{found['cells_within_10_percent']} of {found['of']} figures within 10 %; "
-        f"the aims (each within 10 %, 5 % in the mean) are {'met' if found['aims_met'] else 'not met'}",
-        f"beside each other the target takes {slow['verifier']:.2f}x and the drafter {slow['drafter']:.2f}x as long; "
+        f"the aims (each within 10 %, 5 % on average) are {'met' if found['aims_met'] else 'not met'}",
+        f"running together, the target takes {slow['verifier']:.2f}x and the drafter {slow['drafter']:.2f}x as long; "
         f"load average {found['load_average']}",
     ]
     return "\n".join(lines)

@@ -119,7 +119,7 @@ def load_live(path: Path) -> tuple[dict[str, Any], list[Cell]]:
     try:
         found = json.loads(path.read_text("utf-8"))
         if found["v"] != VERSION:
-            raise LiveError(f"{path}: v is {found['v']!r}, this program reads {VERSION}; measure anew")
+            raise LiveError(f"{path}: v is {found['v']!r}, this program reads {VERSION}; measure again")
         cells = [
             Cell(float(row["rtt"]), int(row["sessions"]), [_run(run) for run in row["live"]]) for row in found["cells"]
         ]
@@ -131,7 +131,7 @@ def load_live(path: Path) -> tuple[dict[str, Any], list[Cell]]:
         return about | known | counts, cells
     except (OSError, ValueError, KeyError, TypeError) as error:
         text = f"cannot read live runs from {path} ({type(error).__name__}: {error})"
-        raise LiveError(f"{text}; `dsdp bench fidelity --keep` leaves such a file") from error
+        raise LiveError(f"{text}; `dsdp bench fidelity --keep` writes such a file") from error
 
 
 def _run(found: dict[str, Any]) -> Run:

@@ -1,8 +1,8 @@
-"""What the planning simulator says of vLLM with the plugin, and a drafter on the same machine.
+"""The planning simulator's model of vLLM with the DSDP plugin, and a drafter on the same machine.
 
-vLLM goes on by itself, forward after forward, and waits for nobody. A forward takes the drafts that are there when it
-begins. Drafters hear what was said when it is over, and of a new request when its prompt is read. The machines of
-leader and drafter, and the seat that the plugin has among them, are those of live nodes.
+vLLM runs forward passes back to back and never waits for drafts: each pass takes those available when it starts.
+Drafters learn the new tokens when the pass ends, and learn of a new request after its prefill. The leader, the drafter
+and the plugin's verifier adapter are the same state machines as in live nodes.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from reference_nodes.engine.process import leader_config
 
 NODE = "target-0"
 SLOTS = 32
-"""Requests with drafts at one time, as the plugin has it."""
+"""Maximum concurrent requests with drafts, as in the plugin."""
 
 
 def predict_engine(setting: Setting, added_rtt: float, clients: int, seed: int) -> Run:
-    """Simulate a cell: every recorded request once, ``clients`` at a time.
+    """Simulate one configuration: every recorded request once, ``clients`` at a time.
 
-    All are served once before, uncounted, as live nodes have been at work for a while too. Raises ScenarioError.
+    An uncounted warm-up pass runs first, because the live nodes are warm too. Raises ScenarioError.
     """
     scenario = scenario_of(setting, added_rtt, clients, seed)
     target, *others = scenario.group
@@ -59,7 +59,7 @@ def predict_engine(setting: Setting, added_rtt: float, clients: int, seed: int) 
 
 @dataclass(slots=True, eq=False)
 class EngineNode(SharingNode):
-    """The plugin's node, and on its device an engine that goes on by itself."""
+    """The plugin's node. Completed forward passes go to the simulated engine instead of the verifier role."""
 
     on_forward: Callable[[VerifyDone], None] = field(init=False)
 
@@ -72,10 +72,10 @@ class EngineNode(SharingNode):
 
 @dataclass(slots=True)
 class EngineDevice(SharedDevice):
-    """A prompt makes the forward longer that also says its first token.
+    """A device on which a prompt is prefilled in the same forward pass that produces its first token.
 
-    The few rows of a step are cheap while the processor waits for weights. With a prompt it waits no more, so there
-    each row but the first costs what a position of the prompt does, also those of other requests.
+    The few rows of a decode step are cheap because the pass is memory-bound. With a prompt it is compute-bound, so
+    every row after the first costs as much as a prompt token, including the rows of other requests.
     """
 
     def seconds(
@@ -87,7 +87,7 @@ class EngineDevice(SharedDevice):
         luck: Callable[[], float],
         beyond: int = 0,
     ) -> float:
-        """As every device."""
+        """Return the duration of a forward pass, in seconds."""
         if prefill_positions or beyond:
             return SharedDevice.seconds(self, 1, 1, context_tokens // sessions, prefill_positions + rows - 1, luck)
         return SharedDevice.seconds(self, rows, sessions, context_tokens, 0, luck)
@@ -95,7 +95,7 @@ class EngineDevice(SharedDevice):
 
 @dataclass(slots=True)
 class EngineFleet(SharingFleet):
-    """The nodes of a scenario, whose verifier is an engine."""
+    """The nodes of a scenario in which the verifier is a vLLM engine."""
 
     drafts: int = field(kw_only=True)
 
@@ -121,7 +121,7 @@ class EngineFleet(SharingFleet):
 
 @dataclass(slots=True)
 class _Stream:
-    """A request of the engine."""
+    """One request in the engine."""
 
     number: int
     session: bytes
@@ -129,14 +129,14 @@ class _Stream:
     asked: float
     said: tuple[int, ...] = ()
     drafts: tuple[int, ...] = ()
-    """for its next forward"""
+    """Drafts for the next forward pass."""
     first: float = 0.0
-    """when it had its first token"""
+    """Time of the first token."""
     forwards: int = 0
 
     @property
     def room(self) -> int:
-        """Tokens that are still wanted."""
+        """Number of tokens still to generate."""
         return self.contract.max_tokens - len(self.said)
 
 
@@ -154,12 +154,12 @@ class Engine:
         self._clients, self._leader, self._seats = clients, leader, seats
         self._running: list[_Stream] = []
         self._over: list[bytes] = []
-        """sessions whose memory the next forward frees"""
+        """Finished sessions, whose memory the next forward pass frees."""
         self._done: list[Request] = []
         self._asked = self._at_once = 0
 
     def serve(self, clients: int) -> Run:
-        """Every recorded stream once: of k clients the first asks for 0, k, 2k, ..., one after the other."""
+        """Run every recorded request once. With k clients, the first sends requests 0, k, 2k, ... in sequence."""
         begin, self._done, self._at_once = self._world.now, [], clients
         for number in range(clients):
             self._ask(number)
@@ -176,7 +176,7 @@ class Engine:
             self._running.append(_Stream(number, self._asked.to_bytes(16, "big"), contract, now))
 
     def _forward(self) -> None:
-        """Begin one over all requests that there are."""
+        """Start a forward pass over all running requests."""
         if self._running:
             items = tuple(
                 ScoreItem(
@@ -194,7 +194,7 @@ class Engine:
             self._over = []
 
     def _said(self, done: VerifyDone) -> None:
-        """A forward is over: take drafts for the next one, and only then tell anybody what was said."""
+        """Handle a finished forward pass: collect drafts for the next one before announcing the new tokens."""
         now, streams, self._running = self._world.now, self._running, []
         for each, walk in zip(streams, done.walks):
             assert isinstance(walk, Walked)
@@ -213,7 +213,7 @@ class Engine:
         self._forward()
 
     def _drafts(self, session: bytes, said: tuple[int, ...]) -> tuple[int, ...]:
-        """What the best chain has behind ``said``, which its drafters have not heard of."""
+        """Return the part of the best draft chain after ``said``, the new tokens that drafters have not seen yet."""
         led = self._leader.sessions.get(session)
         if led is None:
             return ()

@@ -325,7 +325,7 @@ class SimulatedPair:
         drive = Drive(fleet, Batch(scenario, lengths, requests, first, begin), fleet.meter, rows.append)
         while not drive.idle:
             if world.now > begin + HOUR:
-                raise RuntimeError(f"{len(drive.live)} of {requests} requests have no end after {HOUR:.0f} s")
+                raise RuntimeError(f"{len(drive.live)} of {requests} requests are unfinished after {HOUR:.0f} s")
             world.step()
         return [replace(row, number=row.number - first) for row in rows], fleet.meter.last_end - begin
 

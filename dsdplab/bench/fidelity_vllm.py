@@ -1,8 +1,8 @@
-"""The measurements of ``dsdp bench fidelity --engine vllm``: the target is vLLM with our plugin.
+"""Measurements for ``dsdp bench fidelity --engine vllm``, where the target is vLLM with the DSDP plugin.
 
-One engine and one draft node serve all runs, with a road between them. The profile is of the same engine, with made-up
-drafts; what the drafter gets right is recorded on what vLLM says alone. What nodes need besides their models comes from
-a pair of our own.
+One engine and one draft node serve all runs, through a relay that adds delay. The same engine is profiled with
+synthetic drafts. Acceptance is recorded against vLLM's output without drafts. Node overhead is measured on a pair of
+ordinary DSDP nodes.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ from reference_nodes.runtime.offers import load_drafter
 from reference_nodes.text.vocabulary import Vocabulary
 
 DRAFTS = 6
-"""Of a step, for each request."""
+"""Drafts per request and step."""
 MODELS = 2
-"""That compute, each on one processor."""
+"""Number of models running at once, each on one CPU."""
 PROPOSER = "dsdplab.bench.vllm_made_up.Proposer"
 
 
 def bench_fidelity_vllm(args: argparse.Namespace, prompts: list[Prompt], logs: Path) -> dict[str, Any]:
-    """The whole benchmark. Keys as printed by ``--json``."""
+    """Run the benchmark and return the ``--json`` report."""
     folder: Path = args.keep or logs
     _measure(args, prompts, folder, logs)
     say("predicting the same runs")
@@ -57,7 +57,7 @@ def bench_fidelity_vllm(args: argparse.Namespace, prompts: list[Prompt], logs: P
 
 
 def _measure(args: argparse.Namespace, prompts: list[Prompt], folder: Path, logs: Path) -> None:
-    """Profiles, record and live runs, left in ``folder``."""
+    """Write latency profiles, the acceptance record and live runs to ``folder``."""
     asked = contracts(Vocabulary(args.model), prompts, args.max_tokens, 0.0, 0)
     names, cells, progress = (args.model, args.draft_model), cells_of(args), Progress()
     base_rtt, costs = run_trio(_pair, names, logs)
@@ -65,7 +65,7 @@ def _measure(args: argparse.Namespace, prompts: list[Prompt], folder: Path, logs
         (node,), options = stack.enter_context(draft_nodes([args.draft_model], args.model))
         relay = SlowRelay(node.config["port"])
         stack.enter_context(relay)
-        say("starting vLLM, with a road of any length to the draft node")
+        say("starting vLLM, with an adjustable delay to the draft node")
         engine = _engine(args.model, {**options, "peers": [f"{LOOPBACK}:{relay.port}"]}, logs, stack)
         drafter = load_drafter(args.draft_model, args.model, say, compute=ONE_THREAD)
         stepper = EngineStepper(engine, args.model, ids_of(args.model))
@@ -91,7 +91,7 @@ def _measure(args: argparse.Namespace, prompts: list[Prompt], folder: Path, logs
                 cell.live.append(_live(engine, ids, cell.sessions, args.max_tokens))
         progress.finish()
     cores = os.cpu_count() or 1
-    # The plugin's node works while the next forward runs. Without a processor of its own it takes the engine's.
+    # The plugin's node runs during the next forward pass. Without a spare CPU, it takes time from the engine.
     plugin = costs.verifier if cores <= MODELS else {}
     for sampler, own, name in zip(samplers, (plugin, costs.drafter), (VERIFIER_FILE, DRAFTER_FILE)):
         sampler.profile(own).save(folder / name)
@@ -110,7 +110,7 @@ def _measure(args: argparse.Namespace, prompts: list[Prompt], folder: Path, logs
 
 
 async def _pair(names: tuple[str, str], logs: Path) -> tuple[float, PairCosts]:
-    """Seconds of a PING between two idle nodes, and what nodes need besides their models."""
+    """Return the PING time between two idle nodes in seconds, and the nodes' overhead."""
     with tempfile.TemporaryDirectory(prefix="dsdp-") as traces:
         async with open_distant(*names, say, logs, traces=Path(traces)) as distant:
             base_rtt = await distant.ping()
@@ -125,7 +125,7 @@ def _engine(model: str, options: dict[str, Any], logs: Path, stack: ExitStack) -
 
 
 def _grid(sessions: Sequence[int]) -> Grid:
-    """Contexts hardly count: what one has as keys and values is little beside the weights."""
+    """Return the profiling grid. One context length is enough, since the KV cache is small next to the weights."""
     together = tuple(sorted({1, *sessions}))
     rows = {each * count for each in together for count in (1, 2, 4, 1 + DRAFTS)}
     return Grid(tuple(sorted(rows)), together, (64,), (32, 64, 128), 1, most=1 + DRAFTS)

@@ -1,4 +1,4 @@
-"""A transformers model as a GGUF file, as llama.cpp's own converter lays it out: for comparing engines on one model."""
+"""Write a transformers model as a GGUF file, laid out as by llama.cpp's converter, to compare engines on one model."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """How a file names an architecture, and in what its numbers differ from those of transformers."""
+    """An architecture's GGUF name, and how its tensors differ from those of transformers."""
 
     architecture: str
     interleaved: bool = False
-    """heads of queries and keys have the two halves that rope rotates together interleaved"""
+    """Whether query and key heads interleave the two halves that RoPE rotates together."""
     norms_plus: int = 0
-    """transformers adds this to the weight of a norm when it is applied"""
+    """Offset that transformers adds to a norm's weight when applying it."""
     paired: bool = False
-    """experts have input before output, and each number of the gate beside its partner"""
+    """Whether expert weights are stored as [input, output], with gate and up values interleaved."""
 
 
 FAMILIES = {
@@ -46,9 +46,9 @@ FAMILIES = {
     "phi3": Family("phi3"),
     "gpt_oss": Family("gpt-oss", paired=True),
 }
-"""By `model_type`."""
+"""Supported families, by `model_type`."""
 OF_HEAD = {"fc": "eh_proj", "pre_fc_norm_embedding": "enorm", "pre_fc_norm_hidden": "hnorm", "norm": "shared_head_norm"}
-"""What a draft head has beside its layer, by the names of folders and of files."""
+"""Maps the safetensors names of a draft head's tensors outside its layer to their GGUF names."""
 EXACT = (".bias", "mlp.gate.weight", "mlp.router.weight", "conv1d.weight", "shared_expert_gate.weight")
 """Matrices that stay in float32."""
 NONE = {"tokenizer.ggml.model": "none"}
@@ -61,8 +61,9 @@ def write_gguf_of(
     head: Mapping[str, Any] | None = None,
     tokenizer: Mapping[str, Any] = NONE,
 ) -> None:
-    """Write a `PreTrainedModel`, its matrices as `kind`, as ggml names it. `head`: the tensors of a draft head, by the
-    names of a folder; `tokenizer`: its keys.
+    """Write a `PreTrainedModel` as a GGUF file, with matrices of the ggml type `kind`.
+
+    `head` holds a draft head's tensors under their safetensors names, and `tokenizer` the tokenizer's metadata keys.
 
     Raises UnsupportedModel for a family that is not in `FAMILIES`; ValueError where sizes don't fit the kind.
     """
@@ -70,7 +71,7 @@ def write_gguf_of(
 
     config = model.config
     if config.model_type not in FAMILIES:
-        raise UnsupportedModel(f"{config.model_type}: known are {', '.join(FAMILIES)}")
+        raise UnsupportedModel(f"{config.model_type}: the supported types are {', '.join(FAMILIES)}")
     family = FAMILIES[config.model_type]
     writer = GGUFWriter(path, family.architecture)
     _add_config(writer, config, config.num_hidden_layers + bool(head))
@@ -83,7 +84,7 @@ def write_gguf_of(
     for name, value in _tensors(config, {**model.state_dict(), **(head or {})}, family):
         known = name if name.startswith("blk.") else names.get_name(name, try_suffixes=(".weight", ".bias"))
         if known is None:
-            raise UnsupportedModel(f"a tensor {name!r} has no place in a GGUF file of {family.architecture}")
+            raise UnsupportedModel(f"tensor {name!r} has no GGUF equivalent in {family.architecture}")
         if value.ndim == 1 or name.endswith(EXACT) or kind == "F32":
             writer.add_tensor(known, value)
         else:
@@ -117,7 +118,7 @@ def _tensors(config: Any, tensors: Mapping[str, Any], family: Family) -> Iterato
 
 
 def _of_delta(name: str, value: np.ndarray, c: Any) -> tuple[str, np.ndarray]:
-    """A tensor of Gated DeltaNet. In a file the value heads take the key heads in turn."""
+    """Convert a Gated DeltaNet tensor. In GGUF, consecutive value heads cycle through the key heads."""
     heads, part = c.linear_num_value_heads, name.removesuffix(".weight").rpartition(".")[2]
     size = 1 if part in ("in_proj_a", "in_proj_b", "A_log", "dt_bias") else c.linear_value_head_dim
     order = np.arange(heads * size).reshape(c.linear_num_key_heads, -1, size).swapaxes(0, 1).ravel()
@@ -130,7 +131,7 @@ def _of_delta(name: str, value: np.ndarray, c: Any) -> tuple[str, np.ndarray]:
 
 
 def _experts(name: str, value: np.ndarray, paired: bool) -> Iterator[tuple[str, np.ndarray]]:
-    """A tensor of all experts, [experts, output, input] or [experts, output]: the gate apart from its partner."""
+    """Convert a tensor of all experts, [experts, output, input] or [experts, output], splitting gate from up."""
     stem, kind = (name.removesuffix("_bias"), "bias") if name.endswith("_bias") else (name, "weight")
     if paired and kind == "weight":
         value = value.swapaxes(1, 2)
@@ -148,7 +149,7 @@ def _add_config(writer: GGUFWriter, c: Any, blocks: int) -> None:
     ropes = c.rope_parameters
     full = ropes.get("full_attention", ropes)
     if full["rope_type"] != "default":
-        raise UnsupportedModel(f"a rope of type {full['rope_type']!r} is not written to GGUF files")
+        raise UnsupportedModel(f"RoPE type {full['rope_type']!r} cannot be written to a GGUF file")
     writer.add_vocab_size(c.vocab_size)
     writer.add_context_length(c.max_position_embeddings)
     writer.add_embedding_length(c.hidden_size)

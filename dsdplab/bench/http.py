@@ -1,7 +1,7 @@
-"""``dsdp bench http``: what HTTP adds to an answer, and many chats at once beside llama.cpp's server.
+"""``dsdp bench http``: HTTP overhead, and throughput with concurrent chats compared with llama.cpp's server.
 
-What HTTP adds is measured on one node: each prompt goes through its native client and through its HTTP side, in turn,
-and of each way the fastest run counts. The load is put on the target's own HTTP side.
+Overhead is measured on one node: each prompt alternates between the native client and the HTTP API, and the fastest
+run of each counts. The concurrent chats use the target node's own HTTP API.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 OURS, THEIRS = "DSDP", "llama-server"
 CONTEXT = 768
-"""Tokens of one chat at llama.cpp's server."""
+"""Context size per chat in llama.cpp's server, in tokens."""
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What one server did with a number of chats at once."""
+    """The result of running a number of concurrent chats against one server."""
 
     server: str
     chats: int
@@ -51,7 +51,7 @@ class Load:
         return len(self.answers) / self.seconds
 
     def document(self) -> dict[str, Any]:
-        """For ``--json``."""
+        """Return this run's entry in the ``--json`` report."""
         return {
             "server": self.server,
             "chats": self.chats,
@@ -63,7 +63,7 @@ class Load:
 
 
 async def bench_http(args: argparse.Namespace, prompts: list[Prompt], logs: Path) -> dict[str, Any]:
-    """The whole benchmark. Keys as printed by ``--json``."""
+    """Run the benchmark and return the ``--json`` report."""
     drafters = draft_names(args.drafters, args.model)
     check_models(args.model, drafters)
     vocabulary = Vocabulary(args.model)
@@ -106,13 +106,13 @@ async def bench_http(args: argparse.Namespace, prompts: list[Prompt], logs: Path
     }
 
 
-# ---------------------------------------------------------------- what HTTP adds
+# ---------------------------------------------------------------- HTTP overhead
 
 
 async def _added(
     cluster: LocalCluster, line: Line, vocabulary: Vocabulary, prompts: Sequence[Prompt], args: argparse.Namespace
 ) -> dict[str, Any]:
-    """Each prompt both ways, who begins in turn. The fastest of several runs is the one that others disturbed least."""
+    """Run each prompt natively and over HTTP, alternating the order. Keep the fastest, least disturbed run of each."""
 
     async def native(prompt: Prompt) -> Heard:
         return await _native(cluster, vocabulary, prompt, args.max_tokens)
@@ -120,7 +120,7 @@ async def _added(
     salts = itertools.count(1)
 
     async def http(prompt: Prompt) -> Heard:
-        # With a salt of its own it is computed each time, as the other way is.
+        # A unique salt bypasses the prefix cache, which the native requests do not use either.
         return await line.ask(**_fields(prompt, args.max_tokens), cache_salt=str(next(salts)))
 
     first: dict[Any, list[float]] = {native: [], http: []}
@@ -150,7 +150,7 @@ async def _added(
 
 
 async def _native(cluster: LocalCluster, vocabulary: Vocabulary, prompt: Prompt, max_tokens: int) -> Heard:
-    """As ``dsdp run`` does it: prompt to ids, ids to text."""
+    """Tokenize, generate and detokenize, as ``dsdp run`` does."""
     begin = time.perf_counter()
     contract = make_contract(
         (vocabulary.size, vocabulary.digest),
@@ -172,13 +172,13 @@ async def _native(cluster: LocalCluster, vocabulary: Vocabulary, prompt: Prompt,
     return Heard("".join([*parts, stream.finish()]), first, last)
 
 
-# ---------------------------------------------------------------- many at once
+# ---------------------------------------------------------------- concurrent chats
 
 
 async def _load(
     name: str, address: str, chats: int, again: int, prompts: Sequence[Prompt], args: argparse.Namespace
 ) -> Load:
-    """``chats`` people, each asking one question after another. None comes twice: it would be answered from memory."""
+    """Run ``chats`` users who send requests back to back. Every prompt is unique, to avoid cache hits."""
     answers: list[Heard] = []
 
     async def person(number: int) -> None:
@@ -202,7 +202,7 @@ def _fields(prompt: Prompt, max_tokens: int) -> dict[str, Any]:
 
 
 def http_text(report: dict[str, Any]) -> str:
-    """For people."""
+    """Format the report as text."""
     rows = [
         (
             f"{load['chats']} chats, {load['server']}",
@@ -217,7 +217,7 @@ def http_text(report: dict[str, Any]) -> str:
 
 
 def added_text(found: dict[str, Any]) -> str:
-    """What HTTP adds, for people."""
+    """Describe the HTTP overhead in one sentence."""
     return (
         f"HTTP adds {found['http_overhead_ms']:.1f} ms to the first token and "
         f"{100 * found['http_overhead_share']:.1f} % to the time of an answer"

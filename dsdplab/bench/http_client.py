@@ -1,4 +1,4 @@
-"""A small client for streamed chats: it costs little, so that what is measured is the server."""
+"""A minimal streaming chat client, whose overhead is low enough that benchmarks measure the server."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from reference_nodes.errors import NodeError
 
 
 class NoAnswer(NodeError):
-    """A server refused a chat or broke it off."""
+    """A server refused or aborted a chat request."""
 
     code = "no-answer"
 
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """One answer. Times in seconds from the request."""
+    """One response. Times are in seconds since the request."""
 
     text: str
     first: float
-    """until the first text"""
+    """Time of the first text."""
     seconds: float
-    """until the last"""
+    """Time of the last text."""
 
 
 class Line:
-    """One person's connection to a server, which is kept from chat to chat, as clients do. An async context manager.
+    """One user's keep-alive connection to a server. Use it as an async context manager.
 
-    :param address: ``http://HOST:PORT`` of a server that speaks OpenAI's API.
+    :param address: ``http://HOST:PORT`` of an OpenAI-compatible server.
     """
 
     def __init__(self, address: str) -> None:
@@ -49,15 +49,15 @@ class Line:
         await self._hang_up()
 
     async def ask(self, **fields: Any) -> Heard:
-        """Stream one answer; ``fields`` as in OpenAI's API. Raises :class:`NoAnswer`."""
+        """Stream one response; ``fields`` are as in OpenAI's API. Raises :class:`NoAnswer`."""
         begin, kept = time.perf_counter(), self._open is not None
         try:
             return await self._ask(begin, fields)
         except (trio.BrokenResourceError, h11.RemoteProtocolError):
             await self._hang_up()
             if not kept:
-                raise NoAnswer(f"{self._place.netloc} hung up.") from None
-        # Some servers close a connection that was to be kept, and say so to whoever uses it again.
+                raise NoAnswer(f"{self._place.netloc} closed the connection.") from None
+        # Some servers close a keep-alive connection, which only shows when it is reused. Retry on a new one.
         return await self._ask(begin, fields)
 
     async def _ask(self, begin: float, fields: Mapping[str, Any]) -> Heard:
@@ -83,7 +83,7 @@ class Line:
         else:
             await self._hang_up()
         if not text:
-            raise NoAnswer(f"{self._place.netloc} answered without a word.")
+            raise NoAnswer(f"{self._place.netloc} sent an empty response.")
         return Heard(text, first, last)
 
     async def _hang_up(self) -> None:
@@ -103,13 +103,13 @@ class Line:
 
 
 def texts(lines: list[bytes]) -> Iterator[str]:
-    """Non-empty pieces of text in the lines of an event stream. Raises :class:`NoAnswer` for an error among them."""
+    """Yield the non-empty text deltas in the lines of an event stream. Raises :class:`NoAnswer` on an error event."""
     for line in lines:
         if not line.startswith(b"data: {"):
             continue
         event = json.loads(line[6:])
         if "error" in event:
-            raise NoAnswer(f"the stream broke off: {event['error']}")
+            raise NoAnswer(f"the stream failed: {event['error']}")
         for choice in event["choices"]:
             if more := choice["delta"].get("content"):
                 yield more

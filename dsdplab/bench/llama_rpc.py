@@ -1,7 +1,7 @@
-"""llama.cpp with a model's layers on several machines, by its RPC: what `dsdp bench split` is held against.
+"""llama.cpp's RPC backend with layers split across machines: the baseline for `dsdp bench split`.
 
-Its programs are the user's own, built with ``GGML_RPC=ON``. Each is a process of this machine and has one thread; the
-road from ``llama-server`` to each RPC server is as long as one likes.
+The user supplies llama.cpp binaries built with ``GGML_RPC=ON``. Each runs as a local single-threaded process. A relay
+adds an adjustable delay between ``llama-server`` and each RPC server.
 """
 
 from __future__ import annotations
@@ -27,43 +27,43 @@ from dsdpmodels.files.models_store import ModelFiles
 from reference_nodes.errors import UsageError
 
 SERVER, STAGES = "llama-server", ("ggml-rpc-server", "rpc-server")
-"""The second one had another name in earlier versions."""
+"""Executable names. The RPC server had a different name in earlier versions."""
 LOOPBACK = "127.0.0.1"
 CONTEXT = 4096
 LOADED = 600.0
-"""Seconds within which a server has read its model."""
+"""Seconds to wait for a server to load its model."""
 
 
 @dataclass(frozen=True, slots=True)
 class Programs:
-    """Where llama.cpp's programs are."""
+    """Paths of llama.cpp's executables."""
 
     server: Path
     stage: Path
 
     @staticmethod
     def find(folder: Path) -> Programs:
-        """Raises UsageError where one is missing."""
+        """Find the executables in ``folder``. Raises UsageError if one is missing."""
         stage = next((folder / name for name in STAGES if (folder / name).is_file()), None)
         if stage is None or not (folder / SERVER).is_file():
             lacking = STAGES[0] if stage is None else SERVER
             raise UsageError(
-                f"there is no {lacking} in {folder}: build llama.cpp with -DGGML_RPC=ON, and name the folder of its "
-                "programs"
+                f"there is no {lacking} in {folder}: build llama.cpp with -DGGML_RPC=ON, and pass the directory of its "
+                "executables"
             )
         return Programs(folder / SERVER, stage)
 
 
 @dataclass(slots=True)
 class Parted:
-    """One model on some machines."""
+    """A running model, split across one or more servers."""
 
     address: str
-    """of ``llama-server``"""
+    """URL of ``llama-server``."""
     relays: list[SlowRelay] = field(default_factory=list)
 
     def pace(self, prompt: Sequence[int], max_tokens: int, rtt: float) -> float:
-        """Tokens per second while it answers, greedily, over links of so many seconds there and back.
+        """Return greedy decoding speed in tokens per second, with a round-trip time of ``rtt`` seconds.
 
         Raises BackendError.
         """
@@ -77,19 +77,19 @@ class Parted:
                 timings = json.load(response)["timings"]
         except (OSError, ValueError, KeyError) as error:
             raise BackendError(f"llama-server did not answer: {error!r}") from error
-        # The first token comes with the prompt.
+        # The first token is produced by the prefill.
         return 1e3 * max(1, timings["predicted_n"] - 1) / timings["predicted_ms"]
 
 
 @contextmanager
 def open_parted(programs: Programs, files: ModelFiles, cuts: Sequence[Sequence[range]]) -> Iterator[list[Parted]]:
-    """The model on as many machines as each of `cuts` has parts, with these layers on each, and weights as large as
-    ours. As llama.cpp does it, the output head goes with the last layers.
+    """Start one deployment per entry of `cuts`, which gives the layers of each machine.
 
-    Raises BackendError where a program ends, which says why.
+    The weights have the same precision as DSDP's. llama.cpp places the output head with the last layers.
+    Raises BackendError, with the end of its log, if a process exits.
     """
     if files.path is None:
-        raise BackendError(f"{files.name} has no weights that llama.cpp could take: leave out --llamacpp")
+        raise BackendError(f"{files.name} has no weights that llama.cpp can load: omit --llamacpp")
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dsdp-gguf-")))
         weights, model = read_weights(files.path), folder / "model.gguf"
@@ -99,7 +99,7 @@ def open_parted(programs: Programs, files: ModelFiles, cuts: Sequence[Sequence[r
 
 
 def _trial_rate(programs: Programs, model: Path, flash: str, folder: Path) -> float:
-    """Tokens per second on one machine, with flash attention "on" or "off". The first answer may be slow."""
+    """Return tokens per second on one machine, with flash attention "on" or "off". The first run may be slow."""
     with ExitStack() as stack:
         server = _start(programs, model, (), flash, folder, stack)
         return max(server.pace(TRIAL_PROMPT, TRIAL_TOKENS, 0.0) for _ in range(2))
@@ -130,7 +130,7 @@ def _start(
 
 
 def _run(command: Sequence[object], log: Path, port: int, stack: ExitStack) -> None:
-    """Start a program that ends with `stack`, and wait until it listens."""
+    """Start a process that is killed when `stack` closes, and wait until it listens."""
     with log.open("wb") as told:
         process = stack.enter_context(subprocess.Popen([str(word) for word in command], stdout=told, stderr=told))
     stack.callback(process.kill)
@@ -138,13 +138,13 @@ def _run(command: Sequence[object], log: Path, port: int, stack: ExitStack) -> N
     while time.monotonic() < end:
         if process.poll() is not None:
             said = log.read_text(errors="replace").splitlines()[-5:]
-            raise BackendError(f"{Path(str(command[0])).name} has ended: {' | '.join(said)}")
+            raise BackendError(f"{Path(str(command[0])).name} has exited: {' | '.join(said)}")
         try:
             socket.create_connection((LOOPBACK, port)).close()
             return
         except ConnectionRefusedError:
             time.sleep(0.05)
-    raise BackendError(f"{Path(str(command[0])).name} does not listen after {LOADED:.0f} s")
+    raise BackendError(f"{Path(str(command[0])).name} is not listening after {LOADED:.0f} s")
 
 
 def _await_model(address: str, log: Path) -> None:
@@ -156,9 +156,9 @@ def _await_model(address: str, log: Path) -> None:
         except URLError as error:
             if getattr(error, "code", None) != 503:  # it is loading
                 said = log.read_text(errors="replace").splitlines()[-5:]
-                raise BackendError(f"llama-server has ended: {' | '.join(said)}") from error
+                raise BackendError(f"llama-server has exited: {' | '.join(said)}") from error
             time.sleep(0.2)
-    raise BackendError(f"llama-server has no model after {LOADED:.0f} s")
+    raise BackendError(f"llama-server has not loaded the model after {LOADED:.0f} s")
 
 
 def _free_port() -> int:

@@ -1,4 +1,4 @@
-"""llama.cpp's own HTTP server, in this process, with the weights of a target of ours."""
+"""Run llama.cpp's HTTP server in this process, with the weights of a DSDP target."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from dsdpmodels.files.models_store import ModelFiles
 
 @contextmanager
 def open_llama_server(target: ModelFiles, chats: int, context: int, threads: int) -> Iterator[str]:
-    """Yields its address, ``http://HOST:PORT``.
+    """Start the server and yield its address, ``http://HOST:PORT``.
 
-    :param chats: at once.
-    :param context: tokens of each.
+    :param chats: number of concurrent chats.
+    :param context: tokens per chat.
 
-    Raises BackendError for a model that llama.cpp does not take.
+    Raises BackendError if llama.cpp cannot load the model.
     """
     import xllamacpp
 
     assert target.path is not None
     weights = read_weights(target.path)
-    # The smallest kind that holds the same weights: it is read faster.
+    # Use the smallest type that holds the weights without loss, since it is the fastest to read.
     kind = kinds_of(weights)[-1]
     with tempfile.TemporaryDirectory(prefix="dsdp-gguf-") as folder:
         file = Path(folder) / f"{kind}.gguf"
@@ -43,5 +43,5 @@ def open_llama_server(target: ModelFiles, chats: int, context: int, threads: int
         try:
             server = xllamacpp.Server(given)
         except RuntimeError as error:
-            raise BackendError(f"llama.cpp does not load {file.name}: {error}") from error
+            raise BackendError(f"llama.cpp cannot load {file.name}: {error}") from error
         yield server.listening_address

@@ -1,7 +1,7 @@
-"""llama.cpp beside DSDP: the same weights, greedy, plain and with its own kinds of speculation, in this process.
+"""llama.cpp as an in-process baseline: the same weights, greedy, with and without its own speculative decoding.
 
-The package `xllamacpp` brings llama.cpp's server as a library. It always listens somewhere; here that is a socket file
-in a private directory, and nobody calls it.
+The `xllamacpp` package provides llama.cpp's server as a library. The server must listen somewhere, so it gets an unused
+Unix socket in a private directory.
 """
 
 from __future__ import annotations
@@ -28,29 +28,29 @@ T = TypeVar("T")
 PLAIN, NGRAM, DRAFT = "llama.cpp", "llama.cpp n-gram", "llama.cpp draft"
 MODES = (PLAIN, NGRAM, DRAFT)
 HEAD = "llama.cpp with the head"
-"""One more, for a file that has a draft head."""
+"""An additional mode, for files with a draft head."""
 INSTALL = f"llama.cpp is not installed and was left out: {install_command('bench')}"
 CONTEXT = 4096
 TRIALS, TRIAL_TOKENS = 4, 24
 TRIAL_PROMPT = tuple(range(128))
-"""Token ids for choosing a setting, where a benchmark has no prompt yet."""
+"""Token ids for choosing settings when a benchmark has no prompt yet."""
 DRAFT_TYPE = "Q4_0"
-"""llama.cpp's fastest kind of weights on a CPU."""
+"""llama.cpp's fastest weight type on a CPU."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
     tokens: tuple[int, ...]
     seconds: float
-    """from the request to the last token"""
+    """Seconds from the request to the last token."""
     seconds_per_token: float
-    """while decoding, after the first token"""
+    """Decoding time per token, after the first."""
     share: float
-    """of a processor that this process had meanwhile"""
+    """This process's CPU time during the request, divided by the wall-clock time."""
 
 
 class Engine:
-    """llama.cpp with one model and one kind of speculation."""
+    """llama.cpp with one model and one speculative decoding mode."""
 
     def __init__(
         self,
@@ -62,9 +62,9 @@ class Engine:
         context: int = CONTEXT,
         flash_attention: bool = False,
     ) -> None:
-        """``name``: one of :data:`MODES`, or :data:`HEAD`. Without a ``vocabulary``, answers have only timings.
+        """``name`` is one of :data:`MODES`, or :data:`HEAD`. Without a ``vocabulary``, responses have only timings.
 
-        Raises BackendError where llama.cpp refuses the model.
+        Raises BackendError if llama.cpp cannot load the model.
         """
         import xllamacpp
 
@@ -91,12 +91,12 @@ class Engine:
         try:
             self._server = xllamacpp.Server(given)
         except RuntimeError as error:
-            raise BackendError(f"llama.cpp does not load {model.name}: {error}") from error
+            raise BackendError(f"llama.cpp cannot load {model.name}: {error}") from error
 
     def answer(self, prompt: Sequence[int], max_tokens: int, cached: bool = False) -> Answer:
-        """Greedy, from ids. Blocks; other threads go on. Raises BackendError.
+        """Decode greedily from token ids. Blocks, but lets other threads run. Raises BackendError.
 
-        :param cached: what it begins with need not be read again, where the last one began like this, too.
+        :param cached: reuse the KV cache for any prefix shared with the previous prompt.
         """
         asked = {"prompt": list(prompt), "n_predict": max_tokens, "cache_prompt": cached, "temperature": 0.0}
         asked["ignore_eos"] = self._vocabulary is None  # A trial needs all its tokens, whatever the prompt.
@@ -112,7 +112,7 @@ class Engine:
         )
 
     def _ids(self, choice: dict[str, Any], count: int) -> tuple[int, ...]:
-        """It gives its text only: as ids, and as many as it said. -1 stands for what is not to be had back."""
+        """Re-encode the response text, which is all that llama.cpp returns, as `count` ids. Pads with -1."""
         if self._vocabulary is None:
             return (-1,) * count
         ids = self._vocabulary.encode_more(choice["text"])
@@ -123,16 +123,16 @@ class Engine:
 
 @dataclass(frozen=True, slots=True)
 class Chosen:
-    """llama.cpp at its fastest on this machine."""
+    """llama.cpp engines with the settings that are fastest on this machine."""
 
     engines: list[Engine]
     weights: str
-    """kind of the target's, as ggml names it"""
+    """The ggml type of the target's weights."""
     threads: int
 
 
 def missing() -> str:
-    """Why llama.cpp cannot take part, and what to do; empty where it can."""
+    """Return an installation hint if llama.cpp is missing, or else ""."""
     try:
         import xllamacpp  # noqa: F401
     except ImportError:
@@ -141,7 +141,7 @@ def missing() -> str:
 
 
 def context_for(prompts: Sequence[Sequence[int]], max_tokens: int) -> int:
-    """Positions that hold each prompt with its answer, and as many drafts again."""
+    """Return a context size that fits any prompt, its response, and as many draft tokens as response tokens."""
     return max(CONTEXT, *(len(prompt) + 2 * max_tokens for prompt in prompts))
 
 
@@ -154,22 +154,22 @@ def open_llamacpp(
     context: int = CONTEXT,
     reads: bool = False,
 ) -> Iterator[Chosen]:
-    """All its ways of decoding a model, with the weight type, thread count and attention that are fastest here.
+    """Yield an engine for each mode, with the weight type, thread count and attention that are fastest here.
 
-    :param drafters: draft models; the first that has weights is given to llama.cpp as its draft model too.
-    :param threads: numbers to choose from.
-    :param prompt: ids that the choice is made with.
-    :param context: tokens of prompt and answer that there is room for.
-    :param reads: choose what reads the prompt fastest, not what decodes fastest.
+    :param drafters: draft models. The first that has weights is also llama.cpp's draft model.
+    :param threads: thread counts to choose from.
+    :param prompt: token ids for the trial runs.
+    :param context: context size in tokens, for prompt and response.
+    :param reads: optimize for prefill instead of decoding.
 
-    Raises ModelError, and BackendError for a model that llama.cpp or its files have no place for.
+    Raises ModelError, or BackendError if llama.cpp or GGUF does not support the model.
     """
     target = vocabulary.files
     assert target.path is not None
     config, weights = read_config(target.path), read_weights(target.path)
     with tempfile.TemporaryDirectory(prefix="dsdp-gguf-") as name:
         folder, draft = Path(name), None
-        # Only kinds that hold the same weights: anything coarser would be another model.
+        # Only lossless types: coarser quantization would be a different model.
         for kind in kinds_of(weights):
             write_gguf(folder / f"{kind}.gguf", config, weights, target.path, kind)
         for files in map(locate, drafters):
@@ -207,10 +207,10 @@ def flash_attention_is_faster(
 
 
 def fastest(engines: Mapping[T, Engine], prompt: Sequence[int], reads: bool) -> T:
-    """The name of the engine that decodes fastest, or that reads the prompt fastest.
+    """Return the key of the engine with the fastest decoding, or with `reads`, the fastest prefill.
 
-    They answer in turn, and the best time of each counts: a first answer may take half as long again, and so may any
-    while another process is busy.
+    Trials are interleaved and each engine's best time counts, because a trial can take 50% longer when it is the first
+    or when another process is busy.
     """
     pace = dict.fromkeys(engines, inf)
     for _ in range(TRIALS):
@@ -221,5 +221,5 @@ def fastest(engines: Mapping[T, Engine], prompt: Sequence[int], reads: bool) -> 
 
 
 def kinds_of(weights: Any) -> tuple[str, ...]:
-    """Kinds of GGUF weights that a model loses nothing in."""
+    """Return the GGUF types that hold these weights without loss."""
     return ("F16", "Q4_1") if fits_four_bits(weights) else ("F16",)

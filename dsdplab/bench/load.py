@@ -1,9 +1,9 @@
-"""``dsdp bench load``: what a node does when more sessions come than its cache holds.
+"""``dsdp bench load``: throughput when a node has more sessions than its KV cache holds.
 
-All sessions of a run begin at once, on one node that leads and verifies, and are read in the same process: no network,
-no drafters. A run's figure is its tokens per second from the first request to the last token, prompts included; the
-best run is the peak. Runs take turns and the best of each load counts, since whatever else the machine does only slows
-them down.
+All sessions of a run start at once, on one node that leads and verifies, with clients in the same process: no network
+and no drafters. A run's result is its tokens per second from the first request to the last token, including prefill;
+the best run is the peak. Runs are interleaved and the best for each load counts, since other activity on the machine
+can only slow them down.
 """
 
 from __future__ import annotations
@@ -30,33 +30,33 @@ from reference_nodes.client import make_contract, open_session
 from reference_nodes.node import Node, NodeConfig, open_node
 
 AT_ONCE = 8
-"""Whole sessions that the cache holds, unless the caller says something else."""
+"""Default KV cache size, in complete sessions."""
 TREE = 64
-"""Positions that a verifier keeps free for each session's drafts."""
+"""KV cache positions that a verifier reserves for each session's drafts."""
 
 
 @dataclass(slots=True)
 class Run:
-    """Sessions that began together. Times in seconds."""
+    """Measurements of a group of sessions that started together. Times are in seconds."""
 
     sessions: int
     seconds: float = 0.0
     processor: float = 0.0
-    """seconds of processor time"""
+    """CPU seconds."""
     tokens: int = 0
     first: list[float] = field(default_factory=list)
-    """by session, until its first token"""
+    """Time to first token of each session."""
     gap: float = 0.0
-    """longest time between two blocks of one stream"""
+    """Longest time between two blocks of one stream."""
     displaced: int = 0
-    """sessions whose computed prefix had to go for others'"""
+    """Number of sessions whose KV cache was evicted to make room for others."""
 
     @property
     def rate(self) -> float:
         return self.tokens / self.seconds
 
     def document(self, peak: float) -> dict[str, Any]:
-        """For ``--json``."""
+        """Return this run's entry in the ``--json`` report."""
         return {
             "sessions": self.sessions,
             "tokens_per_s": round(self.rate, 2),
@@ -71,7 +71,7 @@ class Run:
 
 
 async def bench_load(args: argparse.Namespace) -> dict[str, Any]:
-    """The whole benchmark. Keys as printed by ``--json``."""
+    """Run the benchmark and return the ``--json`` report."""
     length = args.prompt_tokens + args.max_tokens
     cache = args.cache_tokens or AT_ONCE * (length + TREE)
     if args.long_prompt:
@@ -80,7 +80,7 @@ async def bench_load(args: argparse.Namespace) -> dict[str, Any]:
         roles=(Role.CLIENT, Role.LEADER, Role.VERIFIER),
         target=args.model,
         compute=Compute(cache_tokens=cache),
-        max_wait=math.inf,  # all are to be served, however long that takes here
+        max_wait=math.inf,  # never reject a queued session, however slow this machine is
         plain_loopback=True,
         host=None,
     )
@@ -88,7 +88,7 @@ async def bench_load(args: argparse.Namespace) -> dict[str, Any]:
     best: dict[int, Run] = {}
     progress = Progress()
     async with open_node(config, say) as node:
-        await _run(node, args, vocabulary, 1, 8)  # compiles, and touches memory for the first time
+        await _run(node, args, vocabulary, 1, 8)  # warm-up: compiles kernels and faults in memory
         total = args.repeat * len(args.sessions)
         for number in range(total):
             progress("runs", number, total)
@@ -156,10 +156,10 @@ async def _session(node: Node, contract: Contract, run: Run) -> None:
 
 
 def load_text(found: dict[str, Any]) -> str:
-    """For people."""
+    """Format the report as text."""
     rows = {
         f"{run['sessions']} sessions": f"{run['tokens_per_s']:.1f} tokens/s, {run['throughput_over_peak']:.0%} of the "
-        f"peak; first token after {run['median_wait_s']:.1f} s in the median, {run['longest_wait_s']:.1f} s at most"
+        f"peak; time to first token {run['median_wait_s']:.1f} s median, {run['longest_wait_s']:.1f} s at most"
         for run in found["runs"]
     }
     if beside := found.get("beside"):

@@ -1,4 +1,4 @@
-"""What chats notice of somebody's long prompt: the longest time without a token, before it and while it is read."""
+"""Measure how another user's long prompt stalls chats: the longest gap between tokens, before and during prefill."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from reference_nodes.node import Node
 
 CHATS = 8
 BEFORE = 8
-"""Tokens of each chat before the long prompt comes."""
+"""Tokens that each chat generates before the long prompt is sent."""
 ENOUGH = 1024
-"""Tokens that a chat may have until the prompt is read."""
+"""Token limit for each chat, high enough to outlast the long prefill."""
 
 
 @dataclass(slots=True)
 class Beside:
-    """Times in seconds."""
+    """The measured times, in seconds."""
 
     before: float = 0.0
-    """longest gap between two tokens of a chat, before the long prompt came"""
+    """Longest gap between two tokens of a chat before the long prompt was sent."""
     during: float = 0.0
-    """the same from then on, until its first token"""
+    """Longest gap from then until the long prompt's first token."""
     reading: float = 0.0
-    """from the long prompt's request to its first token"""
+    """The long prompt's time to first token."""
 
     def document(self, prompt: int) -> dict[str, Any]:
-        """For ``--json``."""
+        """Return this measurement's entry in the ``--json`` report."""
         return {
             "prompt_tokens": prompt,
             "chats": CHATS,
@@ -43,9 +43,9 @@ class Beside:
 
 
 async def measure_beside(node: Node, chats: list[Contract], long: Contract) -> Beside:
-    """Chats begin, and once each has some tokens, the long prompt is asked beside them.
+    """Start the chats, and send the long prompt once each has produced a few tokens.
 
-    :param chats: with :data:`ENOUGH` tokens each, so that all go on until the long prompt is read.
+    :param chats: contracts for :data:`ENOUGH` tokens each, so that all keep running until the long prefill ends.
     """
     found, asked, read = Beside(), trio.Event(), trio.Event()
     busy = len(chats)

@@ -1,4 +1,4 @@
-"""``dsdp bench models``: families of models through each engine that takes them, against transformers in float32."""
+"""``dsdp bench models``: run model families on each engine that supports them, against transformers in float32."""
 
 from __future__ import annotations
 
@@ -31,34 +31,34 @@ PROMPT = 40
 ROOM = {"cache_tokens": 4096, "max_context": 1024}
 
 LEGEND = (
-    "First, how often the most likely next token is that of transformers in float32; then, at how many positions the "
-    "logits have the same bits with drafts, trees and four sessions at once as alone. -: the engine does not take it."
+    "First number: how often the top token matches transformers in float32. Second: at how many positions the logits "
+    "with drafts, trees and four concurrent sessions are bit-identical to decoding alone. -: unsupported."
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """One model in one engine; counts are of positions, over all sessions."""
+    """The result for one model on one engine. Counts are positions, summed over all sessions."""
 
     model: str
     engine: str
     refused: str = ""
-    """why the engine does not take it; then there are no counts"""
+    """Why the engine does not support the model. If set, there are no counts."""
     positions: int = 0
     as_transformers: int = 0
-    """where the most likely next token is that of transformers in float32"""
+    """Positions where the top token matches transformers in float32."""
     identical: int = 0
-    """where drafts, trees and other sessions leave the logits' bits as they are"""
+    """Positions where the logits are bit-identical despite drafts, trees and other sessions."""
     promised: bool = False
     profile: str = ""
 
 
 def bench_models(names: Sequence[str], tokens: int, compute: Compute) -> dict[str, Any]:
-    """The whole benchmark. Keys as printed by ``--json``.
+    """Run the benchmark and return the ``--json`` report.
 
-    :param names: some of `NAMES`.
-    :param tokens: of each of `SESSIONS` streams.
-    :param compute: with an engine, only that one; its device counts for all.
+    :param names: a subset of `NAMES`.
+    :param tokens: length of each of the `SESSIONS` streams.
+    :param compute: the device for all engines. If it names an engine, only that one is run.
     """
     engines = (OWN, LLAMA_CPP, TORCH) if compute.engine == "auto" else (compute.engine,)
     found: list[Found] = []
@@ -85,7 +85,7 @@ def bench_models(names: Sequence[str], tokens: int, compute: Compute) -> dict[st
 
 
 def _files(name: str, scratch: Path) -> tuple[ModelFiles, ModelFiles | str]:
-    """The model as a folder and as a GGUF file, with the same weights, or why there is no such file."""
+    """Return the model as a directory, and as a GGUF file with the same weights (or the reason why there is none)."""
     if name == WEIGHTS:
         files = ensure_model(WEIGHTS)
         return files, files
@@ -99,7 +99,7 @@ def _files(name: str, scratch: Path) -> tuple[ModelFiles, ModelFiles | str]:
 
 
 def _wanted(files: ModelFiles, tokens: int) -> list[list[int]]:
-    """What transformers writes after random prompts, greedily, in float32; the prompts included."""
+    """Return random prompts followed by their greedy continuations from transformers in float32."""
     import torch
     from transformers import AutoModelForCausalLM
 
@@ -129,7 +129,7 @@ def _try(name: str, files: ModelFiles | str, compute: Compute, streams: list[lis
 
 
 def _agreeing(target: TargetBackend, stream: list[int], tokens: int) -> int:
-    """How many of the last `tokens` tokens the target too holds for the most likely, given those before them."""
+    """Count how many of the last `tokens` tokens are also the target's top choice, given the preceding ones."""
     start = len(stream) - tokens
     (rows,) = target.score([TreeRequest("same", stream[:start], stream[start:-1], range(tokens - 1))])
     found = sum(int(rows.row(node).argmax()) == stream[start + node] for node in range(tokens))
@@ -138,7 +138,7 @@ def _agreeing(target: TargetBackend, stream: list[int], tokens: int) -> int:
 
 
 def models_text(found: dict[str, Any]) -> str:
-    """The accuracy table: a line for each model and a column for each engine."""
+    """Format the accuracy table, with a row per model and a column per engine."""
     cells = {(item["model"], item["engine"]): _cell(item) for item in found["models"]}
     engines = list(dict.fromkeys(engine for _, engine in cells))
     lines = [f"| model | {' | '.join(engines)} |", f"|---|{'---|' * len(engines)}"]

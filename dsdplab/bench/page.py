@@ -1,7 +1,7 @@
-"""``dsdp bench page``: what a streamed word costs in the browser, with little and with much above it.
+"""``dsdp bench page``: the web UI's rendering time per streamed word, with a short and a long chat history.
 
-The page itself is loaded, from a server that says a written text a word at a time, as a cluster would. Times are the
-browser's own: what the page's thread computes, however busy the machine is.
+The real web UI is loaded from a stub server that streams canned text one word at a time, as a cluster would. Times are
+the browser's own measurements of its main thread's CPU time, so other load on the machine does not count.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def part_{0}(lines):
 
 """
 SECTION_TOKENS = 100
-"""About as many as a tokenizer makes of a section."""
+"""Approximate length of one section in tokens."""
 HISTORY = """(async () => {
   const { add, newChat } = await import("/page/branches.js");
   const chat = newChat();
@@ -55,29 +55,29 @@ HISTORY = """(async () => {
   }
   (await import("/page/talk.js")).begin(chat);
 })()"""
-"""Has the page show a chat of so many messages."""
+"""JavaScript that shows a chat with the given number of messages."""
 CLOCKS = {"script_ms": "ScriptDuration", "layout_ms": "LayoutDuration", "style_ms": "RecalcStyleDuration"}
 
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """What is above the words that are measured."""
+    """The amount of chat history above the measured words."""
 
     messages: int
     tokens: int
-    """of the same answer"""
+    """Tokens that precede the measured words in the same response."""
 
 
 CASES = (Case(10, 0), Case(500, 0), Case(10, 8000))
 
 
 class Speaker:
-    """In the place of a cluster: says ``tokens`` tokens at once, and then word by word."""
+    """A stub chat endpoint that sends ``tokens`` tokens at once, and then one word at a time."""
 
     def __init__(self) -> None:
         self.tokens = self.words = 0
         self.go = trio.Event()
-        """Until then there is no word by itself."""
+        """Set this to start the word-by-word stream."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         heard = Heard()
@@ -98,7 +98,7 @@ class Speaker:
 
 
 class Quiet:
-    """A cluster in which nothing happens."""
+    """A stub cluster event stream that never sends an event."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         await Sender(send).begin_events()
@@ -106,7 +106,7 @@ class Quiet:
 
 
 async def bench_page(words: int, repeat: int) -> dict[str, Any]:
-    """The whole benchmark. Keys as printed by ``--json``. Raises :class:`UsageError` without a browser."""
+    """Run the benchmark and return the ``--json`` report. Raises :class:`UsageError` without a browser."""
     path = needed()
     speaker = Speaker()
     app = Starlette(
@@ -141,7 +141,7 @@ async def bench_page(words: int, repeat: int) -> dict[str, Any]:
 
 
 async def _measure(path: str, address: str, case: Case, speaker: Speaker) -> dict[str, float]:
-    """Milliseconds a word."""
+    """Return the milliseconds per word spent on script, layout and style."""
     in_thread = trio.to_thread.run_sync
     browser = await in_thread(lambda: Browser(path).__enter__())
     try:
@@ -166,7 +166,7 @@ def _prepare(browser: Browser, address: str, case: Case) -> dict[str, float]:
 
 
 def _finish(browser: Browser) -> dict[str, float]:
-    # Not a search through the page, which would count as its work.
+    # Avoid a query over the whole DOM, which would be counted as the web UI's work.
     browser.until("!document.getElementById('now').lastChild.classList.contains('open')", 600)
     return _clocks(browser)
 
@@ -180,7 +180,7 @@ async def _models(http: Http) -> Response:
 
 
 def page_text(report: dict[str, Any]) -> str:
-    """For people."""
+    """Format the report as text."""
     rows = [
         (
             f"{case['messages_above']} messages, {case['tokens_above']} tokens",

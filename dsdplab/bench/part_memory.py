@@ -1,4 +1,4 @@
-"""What some layers of a model take of a machine's memory: a process of its own, as a node is one.
+"""Measure the memory needed for a range of a model's layers, in a separate process like a real node.
 
 ``python -m dsdplab.bench.part_memory MODEL 12:24`` prints one JSON object.
 """
@@ -20,19 +20,19 @@ from dsdpmodels.loading import load_head, load_stage, load_target
 from dsdproto.roles.work import RowsGiven, RowsWanted
 
 SLOTS, CONTEXT = 512, 512
-"""Positions of the cache: few, as the weights are what is looked at."""
+"""KV cache size and context length in tokens. They are small because the weights are what is being measured."""
 PROMPT = range(1, 33)
 
 
 def measured(model: str, part: range) -> dict[str, Any]:
-    """:func:`take` in a process of its own. Raises CalledProcessError."""
+    """Run :func:`take` in a subprocess and return its result. Raises CalledProcessError."""
     command = [sys.executable, "-m", "dsdplab.bench.part_memory", model, f"{part.start}:{part.stop}"]
     done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
     return dict(json.loads(done.stdout))
 
 
 def take(model: str, part: range, layers: int) -> dict[str, Any]:
-    """Load the layers, send a short prompt through them, and say how much memory that takes."""
+    """Load the layers, run a short prompt through them, and report the memory used."""
     files, compute = locate(model), Compute(threads=1, cache_tokens=SLOTS, max_context=CONTEXT)
     if len(part) == layers:
         whole = load_target(files, compute=compute)
@@ -44,13 +44,13 @@ def take(model: str, part: range, layers: int) -> dict[str, Any]:
     else:
 
         def ask(wanted: RowsWanted) -> RowsGiven:
-            return RowsGiven(wanted.work.rows)  # as if the others changed nothing
+            return RowsGiven(wanted.work.rows)  # treat the remaining layers as the identity
 
         head = load_head(files, part.stop, compute)
         others = [bytes(32)] * (layers - part.stop)
         head.target(others, 1, SLOTS, CONTEXT, ask).prefill("s", PROMPT, len(PROMPT))
     status, weights = _status(), _weights(model, part)
-    # Programs' code, which the system shares and drops, is in the second alone.
+    # Only VmHWM includes program code, which the system can share and page out.
     own, most = (int(status[name].split()[0]) << 10 for name in ("RssAnon", "VmHWM"))
     return {
         "layers": [part.start, part.stop],
@@ -62,7 +62,7 @@ def take(model: str, part: range, layers: int) -> dict[str, Any]:
 
 
 def _status() -> dict[str, str]:
-    """What Linux says of this process. Raises OSError elsewhere."""
+    """Return the fields of /proc/self/status. Raises OSError except on Linux."""
     lines = Path("/proc/self/status").read_text("utf-8").splitlines()
     return dict(line.split(":", 1) for line in lines)
 
@@ -76,7 +76,7 @@ def _width(model: str) -> int:
 
 
 def _weights(model: str, part: range) -> int:
-    """Bytes of its tensors, as the files have them."""
+    """Return the size of these layers' tensors in the model files, in bytes."""
     from dsdpmodels.own.opening import open_model
 
     opened = open_model(locate(model), part)

@@ -1,4 +1,4 @@
-"""Does a backend keep its promise? Sessions that draft trees beside each other, against the same sessions alone."""
+"""Check a backend's batch invariance: compare concurrent sessions with draft trees to the same sessions run alone."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ import numpy as np
 
 from dsdpmodels.base import TargetBackend, TreeRequest
 
-CHAIN = 3  # drafts in a row; every third of them has a wrong one
-BESIDE = 2  # wrong drafts beside the first
-CHUNK = 7  # positions of the prompt at a time
+CHAIN = 3  # drafts per chain; every third chain contains a wrong one
+BESIDE = 2  # wrong siblings of the first draft
+CHUNK = 7  # prompt tokens per prefill chunk
 
 
 @dataclass(slots=True)
 class Plain:
-    """A greedy stream, one token at a time, and the logits that it came from."""
+    """A greedy stream decoded one token at a time, with the logits of each step."""
 
     stream: list[int]
     start: int
-    """tokens of the prompt"""
+    """Prompt length in tokens."""
     logits: list[bytes] = field(default_factory=list)
 
 
 def decode(target: TargetBackend, prompt: Sequence[int], count: int) -> Plain:
-    """The target alone."""
+    """Decode `count` tokens greedily, without drafts."""
     plain = Plain(list(prompt), len(prompt))
     while len(plain.logits) < count:
         row = target.score([TreeRequest("plain", plain.stream)])[0].row(0)
@@ -36,9 +36,9 @@ def decode(target: TargetBackend, prompt: Sequence[int], count: int) -> Plain:
 
 
 def identical_positions(target: TargetBackend, alone: Sequence[Plain], seed: int = 3) -> int:
-    """At how many positions the logits have the same bits when all streams are decoded at once, with drafts.
+    """Decode all streams together with drafts, and count the positions whose logits are bit-identical to `alone`.
 
-    Prompts are prefilled in odd chunks; chains are right or wrong, first-born or not, with wrong branches beside.
+    Prompts are prefilled in odd-sized chunks. Chains may be right or wrong, and precede or follow their wrong siblings.
     """
     rng = np.random.default_rng(seed)
     ends = {key: plain.start for key, plain in enumerate(alone)}
@@ -70,7 +70,7 @@ def identical_positions(target: TargetBackend, alone: Sequence[Plain], seed: int
 
 
 def _tree(rng: np.random.Generator, vocabulary: int, coming: Sequence[int], number: int) -> tuple[list[int], list[int]]:
-    """A chain of what is coming, and wrong tokens beside its first: (tokens, parents)."""
+    """Return (tokens, parents) for a chain of the upcoming tokens, plus wrong siblings of its first token."""
     chain = list(coming[:CHAIN])
     if number % 3 == 2 and len(chain) > 1:
         chain[1] = (chain[1] + 1) % vocabulary

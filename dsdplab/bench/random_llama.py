@@ -1,4 +1,4 @@
-"""Llamas of real sizes with random weights: how long a forward takes does not depend on what they say."""
+"""Write Llama models of realistic sizes with random weights. Forward pass time does not depend on the values."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dsdpmodels.files.safetensors_files import bf16_bits, write_safetensors
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """Of a model with heads of 64 numbers, whose head is its embedding."""
+    """Dimensions of a model with 64-dimensional attention heads and tied embeddings."""
 
     hidden: int
     layers: int
@@ -29,11 +29,11 @@ SIZES = {
 }
 HEAD = 64
 DRAWN = 1_000_003
-"""Numbers that are drawn; matrices repeat them, each row from another place on."""
+"""Number of random values generated. Matrices repeat them, with each row starting at a different offset."""
 
 
 def write_random(directory: Path, shape: Shape, seed: int = 1) -> Path:
-    """A Hugging Face directory with bfloat16 weights; its tokenizer knows ids, not texts."""
+    """Write a Hugging Face model directory with bfloat16 weights. Its tokenizer has ids but cannot encode real text."""
     directory.mkdir(parents=True, exist_ok=True)
     config = {
         "architectures": ["LlamaForCausalLM"],
@@ -61,7 +61,7 @@ def write_random(directory: Path, shape: Shape, seed: int = 1) -> Path:
 
 
 def _weights(shape: Shape, seed: int) -> dict[str, np.ndarray]:
-    """bfloat16 bits by name, as transformers names them."""
+    """Return the tensors as bfloat16 bit patterns, under their transformers names."""
     hidden = shape.hidden
     drawn = np.random.default_rng(seed).standard_normal(DRAWN, np.float32)
 

@@ -1,4 +1,4 @@
-"""Small random models of many families, as Hugging Face folders: what engines are compared on without any download."""
+"""Small random models of many families, as Hugging Face directories, for comparing engines without downloads."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ HYBRID = HEADS | {
 }  # fmt: skip
 FAMILIES: dict[str, dict[str, Any]] = {
     "llama": {},
-    "mistral": {"sliding_window": None},  # as since its second version
+    "mistral": {"sliding_window": None},  # as in v0.2 and later
     "smollm3": {"num_hidden_layers": 4},
     "qwen2": {},
     "qwen3": HEADS,
     "gemma2": HEADS | WINDOW | {"query_pre_attn_scalar": 64},
-    "gemma3_text": HEADS | WINDOW | {"query_pre_attn_scalar": 64, "num_hidden_layers": 7},  # every sixth sees all
+    "gemma3_text": HEADS | WINDOW | {"query_pre_attn_scalar": 64, "num_hidden_layers": 7},  # every sixth is global
     "phi3": {},
     "qwen3_moe": HEADS | EXPERTS,
     "mixtral": {"num_local_experts": 4},
@@ -46,12 +46,13 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "qwen3_5_moe_text": HYBRID | EXPERTS | {"shared_expert_intermediate_size": 256},
     "gpt_oss": HEADS | WINDOW | PLAIN_ROPE | {"num_local_experts": 4, "num_experts_per_tok": 2},
 }
-"""What each has beside `SHAPE`, by `model_type`."""
+"""Config entries added to `SHAPE`, by `model_type`."""
 
 
 def random_model(family: str, seed: int = 1, **changes: Any) -> Any:
-    """A `PreTrainedModel` in float32, with weights that bfloat16 holds exactly: every engine then computes the same
-    model. `changes` are entries of its config.json.
+    """Return a float32 `PreTrainedModel` whose weights are exact in bfloat16, so every engine runs the same model.
+
+    `changes` override entries of its config.json.
     """
     import torch
     from transformers import AutoConfig, AutoModelForCausalLM
@@ -60,22 +61,22 @@ def random_model(family: str, seed: int = 1, **changes: Any) -> Any:
     config = AutoConfig.for_model(family, **SHAPE | FAMILIES.get(family, {}) | changes)
     model = AutoModelForCausalLM.from_config(config).float().eval()
     for name, weight in model.named_parameters():
-        if name.endswith("A_log"):  # heads that remember for hundreds of positions, as trained ones do
+        if name.endswith("A_log"):  # make heads retain state for hundreds of positions, as trained ones do
             weight.data = torch.linspace(-6, 0, len(weight))
-        elif weight.ndim == 1:  # norms come as ones and biases as zeros: nobody would miss them
+        elif weight.ndim == 1:  # norms start as ones and biases as zeros, which would hide an engine ignoring them
             weight.data += 0.1 * torch.randn_like(weight)
         weight.data = weight.data.bfloat16().float()
     return model
 
 
 def write_random_model(family: str, folder: Path, seed: int = 1, **changes: Any) -> Path:
-    """The folder, with the model as `random_model` makes it and a tokenizer that knows every text."""
+    """Write `random_model`'s model to `folder`, with a tokenizer that can encode any text."""
     write_folder(random_model(family, seed, **changes), folder)
     return folder
 
 
 def write_folder(model: Any, folder: Path) -> None:
-    """A `PreTrainedModel` with such a tokenizer."""
+    """Save a `PreTrainedModel` together with the byte-level tokenizer."""
     from dsdpmodels.pytorch import quietly
 
     with quietly():
@@ -84,7 +85,7 @@ def write_folder(model: Any, folder: Path) -> None:
 
 
 def write_tokenizer(folder: Path) -> None:
-    """A byte-level tokenizer of `VOCABULARY` entries: all bytes, pairs of letters, and one that ends a text."""
+    """Write a byte-level tokenizer with `VOCABULARY` entries: all bytes, letter pairs and an end-of-text token."""
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
     letters = "etaoinshrdlucmfw"

@@ -1,4 +1,4 @@
-"""Receipts in which one thing is changed, and models with one changed weight: is that found?"""
+"""Tamper with one field of a receipt or one weight of a model, to test whether `dsdp check` detects it."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ CHANGES = ("token", "token, signed anew", "seed", "parameter")
 
 
 def changed(receipt: Receipt, what: str, rng: random.Random, notary: NodeNotary) -> Receipt:
-    """The receipt with one change out of :data:`CHANGES`. ``notary``: signs for a verifier that lies."""
+    """Return the receipt with one of :data:`CHANGES` applied. ``notary`` signs on behalf of a lying verifier."""
     if what.startswith("token"):
         tokens, place = list(receipt.tokens), rng.randrange(len(receipt.tokens))
         size = receipt.contract.vocabulary_size
-        ends = receipt.contract.stop_tokens  # behind one of them no text goes on, which shows without the model
+        ends = receipt.contract.stop_tokens  # text after a stop token would be detected without running the model
         tokens[place] = rng.choice([token for token in range(size) if token != tokens[place] and token not in ends])
         lie = replace(receipt, tokens=tuple(tokens))
         return lie if what == "token" else signed(lie, notary)
@@ -41,8 +41,7 @@ def changed(receipt: Receipt, what: str, rng: random.Random, notary: NodeNotary)
 
 
 def signed(receipt: Receipt, notary: NodeNotary) -> Receipt:
-    """The receipt with one signature for all of it, as a verifier of the notary's cluster makes it. It is in order, but
-    for the text."""
+    """Return the receipt with one valid signature over all its tokens, whether or not they are correct."""
     chain = chain_of(receipt.contract, receipt.tokens)
     start = len(receipt.contract.prompt)
     payload = stretch_payload(chain.digest_at(0), receipt.profile, start, chain.position, chain.digest)
@@ -54,7 +53,7 @@ def signed(receipt: Receipt, notary: NodeNotary) -> Receipt:
 
 
 def is_found(receipt: Receipt, target: LoadedTarget) -> bool:
-    """Whether `dsdp check` would say that something is wrong."""
+    """Return whether `dsdp check` would reject the receipt."""
     try:
         check_signatures(receipt)
         return replay(receipt, target) is not None
@@ -64,15 +63,17 @@ def is_found(receipt: Receipt, target: LoadedTarget) -> bool:
 
 @contextmanager
 def broken_copy(folder: Path, room: Path, rng: random.Random) -> Iterator[Path]:
-    """A copy of a model's folder in which one weight has the other sign. Lower bits may be lost in rounding, and then
-    the model is the same."""
+    """Yield a copy of a model directory with one weight's sign flipped.
+
+    Changing a low-order bit instead could be lost in rounding, leaving the model unchanged.
+    """
     copied = room / "changed"
     shutil.copytree(folder, copied)
     try:
         weights = max(copied.glob("*.safetensors"), key=lambda file: file.stat().st_size)
         with weights.open("r+b") as file:
             first = 8 + int.from_bytes(file.read(8), "little")
-            # The highest byte of a number of two bytes, and of one of four.
+            # This is the most significant byte for both 2-byte and 4-byte floats.
             place = first + 4 * rng.randrange((weights.stat().st_size - first) // 4) + 3
             file.seek(place)
             (byte,) = file.read(1)

@@ -1,7 +1,7 @@
-"""``dsdp bench receipts``: does each answer check, is each change found, and how long does a check take?
+"""``dsdp bench receipts``: check that every receipt verifies and all tampering is detected, and time the check.
 
-Time is taken in this process, after the cluster has ended: the target says each text once more, one token for each
-forward, and then checks it. Both read the prompt, which takes equally long, so there is a second ratio without that.
+Timing runs in this process after the cluster has stopped: the target decodes each response again, one token per forward
+pass, and then checks its receipt. Both include the same prefill, so a second ratio excludes it.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from reference_nodes.trust.notary import NodeNotary
 WAYS = ("chains", "trees", "verifier killed")
 WARM = 0.8
 WEIGHTS_EVERY = 25
-"""One try in so many changes a weight, which takes a load of the model."""
+"""One tampering attempt in this many changes a weight, which requires reloading the model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Answer:
 
 
 def asked(vocabulary: Vocabulary, target: LoadedTarget, count: int, args: argparse.Namespace) -> list[Contract]:
-    """So many requests: greedy ones, ones at T = 0.8, and a quarter with a schema where the target has grammars."""
+    """Return `count` requests: greedy, at T = 0.8, and a quarter with a schema if the target supports grammars."""
     engine = next((name for name in target.executor.grammars if name.startswith("llguidance/")), None)
     shaped = count // 4 if engine else 0
     prompts = questions(count - shaped)
@@ -65,7 +65,7 @@ def asked(vocabulary: Vocabulary, target: LoadedTarget, count: int, args: argpar
 
 
 async def bench_receipts(args: argparse.Namespace, logs: Path) -> dict[str, Any]:
-    """The whole benchmark. Keys as printed by ``--json``."""
+    """Run the benchmark and return the ``--json`` report."""
     vocabulary = Vocabulary(args.model)
     target = await trio.to_thread.run_sync(load_verifier, args.model)
     each = max(1, args.answers // len(WAYS))
@@ -89,14 +89,14 @@ def _notary(room: Path) -> NodeNotary:
 
 
 def _made(contract: Contract, tokens: tuple[int, ...], target: LoadedTarget, notary: NodeNotary) -> Receipt:
-    """What a verifier on this machine would have signed."""
+    """Return the receipt that a verifier on this machine would have signed."""
     offer, authority = target.offer, notary.identity.authority
     made = Receipt(contract, tokens, offer.name, offer.profile or b"", offer.profile_text or "", (), authority)
     return signed(made, notary)
 
 
 async def _answered(args: argparse.Namespace, logs: Path, wanted: Sequence[Contract]) -> list[Answer]:
-    """All answers in each way, with their receipts."""
+    """Run every request in each of `WAYS`, and return the receipts."""
     drafters = draft_names(args.drafters, args.model)
     leaders = [
         Member(CHAINS, ("--roles", "leader", "--width", "1")),
@@ -118,8 +118,8 @@ async def _answered(args: argparse.Namespace, logs: Path, wanted: Sequence[Contr
 
 
 async def _killed(cluster: LocalCluster, wanted: Sequence[Contract]) -> list[Answer]:
-    """All at once on two verifiers, of which one dies when a quarter of the text may be there."""
-    say("all at once, and a verifier dies")
+    """Run all requests concurrently on two verifiers, and kill one after a quarter of the maximum tokens."""
+    say("running all requests concurrently, and killing a verifier")
     second = next(child for child in cluster.leaders if child.name == SECOND)
     total, came, found = sum(contract.max_tokens for contract in wanted), 0, list[Answer]()
 
@@ -145,12 +145,12 @@ async def _killed(cluster: LocalCluster, wanted: Sequence[Contract]) -> list[Ans
 
 
 def _checked(answers: Sequence[Answer], target: LoadedTarget) -> dict[str, Any]:
-    """Each answer decoded and checked, in turn."""
+    """Time decoding and checking for each response, alternately."""
     progress, same, several = Progress(), Counter[str](), 0
     decoding, checking, behind = list[float](), list[float](), [0.0, 0.0]
     for number, answer in enumerate(answers):
         progress("checking", number, len(answers))
-        target.executor.run(VerifyWork((), None, (KEY,)))  # the prompt is read anew, as the check does
+        target.executor.run(VerifyWork((), None, (KEY,)))  # force a new prefill, as in the check
         again = plain(target.executor, answer.receipt.contract)
         begin = time.perf_counter()
         signers = check_signatures(answer.receipt)
@@ -181,7 +181,7 @@ def _checked(answers: Sequence[Answer], target: LoadedTarget) -> dict[str, Any]:
 def _tried(
     answers: Sequence[Answer], target: LoadedTarget, notary: NodeNotary, args: argparse.Namespace, room: Path
 ) -> dict[str, dict[str, int]]:
-    """By what was changed: how often, and how often that was found."""
+    """Tamper with receipts, and return the attempts and detections for each kind of change."""
     rng, progress, found = random.Random(args.seed), Progress(), dict[str, dict[str, int]]()
     folder = target.files.path
     has_weights = folder is not None and any(folder.glob("*.safetensors"))
@@ -203,7 +203,7 @@ def _tried(
 
 
 def receipts_text(found: dict[str, Any]) -> str:
-    """For people."""
+    """Format the report as text."""
     rows = [(what, counts["tried"], counts["found"]) for what, counts in found["tries"].items()]
     lines = [
         f"{found['answers']} answers, {found['tokens']} tokens: {100 * found['same_fraction']:g} % check, "

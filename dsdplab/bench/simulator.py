@@ -90,7 +90,7 @@ def _figures(scenario: Scenario, runs: list[Report]) -> dict[str, Any]:
 
 def simulator_text(report: dict[str, Any]) -> str:
     """For people."""
-    lines = [f"per second of processor time, median and quartiles of {report['repeat']} runs in turn"]
+    lines = [f"per second of CPU time, median and quartiles of {report['repeat']} interleaved runs"]
     for name, found in report["scenarios"].items():
         lines.append(
             f"{name}: {spread_text(found['messages_per_second'])} messages/s, "

@@ -1,8 +1,8 @@
-"""``dsdp bench split``: what a target does whose layers lie on several machines, measured on one.
+"""``dsdp bench split``: simulate a target whose layers are split across machines, using only one.
 
-As ``dsdp bench speed --apart``: real models take turns in this process, and each forward moves the clock by what it
-took. The target is in memory once, in pieces. Where two of them lie on different machines, rows take a round trip
-between them. So all ways to cut it can take turns on each prompt.
+As in ``dsdp bench speed --apart``, real models take turns in this process, and each forward pass advances the clock by
+its duration. The target is loaded once, as *pieces*: layer ranges from which every split can be assembled. Activations
+pay a round trip wherever two pieces are on different machines. This lets all splits be interleaved on each prompt.
 """
 
 from __future__ import annotations
@@ -36,63 +36,63 @@ from reference_nodes.runtime.offers import LoadedTarget, offer_of
 from reference_nodes.text.vocabulary import Vocabulary
 
 Progress = Callable[[str, int, int], None]
-"""Takes a stage, how much of it is done, and of how much."""
+"""Progress callback: takes a label, the amount done and the total."""
 WARM_UP_TOKENS = 8
 PIECE = 256
-"""Positions of a prompt that are read at once."""
+"""Prompt tokens per prefill chunk."""
 SLOTS = 4096
 HOP = 0.0017
-"""Seconds that head and stage need around a message with rows and its answer, as nodes do around a VERIFY."""
+"""Node overhead in seconds for sending activations to a stage and getting the reply, as for a VERIFY."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What to measure."""
+    """Benchmark settings."""
 
     model: str
     drafters: tuple[str, ...]
     parts: tuple[int, ...] = (1, 2, 3)
-    """how many machines the target lies on"""
+    """Numbers of machines to split the target across."""
     rtts: tuple[float, ...] = (0.0, 1.0, 5.0, 20.0)
-    """milliseconds, between any two machines"""
+    """Round-trip times between any two machines, in milliseconds."""
     gigabits: float = 1.0
-    """a second, on each link"""
+    """Bandwidth of each link, in Gbit/s."""
     max_tokens: int = 64
     few: int = 16
-    """tokens of an answer without drafts, which takes the same for each of them"""
+    """Tokens to decode without drafts. A few are enough, since each takes the same time."""
     memory: bool = True
     lost: tuple[int, ...] = ()
-    """tokens of text at which the last machine is lost, and another one takes its place"""
+    """Sequence lengths at which to time replacing the last machine."""
     llamacpp: Path | None = None
-    """folder of llama.cpp's programs, to have its RPC measured beside"""
+    """Directory of llama.cpp's executables, to also measure its RPC backend."""
 
 
 @dataclass(slots=True)
 class Wires:
-    """A clock that moves by what computing takes, and by what rows spend on the way."""
+    """A clock that advances by compute time plus the simulated network time of activations."""
 
     clock: Clock
     rtt: float = 0.0
-    """seconds"""
+    """Round-trip time in seconds."""
     machines: frozenset[int] = frozenset()
-    """the first layer of each machine but the head"""
+    """The first layer of every machine except the first."""
     rate: float = 1.25e8
-    """bytes a second"""
+    """Link bandwidth in bytes per second."""
     waited: float = 0.0
     lost: set[int] = field(default_factory=set)
-    """pieces whose machine is gone; the one in its place knows nothing"""
+    """Pieces whose machine has failed. The replacement starts with an empty KV cache."""
 
     def __call__(self) -> float:
         return self.clock() + self.waited
 
     def carry(self, there: int, back: int) -> None:
-        """Rows of so many bytes to another machine, and the answer."""
+        """Add the time to send `there` bytes to another machine and receive `back` bytes."""
         self.waited += self.rtt + HOP + (there + back) / self.rate
 
 
 @dataclass(slots=True)
 class Cell:
-    """One number of parts at one distance, prompt by prompt."""
+    """Per-prompt results for one number of machines and one round-trip time."""
 
     parts: int
     rtt: float
@@ -100,10 +100,10 @@ class Cell:
     drafted: list[Told] = field(default_factory=list)
     same: list[bool] = field(default_factory=list)
     theirs: list[float] = field(default_factory=list)
-    """llama.cpp's tokens per second without drafts, by the clock on the wall"""
+    """llama.cpp's tokens per second without drafts, in wall-clock time."""
 
     def document(self, whole: Cell) -> dict[str, Any]:
-        """``whole``: the same without a cut."""
+        """Return this cell's entry in the report. ``whole`` is the corresponding cell for the unsplit target."""
 
         def rates(answers: Sequence[Told]) -> list[float]:
             return [1 / told.seconds_per_token for told in answers]
@@ -130,19 +130,19 @@ class Cell:
 
 
 def cuts(layers: int, parts: int) -> list[range]:
-    """As many layers for each machine as for any other, as far as that goes."""
+    """Divide the layers as evenly as possible among `parts` machines."""
     ends = [round(layers * part / parts) for part in range(parts + 1)]
     return [range(*pair) for pair in pairwise(ends)]
 
 
 def pieces(layers: int, machines: Sequence[int]) -> list[range]:
-    """Of which the parts of each of these cuts consist."""
+    """Return layer ranges from which the split for each of these machine counts can be assembled."""
     ends = sorted({end for number in machines for part in cuts(layers, number) for end in (part.start, part.stop)})
     return [range(*pair) for pair in pairwise(ends)]
 
 
 def in_pieces(files: ModelFiles, parts: Sequence[range], wires: Wires) -> LoadedTarget:
-    """A target in this process, between whose pieces rows may take their time."""
+    """Load the target in this process as separate pieces, with simulated network time between them."""
     compute = Compute(threads=1, cache_tokens=SLOTS)
     head, stages = load_head(files, parts[0].stop, compute), [load_stage(files, part, compute) for part in parts[1:]]
     held = [head.held, *(stage.held for stage in stages)]
@@ -168,20 +168,20 @@ def in_pieces(files: ModelFiles, parts: Sequence[range], wires: Wires) -> Loaded
 
 
 class Bench:
-    """The whole benchmark."""
+    """Runs the benchmark."""
 
     def __init__(self, plan: Plan, prompts: Sequence[Prompt], progress: Progress, clock: Clock) -> None:
         """Raises ModelError, BackendError, UsageError."""
         self.plan, self.progress = plan, progress
         vocabulary = Vocabulary(plan.model)
         self.files, self.layers = vocabulary.files, layers_of(vocabulary.files)
-        self.machines = sorted({1, *plan.parts})  # the others are held against one
+        self.machines = sorted({1, *plan.parts})  # one machine is the baseline
         self._prompts = [vocabulary.encode(prompt) for prompt in prompts]
         self.asked = Asked((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, self._prompts)
         self._wires = Wires(clock, rate=plan.gigabits * 1.25e8)
 
     def texts(self) -> list[tuple[int, ...]]:
-        """What the whole target says alone, by prompt: one that nobody has cut."""
+        """Return the unsplit target's output for each prompt, without drafts."""
         whole = load_target(self.files, compute=Compute(threads=1, cache_tokens=SLOTS))
         found = []
         for number in range(len(self._prompts)):
@@ -193,9 +193,9 @@ class Bench:
     def measure(
         self, texts: Sequence[tuple[int, ...]], others: Mapping[int, Parted]
     ) -> tuple[list[Cell], list[dict[str, Any]]]:
-        """All cuts at all distances, in turn on each prompt; and pauses. `others`: llama.cpp by number of machines.
+        """Measure all splits and round-trip times, interleaved per prompt, and then the pauses after a failure.
 
-        Raises ScenarioError, StageError, BackendError.
+        `others` holds the llama.cpp deployments by number of machines. Raises ScenarioError, StageError, BackendError.
         """
         plan, wires = self.plan, self._wires
         loaded = in_pieces(self.files, pieces(self.layers, self.machines), wires)
@@ -222,7 +222,7 @@ class Bench:
 
     @contextmanager
     def beside(self) -> Iterator[Mapping[int, Parted]]:
-        """llama.cpp on as many machines; none where it was not asked for. Raises UsageError, BackendError."""
+        """Yield llama.cpp deployments by number of machines, if requested. Raises UsageError, BackendError."""
         if self.plan.llamacpp is None:
             yield {}
             return
@@ -232,12 +232,12 @@ class Bench:
             yield dict(zip(self.machines, found))
 
     def _lie(self, cell: Cell) -> None:
-        """Have the target lie on so many machines, so far apart."""
+        """Place the target on the cell's number of machines, at its round-trip time."""
         self._wires.rtt = cell.rtt / 1e3
         self._wires.machines = frozenset([part.start for part in cuts(self.layers, cell.parts)[1:]])
 
     def _pause(self, target: TargetBackend, parts: int, length: int) -> dict[str, Any]:
-        """How long a token takes behind so many others, as usual and where the last machine is another one."""
+        """Time the token after `length` others, normally and right after the last machine was replaced."""
         wires, text = self._wires, [token for prompt in self._prompts for token in prompt]
         self._lie(Cell(parts, self.plan.rtts[0]))
         text = (text * (1 + length // len(text)))[:length]
@@ -259,9 +259,9 @@ class Bench:
 def bench_split(
     plan: Plan, prompts: Sequence[Prompt], progress: Progress, clock: Clock = time.thread_time
 ) -> dict[str, Any]:
-    """Keys as printed by ``--json``. Raises ScenarioError, StageError, ModelError, BackendError, UsageError.
+    """Return the ``--json`` report. Raises ScenarioError, StageError, ModelError, BackendError, UsageError.
 
-    :param clock: times the forwards; see :class:`LiveModels`.
+    :param clock: times the forward passes; see :class:`LiveModels`.
     """
     bench = Bench(plan, prompts, progress, clock)
     begin, spent = time.perf_counter(), time.process_time()
@@ -270,7 +270,7 @@ def bench_split(
     share = (time.process_time() - spent) / (time.perf_counter() - begin)
     whole = {cell.rtt: cell for cell in cells if cell.parts == 1}
     memory = []
-    seen = plan.memory and not plan.model.startswith("tm-1") and sys.platform == "linux"  # others do not say it
+    seen = plan.memory and not plan.model.startswith("tm-1") and sys.platform == "linux"  # needs /proc
     for parts in bench.machines if seen else ():
         progress("memory", parts, max(bench.machines))
         memory.append({"parts": parts, "machines": [measured(plan.model, part) for part in cuts(bench.layers, parts)]})

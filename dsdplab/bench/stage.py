@@ -1,7 +1,8 @@
-"""A target, its drafters and a client on machines of their own, all of them in this process.
+"""Simulate a target, its drafters and a client on separate machines, all within this process.
 
-Real models, real text and the protocol's own role machines, on the planning simulator's clock: each forward runs alone,
-and what it took is what the clock of its machine moves by. Links have a given round trip.
+Real models and the protocol's real state machines run on the planning simulator's clock. Each forward pass runs alone,
+and advances its machine's clock by the measured duration. Links have a fixed round-trip time. `Stage` here is this
+simulated cluster, not a pipeline stage.
 """
 
 from __future__ import annotations
@@ -33,22 +34,22 @@ HOUR = 3600.0
 
 
 class StageError(DsdpError):
-    """A stream did not end as it should; the text says which and why."""
+    """A simulated stream failed or did not finish."""
 
 
 @dataclass(frozen=True, slots=True)
 class Nodes:
-    """What nodes need besides their models' forwards, seconds, as keys of live devices say it."""
+    """Node overhead around forward passes, in seconds, under the key names of a scenario's live devices."""
 
     verifier: Mapping[str, float] = field(
         default_factory=lambda: {"overhead": 0.00103, "per_session": 0.00033, "per_message": 0.00033}
     )
     drafter: Mapping[str, float] = field(default_factory=lambda: {"overhead": 0.00074, "per_message": 0.00032})
-    """both measured on a two-processor machine (AVX2)"""
+    """Both defaults were measured on a two-CPU machine with AVX2."""
 
     @staticmethod
     def of(costs: PairCosts) -> Nodes:
-        """As `dsdp profile` measures them."""
+        """Convert the overhead measured by `dsdp profile`."""
         verifier, drafter = costs.verifier, costs.drafter
         return Nodes(
             {
@@ -62,29 +63,29 @@ class Nodes:
 
 @dataclass(frozen=True, slots=True)
 class Machines:
-    """A target, its drafters and a client, each on a machine of its own."""
+    """A target, its drafters and a client, each on a separate machine."""
 
     model: str
     drafters: tuple[str, ...]
     layers_times: int
-    """what the target costs, in multiples of its own layers"""
+    """Target size to emulate, as a multiple of the model's layer count."""
     rtt: float
-    """from the target to each of the others and back, seconds"""
+    """Round-trip time in seconds between the target and each other machine."""
     nodes: Nodes = field(default_factory=Nodes)
 
 
 @dataclass(slots=True)
 class Told:
-    """One answer."""
+    """One response, with its timing."""
 
     tokens: list[int] = field(default_factory=list)
     times: list[float] = field(default_factory=list)
-    """when each came, seconds"""
+    """Arrival time of each token, in seconds."""
     figures: dict[str, float | None] = field(default_factory=dict)
 
     @property
     def seconds_per_token(self) -> float:
-        """While decoding: from the first tokens to come to the last, without the first."""
+        """Decoding time per token after the first block, or 0 if there was only one block."""
         later = sum(time > self.times[0] for time in self.times)
         return (self.times[-1] - self.times[0]) / later if later else 0.0
 
@@ -104,7 +105,7 @@ class _One(Workload):
 
 
 class AsNodes(Fleet):
-    """Its leaders have the settings of real nodes, which differ from a scenario's."""
+    """A fleet whose leaders use the defaults of real nodes, which differ from a scenario's."""
 
     def _leader_config(self) -> LeaderConfig:
         return LeaderConfig()
@@ -117,22 +118,22 @@ class _Agreeing(Clients):
 
 
 class Remembering(AsNodes):
-    """Its clients let drafters remember their answers."""
+    """A fleet whose clients allow drafters to store and reuse their responses."""
 
     def _role(self, role: Role, machine: NodeMachine, group: Group, name: str) -> Any:
         return _Agreeing() if role is Role.CLIENT else super()._role(role, machine, group, name)
 
 
 def drafting_as_nodes() -> dict[str, int]:
-    """Keys of a scenario's ``drafting`` with which its drafters have the settings of real nodes."""
+    """Return the scenario ``drafting`` keys that give drafters the defaults of real nodes."""
     knobs = ("floor", "sibling_floor", "expansions", "width")
     return {each.name: each.default for each in fields(DrafterConfig) if each.name in knobs}  # type: ignore[misc]
 
 
 class Stage:
-    """Machines that stay up from one answer to the next, as nodes do: leaders learn what forwards cost.
+    """A simulated cluster that persists across requests, so that leaders learn forward pass costs as real ones do.
 
-    :param prompts: what requests ask; a request is the number of its prompt.
+    :param prompts: the available prompts. A request selects one by index.
     :param fleet: builds the nodes.
     """
 
@@ -146,7 +147,7 @@ class Stage:
         self._asked = 0
 
     def ask(self, prompt: int, max_tokens: int, drafters: int) -> Told:
-        """One request with at most so many drafters. Raises StageError where it has no answer."""
+        """Run one request with at most `drafters` drafters. Raises StageError if it does not complete."""
         world, told = self._fleet.world, Told()
         rows: list[Row] = []
         self._meter.begin(world.now)
@@ -156,7 +157,7 @@ class Stage:
             told.tokens += tokens
             told.times += [world.now] * len(tokens)
 
-        # Sessions are named after the request's number, prompts are taken in turn by it.
+        # The request number must be unique, since it names the session. Modulo `count`, it selects the prompt.
         count = len(self._fleet.contracts.lengths)
         request = Request(self._asked * count + prompt, world.now, 0, 1, max_tokens)
         self._asked += 1
@@ -183,7 +184,7 @@ class Stage:
 
 
 def scenario_of(machines: Machines) -> Scenario:
-    """The scenario of a set of machines. Raises ScenarioError."""
+    """Return the simulator scenario for these machines. Raises ScenarioError."""
     names = [f"drafter-{number}" for number in range(1, len(machines.drafters) + 1)]
     nodes = machines.nodes
     target = {"kind": "live", "model": machines.model, "layers_times": machines.layers_times, **nodes.verifier}

@@ -1,7 +1,7 @@
-"""``dsdp bench state``: how soon another verifier can go on with a session, by reading, fetching, or both.
+"""``dsdp bench state``: how soon another verifier can resume a session, by prefill, KV cache transfer, or both.
 
-Two verifiers and a link between them, on a clock of their own: what a target computes, and what a node does for each
-message, takes there what it takes here, as if each had a machine to itself. Only the link is made up.
+Two linked verifiers run on a simulated clock. Computation and per-message overhead take their measured time, as if each
+verifier had its own machine. Only the link is simulated.
 """
 
 from __future__ import annotations
@@ -26,35 +26,35 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 @dataclass(slots=True)
 class Move:
-    """One row of the result."""
+    """One row of the report: a way to move a session ("read" is prefill, "fetch" is transfer, or "both")."""
 
     context: int
     how: str
     gigabits: float | None
-    """a second; None: nothing goes over a link"""
+    """Link bandwidth in Gbit/s, or None if nothing is transferred."""
     seconds: list[float] = field(default_factory=list)
-    """from ASSIGN to the first VERDICT"""
+    """Seconds from ASSIGN to the first VERDICT, per run."""
     fetched: int = 0
-    """positions that were not computed, of the last run"""
+    """Positions that were transferred instead of computed, in the last run."""
     bytes: int = 0
-    """over the state connection, of the last run"""
+    """Bytes sent over the state connection in the last run."""
     rows: int = 0
     equal: int = 0
-    """rows of logits with the same bits as those of the verifier that read everything"""
+    """Rows of logits that are bit-identical to those of the verifier that prefilled everything."""
 
 
 @dataclass(slots=True)
 class Pair:
-    """Two equal targets. The first keeps what it has read from one move to the next."""
+    """Two identical targets. The first keeps its KV cache between moves."""
 
     here: Target
     there: Target
     cipher: float
     kept: set[Hashable] = field(default_factory=set)
-    """sessions of the first"""
+    """Sessions cached by the first target."""
 
     def run(self, move: Move, contract: Contract) -> None:
-        """One move of a session from the first to the second, which has to read or fetch all of it."""
+        """Move a session from the first target to the second, which must prefill or transfer all of it."""
         self.there.fetches = move.how == "fetch"
         stage = Stage(move.gigabits or 1.0, self.cipher, {"here": self.here, "there": self.there})
         ask(stage, "here", contract)
@@ -68,19 +68,19 @@ class Pair:
         backends[1].release(second)
 
     def forget(self) -> None:
-        """The first has read nothing any more."""
+        """Release the first target's cached sessions."""
         for key in self.kept:
             self.here.loaded.backend.release(key)
 
 
 def bench_state(args: argparse.Namespace) -> dict[str, Any]:
-    """The whole benchmark. Keys as printed by ``--json``. Raises ModelError, BackendError."""
+    """Run the benchmark and return the ``--json`` report. Raises ModelError, BackendError."""
     progress = Progress()
     progress("loading the model twice", 0, 1)
     here, there = [Target(load_verifier(args.model)) for _ in range(2)]
     form = form_of(here.loaded)
     if form is None:
-        raise ModelError(f"{args.model} gives out no state: use tm-1, or a model that the own engine computes")
+        raise ModelError(f"{args.model} cannot export its KV cache: use tm-1, or a model on the built-in engine")
     pair, vocabulary = Pair(here, there, cipher_cost()), Vocabulary(args.model)
     moves = []
     for context in args.context:
@@ -127,7 +127,7 @@ def bench_state(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def state_text(found: dict[str, Any]) -> str:
-    """For people."""
+    """Format the report as text."""
     head = ("context", "how", "Gbit/s", "seconds", "worst", "positions fetched", "MB")
     rows = [
         (
@@ -141,9 +141,9 @@ def state_text(found: dict[str, Any]) -> str:
         )
         for move in found["moves"]
     ]
-    equal = f"{100 * found['logits_equal']:g} % of the logits compared have the same bits"
+    equal = f"{100 * found['logits_equal']:g} % of the logits compared are bit-identical"
     return (
-        f"{found['model']}: {found['bytes_per_token']:,} bytes of state a token; {equal}; {found['runs']} run(s)\n\n"
+        f"{found['model']}: {found['bytes_per_token']:,} bytes of state per token; {equal}; {found['runs']} run(s)\n\n"
         + table(head, rows)
         + "\n\n"
         + fronts_text(found)

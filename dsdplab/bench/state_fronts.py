@@ -1,4 +1,4 @@
-"""How soon a question is answered whose system prompt was read already: here, at another verifier, by llama.cpp."""
+"""Time to first token when the system prompt is already cached: by the same verifier, by another, or by llama.cpp."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ from reference_nodes.cli.output import table
 from reference_nodes.text.vocabulary import Vocabulary
 
 QUESTION = 40
-"""Tokens of each session's own."""
+"""Tokens after the shared system prompt that are unique to each session."""
 TRIAL = 500
-"""Tokens with which llama.cpp's fastest way of reading is found."""
+"""Prompt length for finding llama.cpp's fastest prefill settings."""
 DOMAIN = b"bench".ljust(32, b"\0")
 
 
 @dataclass(slots=True)
 class Front:
-    """A system prompt of ``context`` tokens over a link of so many Gbit/s."""
+    """Measurements for a shared system prompt of ``context`` tokens, on a link of ``gigabits`` Gbit/s."""
 
     context: int
     gigabits: float
     read: list[float] = field(default_factory=list)
-    """seconds to the first token where nobody has read it"""
+    """Seconds to first token when no verifier has the system prompt cached."""
     fetched: list[float] = field(default_factory=list)
-    """where another verifier has"""
+    """Seconds to first token when another verifier has it cached."""
     shared: list[float] = field(default_factory=list)
-    """where the same verifier has"""
+    """Seconds to first token when the same verifier has it cached."""
     positions: int = 0
-    """that were fetched, of the last run"""
+    """Positions transferred in the last run."""
     bytes: int = 0
     rows: int = 0
     equal: int = 0
-    """rows of logits with the same bits at the verifier that fetched and at the one that read"""
+    """Rows of logits that are bit-identical between the verifier that received the cache and the one that built it."""
 
     def run(self, here: Target, there: Target, cipher: float, questions: Sequence[Contract]) -> None:
-        """One session reads everything here; another one has its beginning there, and then here."""
+        """Prefill the first prompt on ``here``, then run the second (same prefix) on ``there`` and ``here``."""
         there.fetches = False
         stage = Stage(self.gigabits, cipher, {"here": here, "there": there}, keeps=True, shares=True)
         first, second = questions
@@ -71,7 +71,7 @@ class Front:
 
 
 def questions_of(contract: Contract) -> tuple[Contract, Contract]:
-    """Two that begin alike, from a text that has :data:`QUESTION` tokens for each behind what they share."""
+    """Return two contracts with a shared prefix, each followed by :data:`QUESTION` tokens of its own."""
     text, ends = contract.prompt, len(contract.prompt) - 2 * QUESTION
     own = text[ends : ends + QUESTION], text[ends + QUESTION :]
     own = own[0], ((own[0][0] + 1) % contract.vocabulary_size, *own[1][1:])  # they differ from their first token on
@@ -80,8 +80,9 @@ def questions_of(contract: Contract) -> tuple[Contract, Contract]:
 
 
 def llamacpp_seconds(vocabulary: Vocabulary, questions: Sequence[Contract], runs: int) -> dict[str, Any] | None:
-    """Seconds to the first token of llama.cpp with the same weights, with and without the beginning in its cache; None:
-    it is not installed, or the model has no weights. Raises ModelError, BackendError.
+    """Return llama.cpp's seconds to first token on the same weights, with and without the prefix cached.
+
+    Returns None if llama.cpp is not installed or the model has no dense weights. Raises ModelError, BackendError.
     """
     if not vocabulary.files.dense or missing():
         return None
@@ -103,7 +104,7 @@ def llamacpp_seconds(vocabulary: Vocabulary, questions: Sequence[Contract], runs
 
 
 def fronts_text(found: dict[str, Any]) -> str:
-    """For people."""
+    """Format the system prompt measurements as text."""
     head = ("system prompt", "Gbit/s", "read", "another verifier has it", "the same one has it", "MB")
     rows = [
         (

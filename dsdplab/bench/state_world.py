@@ -1,7 +1,7 @@
-"""Verifiers with real targets on a clock of their own, for measuring what becomes of their state.
+"""Verifiers with real targets on a simulated clock, for measuring KV cache transfer.
 
-What a target computes, and what a node does for each message, takes there what it takes here, as if each had a machine
-to itself. Only the links are made up.
+Computation and per-message overhead take their measured time, as if each verifier had its own machine. Only the links
+are simulated.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ from reference_nodes.runtime.offers import LoadedTarget
 
 GIGABIT = 1e9
 DELAY = 0.0001
-"""Seconds one way."""
+"""One-way link delay in seconds."""
 RECORD, RECORDS = 1 << 14, 256
-"""Bytes of a TLS record, and how many are encrypted to see what that costs."""
+"""Bytes per TLS record, and the number of records encrypted to measure the cost."""
 WAITS = 0.001
-"""Seconds after which a verifier that only fetches looks again."""
+"""Polling interval in seconds for a verifier that is waiting for a transfer."""
 COMPARED = 16
 """Rows of logits that are compared after each move."""
 
 
 class Listener:
-    """In the place of a leader: takes down what it hears."""
+    """A stub leader that records its links and the time of each VERDICT."""
 
     def __init__(self) -> None:
         self.links: dict[bytes, int] = {}
@@ -60,17 +60,17 @@ class Listener:
 
 @dataclass(slots=True)
 class Target:
-    """A loaded target that takes its real time on the world's clock."""
+    """A loaded target whose measured compute time advances the simulated clock."""
 
     loaded: LoadedTarget
     seconds: float = 0.0
-    """that it has computed so far"""
+    """Total compute time so far."""
     fetches: bool = False
-    """it reads nothing that others may have, and waits for that"""
+    """If set, wait for transferable blocks instead of prefilling them."""
     _done: VerifyDone | None = None
 
     def took(self, work: VerifyWork) -> float:
-        """Do it; seconds."""
+        """Run the work and return its duration in seconds."""
         item = work.prefill
         if self.fetches and item is not None and not item.blocks:
             have = self.loaded.backend.cached(item.session, item.prefix)
@@ -89,10 +89,10 @@ class Target:
 
 
 class Shaped(World):
-    """A world whose state connections have a rate, and whose nodes need their time for what comes over them.
+    """A simulated network in which state connections have limited bandwidth, and receiving on them takes CPU time.
 
-    :param rate: bits a second.
-    :param cipher: seconds that encrypting or decrypting a byte takes.
+    :param rate: bandwidth in bits per second.
+    :param cipher: seconds to encrypt or decrypt one byte.
     """
 
     def __init__(self, rate: float, cipher: float, targets: Sequence[Target]) -> None:
@@ -101,9 +101,9 @@ class Shaped(World):
         self.state_delay = DELAY
         self.state_bytes = 0
         self._leaves: dict[tuple[int, str], float] = {}
-        """by number of the link and sender: when the last bit has left"""
+        """The time when the last queued bit is sent, by link number and sender."""
         self._busy: dict[str, float] = {}
-        """by node: until when it is at work on what has come"""
+        """The time until which each node is busy processing received messages."""
 
     def _carries_state(self, link: SimLink) -> bool:
         name, number = link.ends[0]
@@ -144,10 +144,10 @@ def hello_of(name: str, role: Role, *models: ModelOffer) -> Hello:
 
 
 class Stage:
-    """A leader that only asks, and verifiers that pass on state over a link of so many Gbit/s."""
+    """A stub leader, and verifiers that transfer KV cache over a link of `gigabits` Gbit/s."""
 
     def __init__(self, gigabits: float, cipher: float, targets: Mapping[str, Target], **verifier: Any) -> None:
-        """:param cipher: seconds that encrypting or decrypting a byte takes.
+        """:param cipher: seconds to encrypt or decrypt one byte.
         :param verifier: fields of VerifierConfig.
         """
         self.world = Shaped(gigabits * GIGABIT, cipher, tuple(targets.values()))
@@ -166,7 +166,7 @@ class Stage:
 def ask(
     stage: Stage, name: str, contract: Contract, sources: bytes | None = None, domain: bytes | None = None
 ) -> float:
-    """Have a verifier take a session and say the next token; seconds until it has."""
+    """Assign a session to a verifier, and return the seconds until its next token."""
     world, listener = stage.world, stage.listener
     leader, link, begin = world.nodes["leader"].machine, listener.links[node_id(name)], world.now
     channel, chain, before = leader.channel(link), chain_of(contract), len(listener.verdicts)
@@ -181,7 +181,7 @@ def ask(
 def equal_rows(
     backends: tuple[TargetBackend, TargetBackend], keys: tuple[Hashable, Hashable], prompt: tuple[int, ...]
 ) -> int:
-    """Of the rows behind the prompt and the tokens of a draft, how many have the same bits on both."""
+    """Count the bit-identical rows of logits on both backends, after the prompt and along a draft."""
     draft = prompt[1:COMPARED]
     (first,), (second,) = [
         backend.score([TreeRequest(key, prompt, draft, range(len(draft)))]) for backend, key in zip(backends, keys)
@@ -190,7 +190,7 @@ def equal_rows(
 
 
 def cipher_cost() -> float:
-    """Seconds that a byte of AES-GCM takes here, in records as TLS has them."""
+    """Measure the seconds per byte of AES-GCM on this machine, with TLS-sized records."""
     cipher, nonce, record = AESGCM(bytes(16)), bytes(12), os.urandom(RECORD)
     begin = time.perf_counter()
     for _ in range(RECORDS):

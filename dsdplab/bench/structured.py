@@ -1,7 +1,7 @@
-"""``dsdp bench structured``: answers that have to fit, over real processes and TLS.
+"""``dsdp bench structured``: structured output, with real processes and TLS.
 
-Every stream is compared with that of the target alone, which says one token for each forward and never a forced one.
-The same run is what the speed is held against. Both read the common beginning of prompts once, as servers do.
+Every stream is compared with the target alone, decoding one token per forward pass without skipping ahead over forced
+tokens. That run is also the speed baseline. Both prefill the prompts' common prefix only once, as servers do.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ from reference_nodes.text.vocabulary import Vocabulary
 TEMPERATURES = (0.0, 0.8)
 CHAINS, SECOND = "leader-chains", "verifier-2"
 KILL_AT = 0.25
-"""Share of all tokens that have come when a verifier is killed."""
+"""Fraction of all tokens after which a verifier is killed."""
 KEY = "alone"
 
 
 @dataclass(slots=True)
 class Way:
-    """One way to get all answers."""
+    """Results for one drafting configuration."""
 
     name: str
     drafters: int = 0
@@ -54,13 +54,13 @@ class Way:
     streams: int = 0
     identical: int = 0
     speedups: list[float] = field(default_factory=list)
-    """of whole answers, the prompt included"""
+    """Speedup of each whole response, including prefill."""
     alone: float = 0.0
-    """seconds behind the first tokens, of the target alone"""
+    """Total seconds after the first token, for the target alone."""
     seconds: float = 0.0
-    """and in this way"""
+    """Total seconds after the first token, in this configuration."""
     whole: float = 0.0
-    """seconds of whole answers"""
+    """Total seconds including prefill, in this configuration."""
 
     def add(self, wanted: Plain, done: Generation) -> None:
         self.streams += 1
@@ -73,7 +73,7 @@ class Way:
         self.whole += done.seconds
 
     def over(self, beside: Beside) -> float | None:
-        """Tokens per second over those of llama.cpp's server; None where one of them did not run."""
+        """Return tokens per second relative to llama.cpp's server, or None if either did not run."""
         return round(self.tokens / self.whole / beside.rate, 2) if beside.rate and self.whole else None
 
     def document(self) -> dict[str, Any]:
@@ -90,16 +90,16 @@ class Way:
 
 @dataclass(frozen=True, slots=True)
 class Plain:
-    """What the target alone says."""
+    """A response from the target alone."""
 
     tokens: tuple[int, ...]
     seconds: float
     first: float
-    """until the first token"""
+    """Seconds to the first token."""
 
 
 def plain(executor: VerifyExecutor, contract: Contract) -> Plain:
-    """One token for each forward. It goes on from what the last prompt has in common with this one.
+    """Decode one token per forward pass, reusing the prefix shared with the previous prompt.
 
     Raises BackendError.
     """
@@ -122,14 +122,14 @@ def plain(executor: VerifyExecutor, contract: Contract) -> Plain:
 
 
 async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, Any]:
-    """The whole benchmark. Keys as printed by ``--json``."""
+    """Run the benchmark and return the ``--json`` report."""
     vocabulary = Vocabulary(args.model)
     drafters = draft_names(args.drafters, args.model)
     threads = args.threads
     target = await trio.to_thread.run_sync(partial(load_verifier, args.model, compute=Compute(threads=threads)))
     engine = next((name for name in target.executor.grammars if name.startswith("llguidance/")), None)
     if engine is None:
-        raise UsageError(f"{args.model} has no grammars: the benchmark needs a model with a tokenizer of its own")
+        raise UsageError(f"{args.model} does not support grammars: the benchmark needs a model with a tokenizer")
     leaders = [
         Member(CHAINS, ("--roles", "leader", "--width", "1")),
         Member(SECOND, ("--roles", "leader,verifier", "--model", args.model)),
@@ -142,7 +142,7 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
         async with open_bench(args.model, drafters, logs, leaders, ("--threads", str(threads))) as cluster:
 
             async def ask(question: Question, temperature: float, counts: bool = True) -> None:
-                """Each way and llama.cpp in turn, so that whatever else this machine does meets all alike."""
+                """Run each configuration and llama.cpp in turn, so that other load affects all of them equally."""
                 alone = await trio.to_thread.run_sync(plain, target.executor, question.contract)
                 done = {}
                 for way in ways[:3]:
@@ -157,7 +157,7 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
                         way.add(alone, done[way.name])
 
             progress, wanted = Progress(), list[tuple[Question, Plain]]()
-            await ask(asked[0.0][0], 0.0, counts=False)  # the first grammar of an engine takes a second
+            await ask(asked[0.0][0], 0.0, counts=False)  # warm-up: an engine's first grammar takes a second
             for temperature, some in asked.items():
                 for number, question in enumerate(some):
                     progress(f"T = {temperature:g}", number, len(some))
@@ -165,7 +165,7 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
                 progress(f"T = {temperature:g}", len(some), len(some))
             progress.finish()
             await _killed(cluster, ways[3], wanted)
-    ways[3].speedups, ways[3].seconds = [], 0.0  # all at once, so no time says anything
+    ways[3].speedups, ways[3].seconds = [], 0.0  # these ran concurrently, so their times are not comparable
     none, _, trees = (way.document() for way in ways[:3])
     return {
         "model": vocabulary.name,
@@ -193,8 +193,8 @@ def _leader(cluster: LocalCluster, way: Way) -> Child | None:
 
 
 async def _killed(cluster: LocalCluster, way: Way, asked: Sequence[tuple[Question, Plain]]) -> None:
-    """All at once on two verifiers, of which one dies when a quarter of the text is there."""
-    say("all at once, and a verifier dies")
+    """Run all requests concurrently on two verifiers, and kill one after a quarter of the tokens."""
+    say("running all requests concurrently, and killing a verifier")
     second = next(child for child in cluster.leaders if child.name == SECOND)
     total, came = sum(len(alone.tokens) for _, alone in asked), 0
 
@@ -215,7 +215,7 @@ async def _killed(cluster: LocalCluster, way: Way, asked: Sequence[tuple[Questio
 
 
 def structured_text(found: dict[str, Any]) -> str:
-    """For people."""
+    """Format the report as text."""
     rows = [
         (
             way["way"],

@@ -1,4 +1,4 @@
-"""llama.cpp's server beside ``dsdp bench structured``, with the same weights, prompts and schemas."""
+"""llama.cpp's server as the baseline for ``dsdp bench structured``, with the same weights, prompts and schemas."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CONTEXT = 2048
 
 
 class Beside:
-    """What it answered so far. ``address``: None where it does not run, which ``reason`` explains."""
+    """Queries llama.cpp's server and collects results. If it is not running, ``address`` is None; see ``reason``."""
 
     def __init__(self, address: str | None, reason: str = "--no-llamacpp") -> None:
         self.reason = reason
@@ -31,7 +31,7 @@ class Beside:
         self._tokens = self._right = 0
 
     async def ask(self, question: Question, temperature: float, max_tokens: int, counts: bool = True) -> None:
-        """``counts``: or it is only to warm up."""
+        """Send one request, and record the result unless ``counts`` is false (warm-up)."""
         if self._address is None:
             return
         sampling = question.contract.sampling
@@ -45,14 +45,14 @@ class Beside:
             self.add(time.perf_counter() - begin, answer["tokens_predicted"], question.is_right(answer["content"]))
 
     def add(self, seconds: float, tokens: int, right: bool) -> None:
-        """An answer."""
+        """Record one response."""
         self._seconds.append(seconds)
         self._tokens += tokens
         self._right += right
 
     @property
     def rate(self) -> float:
-        """Tokens per second, prompts included; 0 where it did not run."""
+        """Tokens per second including prefill, or 0 if the server did not run."""
         return self._tokens / sum(self._seconds) if self._seconds else 0.0
 
     def document(self) -> dict[str, Any]:
@@ -68,7 +68,7 @@ class Beside:
 
 @contextmanager
 def open_beside(files: ModelFiles, threads: int) -> Iterator[Beside]:
-    """:param threads: that compute; 0: leave it out."""
+    """Start the server with `threads` compute threads, or skip it if that is 0."""
     with ExitStack() as stack:
         try:
             found = Beside(stack.enter_context(open_llama_server(files, 1, CONTEXT, threads)) if threads else None)

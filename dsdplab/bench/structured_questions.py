@@ -1,4 +1,4 @@
-"""The requests of ``dsdp bench structured``: schemas of others, facts out of a text, calls of tools."""
+"""The requests for ``dsdp bench structured``: third-party schemas, fact extraction and tool calls."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ FILE = Path(__file__).with_name("structured.json")
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """One request, as the cluster gets it."""
+    """One request, as sent to the cluster."""
 
     kind: str
     contract: Contract
     schema: Mapping[str, Any] | None
-    """that the answer has to fit; None: it is a call"""
+    """The schema that the response must match, or None for a tool call."""
     tools: Mapping[str, Mapping[str, Any]]
-    """schemas of arguments by the name of the tool"""
+    """Argument schemas by tool name."""
 
     def is_right(self, text: str) -> bool:
-        """By a library that had no part in writing it."""
+        """Validate the response with a library that is independent of the grammar engine."""
         from jsonschema import Draft202012Validator
 
         if self.schema is not None:
@@ -48,7 +48,7 @@ class Question:
 
     @property
     def whole_schema(self) -> dict[str, Any]:
-        """One that says all, for engines that know no grammars but those of schemas."""
+        """A single schema that also covers tool calls, for engines that only support JSON Schema."""
         if self.schema is not None:
             return dict(self.schema)
         calls = [
@@ -60,9 +60,9 @@ class Question:
 
 
 def questions(vocabulary: Vocabulary, engine: str, max_tokens: int, temperature: float, seed: int) -> list[Question]:
-    """All of them. Each has a seed of its own.
+    """Return all requests. When sampling, each has its own seed.
 
-    :param engine: of grammars, as the target's verifiers name it.
+    :param engine: the grammar engine, as named by the target's verifiers.
     """
     given = json.loads(FILE.read_text("utf-8"))
     target = Target(vocabulary.name, vocabulary, UNKNOWN_CONTEXT, True, engine)

@@ -1,10 +1,9 @@
-"""``dsdp bench takeover``: what a client sees when the verifier of its stream dies, leaves in good order, or has
-too much to do.
+"""``dsdp bench takeover``: what a client sees when its verifier dies, drains or is overloaded.
 
-A leader without a model, two verifiers and two more voters, each a process of its own, and a client here. In each run a
-session begins at the only verifier. In mid-stream a second one joins, which has read nothing; then the first is killed
-or drained, or the leader moves the session, as others keep the first one busy. The *pause* is the longest time between
-two blocks from then on. The tokens are compared with those of the target alone.
+A leader without a model, two verifiers and two more voters run as separate processes, with the client in this one. Each
+run starts a session on the only verifier. Mid-stream, a second verifier joins with an empty KV cache. Then comes the
+fault: the first is killed or drained, or other sessions overload it until the leader moves the session. The *pause* is
+the longest time between two blocks from then on. The tokens are compared with those of the target alone.
 """
 
 from __future__ import annotations
@@ -41,58 +40,58 @@ from reference_nodes.text.usual_prompts import QUESTIONS
 from reference_nodes.text.vocabulary import Vocabulary
 
 ABREAST = 32
-"""Tokens that a follower may lack when its verifier is struck."""
+"""Maximum tokens by which a follower (hot standby) may lag when the fault is injected."""
 BEFORE, AFTER = 24, 48
-"""Tokens that are read at least before the blow, and after it."""
+"""Minimum tokens to receive before and after the fault."""
 LASTED = 200
-"""Tokens of a session that is to be moved: one that has lasted is expected to last."""
+"""Tokens to receive before a rebalance, since the leader expects only long-running sessions to keep running."""
 LOOK_EVERY = 0.1
 TOGETHER = 0.001
-"""Seconds between blocks that were voted on together, at most."""
+"""Blocks that arrive within this many seconds count as committed together."""
 MOST = 2000
-"""Tokens of the longest stream."""
+"""Maximum stream length in tokens."""
 NEIGHBOURS, LONG = 3, 8000
-"""Sessions that keep a verifier busy, and tokens that each has it read."""
+"""Number of sessions that overload a verifier, and the prompt length of each."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One row of the result."""
+    """One row of the report."""
 
     how: str
-    """kill, drain or rebalance"""
+    """The fault: "kill", "drain" or "rebalance"."""
     context: int
-    """tokens of the prompt"""
+    """Prompt length in tokens."""
     followers: int
     commit: str
 
 
 @dataclass(slots=True)
 class Blow:
-    """What happens to the verifier of a session, and when."""
+    """The fault injected at a session's verifier, and its progress."""
 
     how: str
     here: Child
-    """the verifier"""
+    """The session's original verifier."""
     run: Run
     begun: trio.Event = field(default_factory=trio.Event)
-    """the stream is under way"""
+    """Set once the stream has produced enough tokens for the fault."""
     over: bool = False
-    """the verifier was told, or the session has moved"""
+    """Whether the verifier was signaled, or the session has moved."""
 
     def position(self, position: int) -> bool:
-        """Take how many tokens have come; returns whether that is enough."""
+        """Record the number of tokens received, and return whether the run can stop."""
         if position >= (LASTED if self.how == "rebalance" else BEFORE):
             self.begun.set()
         if not self.over:
             self.run.at_token = position
             return False
-        # Who drains goes on for a while, until the other verifier has read everything.
+        # A draining verifier keeps serving until the other one has finished its prefill.
         return (self.how != "drain" or self.here.ended) and position >= self.run.at_token + AFTER
 
 
 def contract_of(vocabulary: Vocabulary, length: int) -> Contract:
-    """A stream that goes on for as long as anybody reads, after a prompt of so many tokens."""
+    """Return a contract with a prompt of `length` tokens and no stop tokens, so that it outlasts the run."""
     text = QUESTIONS.read_text("utf-8")
     tokens = vocabulary.encode(Prompt(text, raw=True))
     prompt = [tokens[index % len(tokens)] for index in range(length)]
@@ -100,9 +99,9 @@ def contract_of(vocabulary: Vocabulary, length: int) -> Contract:
 
 
 async def one_run(stage: Stage, contract: Contract, cell: Cell, long: Contract) -> Run:
-    """One session; the stage has one verifier before and after it.
+    """Run one session with one fault. The cluster has a single verifier before and after.
 
-    :param long: what others ask for who keep a verifier busy.
+    :param long: the request that other sessions use to overload the verifier.
     """
     (here,) = stage.verifiers.values()
     run = Run(cell.how, 0)
@@ -130,7 +129,7 @@ async def one_run(stage: Stage, contract: Contract, cell: Cell, long: Contract) 
     except* SessionFailed as group:
         run.failure = str(group.exceptions[0])
     if not blow.over:
-        run.struck, run.failure = time.perf_counter(), run.failure or "nothing happened before the stream was over"
+        run.struck, run.failure = time.perf_counter(), run.failure or "the stream ended before the fault was injected"
     if here.name in stage.verifiers:  # the stream ended too soon
         if len(stage.verifiers) == 1:
             await stage.join()
@@ -139,7 +138,7 @@ async def one_run(stage: Stage, contract: Contract, cell: Cell, long: Contract) 
 
 
 async def _strike(stage: Stage, cell: Cell, blow: Blow, session: Session, long: Contract) -> None:
-    """Have another verifier join, and the session lose its own as soon as there is something to lose."""
+    """Start a second verifier, and inject the fault once the stream is running and its followers have caught up."""
     await blow.begun.wait()
     async with trio.open_nursery() as neighbours:
         if cell.how == "rebalance":
@@ -165,8 +164,9 @@ async def _strike(stage: Stage, cell: Cell, blow: Blow, session: Session, long: 
 
 
 async def _keep_prompt(stage: Stage, contract: Contract) -> None:
-    """Have a session with this prompt come to its end, so that the next one here need not wait until it is read. What a
-    verifier has of one that is broken off is not kept.
+    """Complete a session with this prompt, so that the next run finds it in the prefix cache.
+
+    Verifiers do not cache the prefix of an aborted session.
     """
     short = dataclasses.replace(contract, max_tokens=1)
     async with open_session(stage.node, short, leader=parse_node_id(stage.leader.node)) as session:
@@ -175,7 +175,7 @@ async def _keep_prompt(stage: Stage, contract: Contract) -> None:
 
 
 async def _neighbour(stage: Stage, long: Contract) -> None:
-    """Somebody else has a long text read."""
+    """Run another user's session with a long prompt, as background load."""
     with suppress(SessionFailed):
         async with open_session(stage.node, long, leader=parse_node_id(stage.leader.node), domain=NOBODY) as session:
             async for _ in session:
@@ -184,7 +184,7 @@ async def _neighbour(stage: Stage, long: Contract) -> None:
 
 @dataclass(slots=True)
 class Work:
-    """All runs of the benchmark, shared by the stages."""
+    """The queue of runs, shared by all clusters."""
 
     left: Iterator[tuple[Cell, int]]
     total: int
@@ -195,7 +195,7 @@ class Work:
     done: int = 0
 
     async def take(self, stage: Stage) -> None:
-        """Run what is left, one after another."""
+        """Execute the remaining runs on this cluster, one at a time."""
         for cell, _ in self.left:
             self.progress(f"{cell.how} at {cell.context} tokens, {cell.commit}", self.done, self.total)
             self.runs[cell].append(await one_run(stage, self.asked[cell.context], cell, self.long))
@@ -203,10 +203,10 @@ class Work:
 
 
 async def bench_takeover(args: argparse.Namespace, logs: Path) -> dict[str, Any]:
-    """The whole benchmark. Keys as printed by ``--json``."""
+    """Run the benchmark and return the ``--json`` report."""
     files, vocabulary = locate(args.model), Vocabulary(args.model)
     cells = [Cell(*each) for each in itertools.product(args.how, args.context, args.followers, args.commit)]
-    # One context after another: a verifier that has read a text once goes on from there in the next run.
+    # Group runs by context length, so that a verifier can reuse the cached prompt in the next run.
     order = sorted(itertools.product(cells, range(args.runs)), key=lambda each: (each[0].context, each[1]))
     work = Work(
         left=iter(order),
@@ -238,7 +238,7 @@ async def bench_takeover(args: argparse.Namespace, logs: Path) -> dict[str, Any]
 
 
 def _alone(files: ModelFiles, work: Work) -> dict[int, tuple[int, ...]]:
-    """By context: what the target alone says, as far as any stream went."""
+    """Return the target's output without drafts for each context length, as long as the longest stream."""
     backend = load_target(dataclasses.replace(files, device=""))
     alone: dict[int, tuple[int, ...]] = {}
     for length, contract in work.asked.items():
@@ -248,7 +248,7 @@ def _alone(files: ModelFiles, work: Work) -> dict[int, tuple[int, ...]]:
 
 
 def _computing(files: ModelFiles) -> dict[str, Any]:
-    """Whether the target computes, or only takes as long as a device."""
+    """Describe whether the target really computes or only simulates a device's latency."""
     if not files.device:
         return {"pretended": False}
     device = Device.parse(files.device)
@@ -265,14 +265,14 @@ def _length(run: Run) -> int:
 
 
 def _round(run: Run) -> float | None:
-    """Usual seconds between two blocks, of the last before the blow; those that came together count as one."""
+    """Return the median seconds between the last blocks before the fault. Simultaneous blocks count as one."""
     times = [at for at in run.times if run.struck is not None and at <= run.struck][-BEFORE:]
     gaps = [late - early for early, late in itertools.pairwise(times) if late - early > TOGETHER]
     return statistics.median(gaps) if gaps else None
 
 
 def _row(cell: Cell, runs: list[Run], alone: tuple[int, ...]) -> dict[str, Any]:
-    """Pauses in milliseconds; ``token_ms`` is what a token took before the blow, ``round_ms`` the last rounds."""
+    """Summarize a cell in milliseconds. ``token_ms`` and ``round_ms`` are the pace before the fault."""
     compared = [run.compare(alone[: _length(run)]) for run in runs]
     pauses = [1000 * run.stall for run in runs]
     before = [1000 * (run.struck - run.times[0]) / run.at_token for run in runs if run.struck and run.at_token]
@@ -290,7 +290,7 @@ def _row(cell: Cell, runs: list[Run], alone: tuple[int, ...]) -> dict[str, Any]:
 
 
 def takeover_text(found: dict[str, Any]) -> str:
-    """For people."""
+    """Format the report as text."""
     head = (
         "verifier", "context", "followers", "commit", "pause ms", "quartiles", "worst", "usual round",
         "lost, repeated, changed",
@@ -312,8 +312,8 @@ def takeover_text(found: dict[str, Any]) -> str:
     ]
     device, jobs = found["computing"], found["jobs"]
     pretended = (
-        f"The computing is pretended: {device['forward_ms']:g} ms a forward, {device['row_ms']:g} ms a further row, "
-        f"{device['prompt_position_ms']:g} ms a position of a prompt. All else is real.\n"
+        f"Compute time is simulated: {device['forward_ms']:g} ms per forward pass, {device['row_ms']:g} ms per extra "
+        f"row, {device['prompt_position_ms']:g} ms per prompt token. Everything else is real.\n"
         if device["pretended"]
         else ""
     )

@@ -1,4 +1,4 @@
-"""The processes of ``dsdp bench takeover``: a leader, two more voters, and a verifier that another one joins."""
+"""The test cluster for ``dsdp bench takeover``: a leader, two more voters, and two verifiers that take turns."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ HERE = ("--host", LOOPBACK, "--no-mdns")
 
 @dataclass(slots=True)
 class Stage:
-    """A cluster of real nodes. Between two runs it has one verifier."""
+    """A cluster of real node processes (not a pipeline stage). Between runs it has one verifier."""
 
     node: Node
-    """the client, in this process"""
+    """The client, in this process."""
     children: Nursery
     model: str
     leader: Child
     verifiers: dict[str, Child] = field(default_factory=dict)
     ports: dict[str, int] = field(default_factory=dict)
-    """of verifiers that were here before: others dial them there"""
+    """Ports of earlier verifiers. A restarted verifier reuses its port, since its peers redial there."""
 
     async def join(self) -> Child:
-        """Start the verifier that is away: one that has read nothing. Returns when the leader has a link to it."""
+        """Start the absent verifier with an empty KV cache, and wait until the leader has a link to it."""
         name = next(name for name in VERIFIERS if name not in self.verifiers)
         peers = [option for child in self.children.children for option in ("--peer", child.address)]
         port = ("--port", str(self.ports[name])) if name in self.ports else ()
@@ -51,7 +51,7 @@ class Stage:
         return child
 
     async def part(self, child: Child) -> None:
-        """See a verifier off, whether it has ended already or not."""
+        """Kill a verifier if it is still running, and remove it from the cluster."""
         if child.process.poll() is None:
             child.process.kill()
         await child.process.wait()
@@ -60,7 +60,7 @@ class Stage:
         await self.children.wait_unlinked(self.leader, [child])
 
     async def sessions(self) -> dict[str, dict[str, Any]]:
-        """What the leader says of its sessions, by id in hex; ``at`` is the name of the verifier."""
+        """Return the leader's status of each session, by hex id. ``at`` is the name of its verifier."""
         link = next(link for link in self.node.peers.links.values() if link.up and Role.LEADER in _roles(link.peer))
         said = json.loads(await link.ask_status())
         nodes = {each["link"]: each["node"] for each in said["links"]}

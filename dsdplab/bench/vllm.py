@@ -1,7 +1,7 @@
-"""``dsdp bench vllm``: vLLM with the cluster's drafts beside vLLM alone and with its own prompt lookup.
+"""``dsdp bench vllm``: compare vLLM with DSDP drafts, with its own prompt lookup, and without drafts.
 
-Each way is an engine in a process of its own, and all take turns, prompt by prompt. The draft nodes are processes too,
-linked over TLS.
+Each configuration is an engine in a separate process, and they are interleaved per prompt. The draft nodes are also
+processes, linked over TLS.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import create_identity, init_cluster
 
 WARM_UP = 60.0
-"""Seconds that an engine may need until its drafters are there."""
+"""Seconds to wait for an engine's drafters to connect."""
 
 
 @dataclass(slots=True)
 class DraftNode:
-    """A draft node in a process of its own. After :meth:`kill` it comes back at the same port."""
+    """A draft node in a subprocess. If restarted after :meth:`kill`, it uses the same port."""
 
     config: dict[str, Any]
     process: subprocess.Popen[str] | None = None
@@ -48,7 +48,7 @@ class DraftNode:
         return f"127.0.0.1:{self.config['port']}"
 
     def start(self) -> None:
-        """Returns once it serves."""
+        """Start the process and wait until it is listening."""
         command = [sys.executable, "-m", "reference_nodes.node", "--config", json.dumps(self.config)]
         environment = os.environ | ONE_THREAD
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment)
@@ -56,7 +56,7 @@ class DraftNode:
         self.config["port"] = json.loads(self.process.stdout.readline())["port"]
 
     def kill(self) -> None:
-        """At once, without a word to anybody."""
+        """Kill the process without notifying its peers."""
         assert self.process is not None
         self.process.kill()
         self.process.wait()
@@ -64,7 +64,7 @@ class DraftNode:
 
 @contextmanager
 def draft_nodes(models: Sequence[str], target: str) -> Iterator[tuple[list[DraftNode], dict[str, Any]]]:
-    """Draft nodes of a cluster of their own, and the plugin's options for an engine that joins it."""
+    """Start draft nodes in a new cluster. Yield them, and the plugin options with which an engine joins."""
     with tempfile.TemporaryDirectory(prefix="dsdp-vllm-") as scratch, ExitStack() as stack:
         home = Path(scratch)
         cluster = init_cluster(home / "cluster", "bench")
@@ -81,7 +81,7 @@ def draft_nodes(models: Sequence[str], target: str) -> Iterator[tuple[list[Draft
 
 
 def until_drafted(engine: Engine, prompt: Sequence[int]) -> bool:
-    """Have it answer until a draft was right, or for :data:`WARM_UP` seconds: whether one was."""
+    """Generate until a draft is accepted, for at most :data:`WARM_UP` seconds. Return whether one was."""
     end = time.monotonic() + WARM_UP
     while time.monotonic() < end:
         if engine.say([prompt], max_tokens=64, temperature=0.0, ignore_eos=True)["accepted"]:
@@ -91,7 +91,7 @@ def until_drafted(engine: Engine, prompt: Sequence[int]) -> bool:
 
 @dataclass(slots=True)
 class Way:
-    """One engine at one temperature."""
+    """Results for one engine at one temperature."""
 
     name: str
     temperature: float
@@ -102,7 +102,7 @@ class Way:
     accepted: int = 0
 
     def add(self, said: dict[str, Any]) -> list[int]:
-        """Note an answer; its tokens."""
+        """Record a response and return its tokens."""
         answer: list[int] = said["tokens"][0]
         self.rates.append(len(answer) / said["seconds"])
         self.tokens += len(answer)
@@ -125,14 +125,14 @@ ALONE, LOOKUP, DSDP = "vLLM alone", "vLLM's ngram", "DSDP"
 
 
 def bench_vllm(args: argparse.Namespace, prompts: list[Prompt], logs: Path) -> dict[str, Any]:
-    """The whole benchmark. Keys as printed by ``--json``."""
+    """Run the benchmark and return the ``--json`` report."""
     vocabulary = Vocabulary(args.model)
     path = locate(args.model).path
     assert path is not None
     ids = [vocabulary.encode(prompt) for prompt in prompts]
     models = draft_names(args.drafters, args.model)
     with draft_nodes(["ngram"], args.model) as (_, options):
-        say("what a step costs, with pretended requests")
+        say("timing the plugin with simulated requests")
         steps = bench_steps(path, args.drafts, options, args.requests, args.seed)
     with draft_nodes(models, args.model) as (_, options):
         ways, same = _compare(args, path, ids, options, logs)
@@ -153,7 +153,7 @@ def bench_vllm(args: argparse.Namespace, prompts: list[Prompt], logs: Path) -> d
 def _compare(
     args: argparse.Namespace, path: Path, prompts: list[list[int]], options: dict[str, Any], logs: Path
 ) -> tuple[list[Way], list[bool]]:
-    """Figures of each way, and for each stream with the cluster's drafts whether it is that of vLLM alone."""
+    """Return each configuration's results, and whether each stream with DSDP drafts equals that of vLLM alone."""
     lookup = {"method": "ngram", "num_speculative_tokens": args.drafts, "prompt_lookup_max": 3, "prompt_lookup_min": 2}
     rule = {**options, "coupled": True}
     arguments: dict[str, dict[str, Any]] = {
@@ -198,7 +198,7 @@ def _compare(
 
 
 def vllm_text(report: dict[str, Any]) -> str:
-    """For people."""
+    """Format the report as text."""
     rows = [
         (
             way["way"],

@@ -1,20 +1,20 @@
-"""One vLLM engine in a process of its own, told by JSON lines what to say: for comparing engines side by side.
+"""Run a vLLM engine in a subprocess, controlled by JSON lines, so that engines can be compared side by side.
 
-``python -m dsdplab.bench.vllm_engine JSON`` takes the arguments of ``vllm.LLM``, and for each line on stdin::
+``python -m dsdplab.bench.vllm_engine JSON`` takes the arguments of ``vllm.LLM``. For each request line on stdin::
 
     {"prompts": [[ids], ...], "max_tokens": 96, "temperature": 0.8, "seed": 7, "together": true}
 
-a line on stdout for each step that said something, and one with what was said::
+it writes a progress line to stdout after each step, and then a result line::
 
-    {"said": 12}                                  tokens so far, of all prompts
+    {"said": 12}                                  tokens generated so far, over all prompts
     {"tokens": [[ids], ...], "seconds": 3.2, "steps": 31, "drafted": 120, "accepted": 65, "preempted": 0,
-     "answers": [[0.2, 3.2, 31], ...],            of each: seconds to its first token and to its last, and its steps
-     "paces": [0.2, 0.1, ...]}                    seconds of each step
+     "answers": [[0.2, 3.2, 31], ...],            per prompt: seconds to the first and the last token, and steps
+     "paces": [0.2, 0.1, ...]}                    seconds per step
 
-``"clients": 2`` in place of ``together``: that many ask at a time, the first for prompts 0, 2, 4, ..., each for the
-next one when it has its answer.
+``"clients": 2`` instead of ``together`` simulates that many concurrent clients. The first takes prompts 0, 2, 4, ...,
+and each sends its next prompt when the previous response is complete.
 
-:class:`Engine` is the other end. For vLLM 0.32 on a CPU.
+:class:`Engine` is the parent's handle for the process. Written for vLLM 0.32 on a CPU.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ ENVIRONMENT = {
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
     "OMP_NUM_THREADS": "1",
 }
-"""One process, one thread: what gives the same text twice, and works on two busy cores."""
+"""One process with one thread: this makes the output reproducible, and works on two busy cores."""
 ARGUMENTS = {
     "max_model_len": 1024,
     "max_num_seqs": 8,
@@ -61,7 +61,7 @@ COUNTERS = {
 
 
 def dsdp_arguments(drafts: int, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Of ``vllm.LLM``, for drafts of a cluster; 0 ``drafts``: none, but tokens are chosen as with them."""
+    """Return ``vllm.LLM`` arguments for DSDP drafts. ``drafts=0`` disables drafting but keeps DSDP's sampler."""
     arguments: dict[str, Any] = {"worker_cls": f"{DOOR}.Worker", "additional_config": {"dsdp": dict(options)}}
     arguments["async_scheduling"] = False  # as with any custom_class
     if drafts:
@@ -71,22 +71,22 @@ def dsdp_arguments(drafts: int, options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def need_vllm(command: str) -> None:
-    """Raise UsageError where ``command`` needs vLLM and it is not installed."""
+    """Raise UsageError if vLLM is not installed, naming ``command`` in the message."""
     if find_spec("vllm") is None:
         raise UsageError(f"vLLM is not installed here: run `make vllm`, and then .venv-vllm/bin/{command}")
 
 
 class EngineFailed(NodeError):
-    """vLLM ended before its time."""
+    """The vLLM process exited unexpectedly."""
 
     code = "engine-failed"
 
 
 class Engine:
-    """A running one. Use it in a ``with`` block."""
+    """A vLLM subprocess. Use it as a context manager."""
 
     def __init__(self, log: Path, arguments: Mapping[str, Any]) -> None:
-        """Returns at once; :meth:`wait` until it is there."""
+        """Start the process and return immediately. Call :meth:`wait` before sending requests."""
         command = [sys.executable, "-m", "dsdplab.bench.vllm_engine", json.dumps(ARGUMENTS | dict(arguments))]
         self.log = log
         with log.open("ab") as file:
@@ -112,14 +112,14 @@ class Engine:
             self.process.wait()
 
     def wait(self) -> Engine:
-        """Until it can be asked. Raises :class:`EngineFailed`."""
+        """Block until the engine is ready. Raises :class:`EngineFailed`."""
         self._line()
         return self
 
     def say(
         self, prompts: Sequence[Sequence[int]], hear: Callable[[int], None] = lambda said: None, **terms: Any
     ) -> dict[str, Any]:
-        """Its last line. ``hear`` gets how many tokens there are, after each step. Raises :class:`EngineFailed`."""
+        """Generate and return the result line. ``hear`` gets the token count after each step. Raises EngineFailed."""
         assert self.process.stdin is not None
         self.process.stdin.write(json.dumps({"prompts": [list(prompt) for prompt in prompts], **terms}) + "\n")
         self.process.stdin.flush()
@@ -132,13 +132,13 @@ class Engine:
         line = self.process.stdout.readline()
         if not line:
             end = "\n".join(self.log.read_text(errors="replace").splitlines()[-12:])
-            raise EngineFailed(f"vLLM ended. The end of its log ({self.log}):\n{end}")
+            raise EngineFailed(f"vLLM exited. The end of its log ({self.log}):\n{end}")
         found: dict[str, Any] = json.loads(line)
         return found
 
 
 def main() -> None:
-    # vLLM logs to stdout, and so may whatever it loads: the way back to the parent is a file of its own.
+    # vLLM and the libraries it loads log to stdout, so replies to the parent use a separate file descriptor.
     answers = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)
     from vllm import LLM, SamplingParams
@@ -173,9 +173,9 @@ def serve(
     clients: int,
     hear: Callable[[int], None] = lambda said: None,
 ) -> dict[str, Any]:
-    """Have vLLM's ``engine`` answer all ``prompts``, which have names, ``clients`` of them at a time.
+    """Run ``prompts``, keyed by request id, through vLLM's ``engine``, ``clients`` at a time.
 
-    Returns what a line says of it, but for the engine's own counters.
+    Returns the fields of the result line, except for the engine's own counters.
     """
     names = list(prompts)
     tokens: dict[str, list[int]] = {}

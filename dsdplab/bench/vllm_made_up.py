@@ -1,4 +1,4 @@
-"""The plugin's proposer for vLLM 0.32, which also makes drafts up: how long does a step with so many of them take?"""
+"""A variant of the vLLM 0.32 plugin's proposer with synthetic drafts, for timing steps by number of drafts."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import numpy as np
 from reference_nodes.vllm import custom_class
 
 MADE_UP = "made_up"
-"""In ``extra_args`` of a request's sampling parameters: how many drafts each row of the batch gets."""
+"""Key in a request's ``extra_args``: the number of synthetic drafts for each row of the batch."""
 
 
 class Proposer(custom_class.Proposer):
-    """Drafts of the cluster, but for requests that ask for others."""
+    """Proposes the cluster's drafts, except for requests that ask for synthetic ones."""
 
     def propose(
         self,
@@ -22,7 +22,7 @@ class Proposer(custom_class.Proposer):
         token_ids_cpu: np.ndarray,
         slot_mappings: Any = None,
     ) -> list[list[int]]:
-        """As the plugin's. Made-up drafts say the last token again, which is wrong as a rule."""
+        """Propose like the plugin. Synthetic drafts repeat the last token, so they are usually rejected."""
         drafts = super().propose(sampled_token_ids, num_tokens_no_spec, token_ids_cpu, slot_mappings)
         for row, (name, said) in enumerate(zip(self.runner.input_batch.req_ids, sampled_token_ids)):
             counts = (self.runner.requests[name].sampling_params.extra_args or {}).get(MADE_UP)

@@ -1,4 +1,4 @@
-"""Steps of a running vLLM for a profile, as :mod:`dsdplab.profile` has them of our own engines."""
+"""Time the steps of a running vLLM, as :mod:`dsdplab.profile` does for DSDP's engines."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from dsdplab.profile.load import CONTEXT, ROWS
 from dsdplab.profile.steps import shares, tiled
 
 STEPS = 6
-"""Of which one sample is the mean: an answer takes the sum of its steps, the slow ones too."""
+"""Steps averaged into one sample. It is a mean because slow steps also count toward a response's time."""
 BUSY_TOKENS = 32
 UNSEEN = {"dsdp_max_drafters": 0}
-"""``extra_args`` of a request that no draft node hears of."""
+"""``extra_args`` that hide a request from draft nodes."""
 
 
 @dataclass(slots=True)
 class EngineStepper:
-    """Steps with made-up drafts (:mod:`dsdplab.bench.vllm_made_up`): they cost what right ones do.
+    """Times steps with synthetic drafts (:mod:`dsdplab.bench.vllm_made_up`), which cost the same as correct ones.
 
-    :param text: ids that prompts are made of.
+    :param text: token ids to build prompts from.
     """
 
     engine: Engine
@@ -32,18 +32,18 @@ class EngineStepper:
     role: str = "verifier"
 
     def step(self, rows: int, sessions: int, context: int) -> float:
-        """Seconds of a step for ``sessions`` requests with ``rows`` rows in all. Raises EngineFailed."""
+        """Return seconds per step for ``sessions`` requests with ``rows`` rows in total. Raises EngineFailed."""
         drafts = shares(rows - sessions, sessions)
         return statistics.fmean(self.paces(STEPS + 1, [context] * sessions, drafts)[1:])
 
     def prefill(self, positions: int, context: int) -> float:
-        """Seconds by which ``positions`` of a prompt after ``context`` others make a step longer. Raises as above."""
+        """Return the seconds that prefilling ``positions`` tokens after ``context`` adds. Raises EngineFailed."""
         before = self.prefill(context, 0) if context else 0.0
-        first, *others = self.paces(STEPS, [context + positions + 1], [0])  # any step has the last row
+        first, *others = self.paces(STEPS, [context + positions + 1], [0])  # every step computes the last row
         return max(first - statistics.fmean(others) - before, 0.0)
 
     def paces(self, tokens: int, prompts: Sequence[int], drafts: Sequence[int]) -> list[float]:
-        """Seconds of each step for prompts of these lengths. The first one reads them."""
+        """Return the seconds of each step for prompts of these lengths. The first step is the prefill."""
         asked: dict[str, Any] = {"max_tokens": tokens, "temperature": 0.0, "ignore_eos": True}
         asked["extra_args"] = {**UNSEEN, "made_up": list(drafts)}
         found: list[float] = self.engine.say([tiled(self.text, length) for length in prompts], **asked)["paces"]
@@ -51,7 +51,7 @@ class EngineStepper:
 
 
 class BusyEngine:
-    """The same engine as what computes beside another model, on and off."""
+    """Runs the engine as background load while another model is being profiled."""
 
     def __init__(self, stepper: EngineStepper) -> None:
         self.model = stepper.model
@@ -60,7 +60,7 @@ class BusyEngine:
         self._thread: Thread | None = None
 
     def switch(self, on: bool) -> None:
-        """Let it compute, or stand still; returns when it does."""
+        """Start or stop the background load. Stopping waits for the current request to finish."""
         if self._thread is not None:
             self._on.clear()
             self._thread.join()

@@ -1,7 +1,7 @@
-"""What a step of the engine waits for the plugin, with many pretended requests and a real node and drafter behind it.
+"""Measure how long an engine step waits for the plugin, with many simulated requests and a real node and drafter.
 
-The pretended target says tokens that repeat, which the drafter ``ngram`` finds, and takes :data:`FORWARD` seconds for
-each step, as a real one of some size would.
+The simulated target generates repeating tokens, which the ``ngram`` drafter can predict. Each step takes
+:data:`FORWARD` seconds, like a real model of moderate size.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from dsdplab.bench.spread import spread
 FORWARD = 0.03
 STEPS = 120
 WARM = 40
-"""Steps that do not count: drafters read the prompts, and code is loaded."""
+"""Warm-up steps, excluded from the result: drafters are still prefilling, and code is being loaded."""
 WORK = bytes(1 << 18)
-"""What a pretended forward digests at a time."""
+"""Data that a simulated forward pass hashes per iteration."""
 PERIOD = 24
-"""Tokens after which a pretended stream repeats itself."""
+"""Tokens after which a simulated stream repeats."""
 PROMPT = 2 * PERIOD
 
 
 class Pretended:
-    """An engine's requests, as vLLM 0.32 shows them to the plugin."""
+    """Simulated requests, in the form in which vLLM 0.32 passes them to the plugin."""
 
     def __init__(self, proposer: Any, requests: int, seed: int, max_context: int) -> None:
         draw = random.Random(seed)
@@ -45,7 +45,7 @@ class Pretended:
         proposer.runner = SimpleNamespace(requests=states, input_batch=SimpleNamespace(req_ids=self.names))
 
     def step(self) -> float:
-        """One step of all requests; seconds that the engine waited for the plugin."""
+        """Run one step of all requests, and return the seconds spent waiting for the plugin."""
         said = []
         for row, drafts in enumerate(self.drafts):
             end = int(self.ends[row])
@@ -60,14 +60,15 @@ class Pretended:
         return time.perf_counter() - begin
 
     def end(self) -> None:
-        """All requests are over."""
+        """Finish all requests."""
         self.proposer.runner.requests = {}
         self.proposer.propose([], self.ends[:0], self.truth[:0])
 
 
 def _forward(seconds: float) -> None:
-    """Keep this core at work and the interpreter free, as an engine's forward does: after a sleep, a step would begin
-    with a core that has to wake up.
+    """Keep this core busy with the GIL released, like a real forward pass.
+
+    Sleeping instead would add the core's wake-up latency to the next step.
     """
     until = time.perf_counter() + seconds
     while time.perf_counter() < until:
@@ -84,7 +85,7 @@ def _state(prompt: list[int]) -> SimpleNamespace:
 def bench_steps(
     tokenizer: Path, drafts: int, options: Mapping[str, Any], loads: Sequence[int], seed: int
 ) -> dict[str, Any]:
-    """Milliseconds by number of requests: median and quartiles, and tokens accepted for each request and step."""
+    """Return the wait in milliseconds (median and quartiles) and the accepted tokens per step, by request count."""
     from reference_nodes.vllm.custom_class import Proposer
 
     max_context = PROMPT + (STEPS + WARM) * (drafts + 1) + 1

@@ -191,14 +191,14 @@ async def bench_wire(count: int, repeat: int) -> dict[str, Any]:
         usual, full = AGREEMENTS
         moved: dict[str, dict[float, float]] = {kind: {} for kind in kinds}
         with ExitStack() as peers:
-            say("starting the drafters' ends")
+            say("starting the drafter side of each link")
             ports = {kind: peers.enter_context(site.peer(kind, usual)) for kind in kinds}
             for kind in kinds:
                 say(f"counting the bytes of {TITLES[kind]}")
                 moved[kind][usual] = await count_bytes(site, kind, ports[kind], usual, counted)
                 with site.peer(kind, full) as port:
                     moved[kind][full] = await count_bytes(site, kind, port, full, counted)
-            say(f"timing {repeat} x {count} rounds of each, in turn")
+            say(f"timing {repeat} x {count} rounds of each, interleaved")
             times = await time_rounds(site, ports, usual, count, repeat)
         played = {agreement: rounds(site.total + 1, agreement)[1 : 1 + counted] for agreement in AGREEMENTS}
         sizes = echo_sizes(rounds(site.total, AGREEMENTS[0]))

@@ -58,7 +58,7 @@ class Pipe:
         await self.flush()
         for event in events:
             if isinstance(event, LinkDown):
-                raise WireBroken(f"the link ended: {event.reason}")
+                raise WireBroken(f"the link closed: {event.reason}")
         return events
 
     async def up(self) -> None:
@@ -143,11 +143,11 @@ class Leader:
     async def _propose(self) -> None:
         propose = await self._pipe.receive(Propose)
         if (propose.position, propose.base) != (self._chain.position, self._chain.short):
-            raise WireBroken(f"a proposal for another prefix, at {propose.position}")
+            raise WireBroken(f"proposal for the wrong prefix at position {propose.position}")
         # In place of a verifier: both ends worked out beforehand what it would say to this chain.
         self._item = next(self._rounds)
         if propose.tokens != self._item.chain:
-            raise WireBroken(f"another chain than expected at {propose.position}")
+            raise WireBroken(f"unexpected draft chain at position {propose.position}")
         self._numbered += len(propose.tokens)
 
 

@@ -141,5 +141,5 @@ class EchoClient:
             while got < self._answer:
                 data = await self._stream.receive_some(1 << 16)
                 if not data:
-                    raise EOFError("the echo server has gone")
+                    raise EOFError("the echo server closed the connection")
                 got += len(data)

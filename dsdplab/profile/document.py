@@ -139,7 +139,7 @@ def profile_of(found: Any, where: str = "profile") -> Profile:
         raise ProfileError(f"{where}: expected one JSON object, found {type(found).__name__}")
     if found.get("v") != VERSION:
         raise ProfileError(
-            f"{where}: v is {found.get('v')!r}, this program reads {VERSION}; write it anew with `dsdp profile`"
+            f"{where}: v is {found.get('v')!r}, this program reads {VERSION}; regenerate it with `dsdp profile`"
         )
     if found.get("role") not in ROLES:
         raise ProfileError(f"{where}: role is {found.get('role')!r}; expected one of {', '.join(ROLES)}")
@@ -165,7 +165,7 @@ def profile_of(found: Any, where: str = "profile") -> Profile:
 def _steps(found: Mapping[str, Any], key: str, where: str, needed: bool = False) -> list[Step]:
     rows = _list(found, key, where)
     if needed and not rows:
-        raise ProfileError(f"{where}: {key} is empty; without a measured step nothing can be said")
+        raise ProfileError(f"{where}: {key} is empty; at least one measured step is needed")
     steps = []
     for index, row in enumerate(rows):
         at = f"{where}: {key}[{index}]"
@@ -201,7 +201,7 @@ def _counts(row: Any, names: Sequence[str], at: str) -> list[int]:
     for name in names:
         value = row.get(name)
         if not isinstance(value, int) or isinstance(value, bool) or value < 0:
-            raise ProfileError(f"{at}: {name} is {value!r}; expected a whole number from 0 on")
+            raise ProfileError(f"{at}: {name} is {value!r}; expected a non-negative integer")
         values.append(value)
     return values
 

@@ -28,11 +28,11 @@ class Grid:
         for name in ("rows", "sessions", "contexts", "positions"):
             values = getattr(self, name)
             if any(value < 1 for value in values) or list(values) != sorted(set(values)):
-                raise GridError(f"{name} {', '.join(map(str, values))}: give ascending numbers from 1 on, each once")
+                raise GridError(f"{name} {', '.join(map(str, values))}: expected distinct ascending numbers above 0")
         if min(self.contexts, default=0) < 2:
-            raise GridError("a context of less than two tokens is no prefix that a session could have")
+            raise GridError("a context must have at least two tokens")
         if not self.steps:
-            raise GridError("no cell is left: at least one number of rows must reach the least number of sessions")
+            raise GridError("the grid is empty: the largest row count must be at least the smallest session count")
 
     @property
     def steps(self) -> tuple[tuple[int, int, int], ...]:

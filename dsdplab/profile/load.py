@@ -58,7 +58,7 @@ class Neighbour:
         if self._process.stdout.readline().strip() != word:
             self.close()
             code = self._process.returncode
-            raise ProfileError(f"the process that was to compute {self.model} beside ended (exit code {code})")
+            raise ProfileError(f"the background process for {self.model} exited (exit code {code})")
 
     def close(self) -> None:
         if self._process.poll() is None:

@@ -197,7 +197,7 @@ def _alike(before: Job, after: Job, sessions: int) -> bool:
 def _between(pairs: Sequence[tuple[Job, Job]], what: str) -> float:
     """Seconds from the end of a job to the beginning of the next, and of the event loop within that: a trimmed mean."""
     if len(pairs) < LEAST:
-        raise ProfileError(f"{len(pairs)} {what} to look at, {LEAST} are needed; is the machine too busy?")
+        raise ProfileError(f"only {len(pairs)} {what} were measured, {LEAST} are needed; is the machine too busy?")
     found = sorted(after.begin - before.end + after.loop_s for before, after in pairs)
     off = int(TRIMMED * len(found))
     return statistics.fmean(found[off : len(found) - off])

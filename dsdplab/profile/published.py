@@ -1,7 +1,7 @@
-"""Accepted lengths as SpecDecode-Bench publishes them, read as records of streams.
+"""Convert SpecDecode-Bench's published accepted lengths to acceptance records.
 
-Each of its lines has a prompt and an answer, and for every position of the answer how many tokens a round that begins
-there brings, the target's own included: 1 says that the first draft is wrong. That does not depend on any window.
+Each line has a prompt, a response, and for every response position the number of tokens that a round starting there
+yields. This includes the target's own token, so 1 means that the first draft is wrong. It is independent of the window.
 """
 
 from __future__ import annotations
@@ -11,29 +11,29 @@ from math import log2
 from typing import Any
 
 METHODS = {"eagle": "acc_eagle", "ngram": "acc_ngram"}
-"""Field of the accepted lengths, by drafter."""
+"""The field that holds the accepted lengths, by drafter."""
 ABSENT = 255
 
 
 def is_published(item: object) -> bool:
-    """Whether a line of a file is of this kind."""
+    """Return whether a parsed line is in SpecDecode-Bench's format."""
     return isinstance(item, Mapping) and "generated_token_ids" in item
 
 
 def streams_of(item: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Fields of a record for each drafter of a line. Raises ValueError."""
+    """Return one record's fields for each drafter in a line. Raises ValueError."""
     prompt, answer = item.get("prompt_token_ids"), item["generated_token_ids"]
     if not isinstance(prompt, list) or not isinstance(answer, list) or not prompt:
-        raise ValueError("prompt_token_ids and generated_token_ids are lists of ids")
+        raise ValueError("prompt_token_ids and generated_token_ids must be lists of ids")
     out = []
     for name, key in METHODS.items():
         lengths = item[key].get("acc_len") if isinstance(item.get(key), dict) else None
         if lengths is None:
             continue
         if not isinstance(lengths, list) or not lengths or not all(type(each) is int and each > 0 for each in lengths):
-            raise ValueError(f"{key}.acc_len is a list of accepted lengths, each at least 1")
+            raise ValueError(f"{key}.acc_len must be a list of accepted lengths, each at least 1")
         right = sum([each > 1 for each in lengths])
-        # It has no scores: each draft is as likely as those of its answer are in the mean.
+        # The data has no scores, so every draft gets the mean acceptance rate of its response.
         score = min(255, round(-16 * log2(max(right, 0.5) / len(lengths))))
         out.append(
             {

@@ -142,7 +142,7 @@ def read_records(path: Path) -> list[StreamRecord]:
             try:
                 found = textfiles.from_json(line)
             except ValueError as error:
-                raise RecordError(f"{path}, line {number}: is no JSON: {error}") from error
+                raise RecordError(f"{path}, line {number}: invalid JSON: {error}") from error
             where = f"{path}, line {number}"
             try:
                 streams = published.streams_of(found) if published.is_published(found) else [found]
@@ -150,7 +150,7 @@ def read_records(path: Path) -> list[StreamRecord]:
                 raise RecordError(f"{where}: {error}") from error
             records += [record_of(stream, where) for stream in streams]
     if not records:
-        raise RecordError(f"{path} holds no streams. `dsdp record` writes one a line")
+        raise RecordError(f"{path} holds no streams. `dsdp record` writes one per line")
     return records
 
 
@@ -158,7 +158,7 @@ def record_of(found: Any, where: str) -> StreamRecord:
     """From JSON. Raises :class:`RecordError`."""
     if not isinstance(found, dict) or found.get("v") != VERSION:
         version = found.get("v") if isinstance(found, dict) else found
-        raise RecordError(f"{where}: v is {version!r}, this program reads {VERSION}; write it anew with `dsdp record`")
+        raise RecordError(f"{where}: v is {version!r}, this program reads {VERSION}; regenerate it with `dsdp record`")
     ranks, scores = found.get("ranks"), found.get("scores")
     if not _bytes(ranks) or not ranks:
         raise RecordError(f"{where}: ranks must be a list of numbers from 0 to 255, one for each token, and not empty")
@@ -169,10 +169,10 @@ def record_of(found: Any, where: str) -> StreamRecord:
             raise RecordError(f"{where}: ranks[{index}] is {rank}, but there are {len(choices)} scores")
     prompt, width, temperature = found.get("prompt_tokens"), found.get("width"), found.get("temperature")
     if not _count(prompt) or not _count(width):
-        text = f"prompt_tokens and width must be whole numbers from 1 on, not {prompt!r}, {width!r}"
+        text = f"prompt_tokens and width must be positive integers, not {prompt!r}, {width!r}"
         raise RecordError(f"{where}: {text}")
     if not isinstance(temperature, int | float) or temperature < 0:
-        raise RecordError(f"{where}: temperature is {temperature!r}; expected a number from 0 on")
+        raise RecordError(f"{where}: temperature is {temperature!r}; expected a non-negative number")
     if found.get("tokens") != len(ranks):
         raise RecordError(f"{where}: tokens is {found.get('tokens')!r}, but there are {len(ranks)} ranks")
     return StreamRecord(

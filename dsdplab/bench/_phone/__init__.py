@@ -1,12 +1,12 @@
-"""``dsdp bench phone``: how fast a browser's tab drafts, and what that brings to a slow target.
+"""``dsdp bench phone``: how fast a browser tab drafts, and how much that speeds up a slow target.
 
 ::
 
-    steps       a draft token and a prompt token in the tab, beside the native engine
-    live        the real tab as the guest of a real node: is the text the target's own?
-    recording   the target once: its answers, and the times of its forwards
-    replay      those answers many times on the simulated clock, on the models of `stand_ins`
-    report      the figures, for programs and for people
+    steps       times draft tokens and prompt tokens in the tab and in the native engine
+    live        connects the real tab to a real node as a guest, and checks that the output is unchanged
+    recording   runs the target once, recording its responses and forward pass times
+    replay      replays those responses on the simulated clock, with the stub models of `stand_ins`
+    report      formats the results as JSON and as text
 """
 
 from __future__ import annotations
@@ -36,23 +36,23 @@ from reference_nodes.runtime.offers import load_drafter
 from reference_nodes.text.vocabulary import Vocabulary
 
 LIVE_TOKENS, TEMPERATURE, SEED = 32, 0.7, 1
-"""The real tab drafts so much of an answer to the first question, greedy and sampled."""
+"""Settings for the live check, in which the real tab drafts for the first prompt, once greedy and once sampled."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What to measure."""
+    """Benchmark settings."""
 
     model: str
     draft_model: str
     prompts: Sequence[Prompt]
     max_tokens: int
     rtts: Sequence[float]
-    """milliseconds"""
+    """Round-trip times in milliseconds."""
 
 
 def bench_phone(plan: Plan, chromium: str, progress: Report) -> dict[str, Any]:
-    """Keys as printed by ``--json``. Raises UsageError, ModelError, BackendError, StageError.
+    """Run the benchmark and return the ``--json`` report. Raises UsageError, ModelError, BackendError, StageError.
 
     :param chromium: the browser's path.
     """
@@ -61,7 +61,7 @@ def bench_phone(plan: Plan, chromium: str, progress: Report) -> dict[str, Any]:
     _check(plan, image, asked)
     tokens = min(LIVE_TOKENS, plan.max_tokens)
     live = [contracts(vocabulary, plan.prompts[:1], tokens, heat, SEED)[0] for heat in (0.0, TEMPERATURE)]
-    # As its own drafter a model has the short head that a tab has.
+    # A model that is loaded as its own drafter gets the same truncated output head as in a tab.
     drafted_for = plan.draft_model if locate(plan.draft_model).dense else plan.model
     native = Native(load_drafter(_in_four_bits(plan.draft_model), drafted_for, compute=ONE_THREAD).backend)
     with open_tab(chromium, image) as tab:
@@ -70,7 +70,7 @@ def bench_phone(plan: Plan, chromium: str, progress: Report) -> dict[str, Any]:
         progress("the target alone", 0, 1)
         alone = [decode_alone(target.backend, contract).tokens for contract in live]
         recording = record(target, asked, progress)
-        # Replays ask for the same guesses again and again.
+        # Replays request the same candidates many times.
         engines = Engine(cache(tab.guess), times[tab.kinds[0]]), Engine(cache(native.guess), times[NATIVE])
         told = replay_all(recording, *engines, plan.rtts, progress)
     return {
@@ -87,17 +87,17 @@ def bench_phone(plan: Plan, chromium: str, progress: Report) -> dict[str, Any]:
 def _check(plan: Plan, image: Image, asked: Sequence[Contract]) -> None:
     if image.manifest["vocabulary"]["digest"] != asked[0].vocabulary_digest.hex():
         raise UsageError(
-            f"{plan.draft_model} has another vocabulary than {plan.model}, and a tab does not translate; "
-            "name a small model of the target's family with --draft-model"
+            f"{plan.draft_model} and {plan.model} have different vocabularies, and a tab cannot translate tokens; "
+            "pass a small model of the target's family to --draft-model"
         )
     needed = max(POSITIONS, *(len(contract.prompt) + contract.max_tokens for contract in asked))
     if needed > image.manifest["positions"]:
         raise UsageError(
             f"a tab holds {image.manifest['positions']} positions of {plan.draft_model}, and this run needs {needed}; "
-            "ask shorter questions, or lower --max-tokens"
+            "use shorter prompts, or lower --max-tokens"
         )
 
 
 def _in_four_bits(name: str) -> str:
-    """A tab has every model in four bits, and so must the engine that it is compared with."""
+    """Return the name of the 4-bit variant. A tab always runs 4-bit weights, so the native baseline must too."""
     return name.removesuffix(Q4) + Q4 if locate(name).kind == "llama" else name

@@ -1,4 +1,4 @@
-"""The real tab drafts for a real node, as its guest over a WebSocket."""
+"""Connect the real browser tab to a real node over a WebSocket, and let it draft as a guest."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from reference_nodes.text.figures import Generation
 from reference_nodes.trust import create_identity, init_cluster
 
 LEADER = LeaderConfig(never_slower=False, window_policy=partial(Sized, size=4, patience=0.5))
-"""It waits for drafts whether they pay or not, so that they are put to the test with any target on any machine."""
+"""The leader waits for drafts even when they do not help, so that they are exercised with any target and machine."""
 
 
 async def draft_live(
     tab: Tab, model: str, contracts: Sequence[Contract], progress: Report
 ) -> tuple[list[Generation], LoadedTarget]:
-    """The answer to each contract, and the node's target, which is slow to load.
+    """Return the response to each contract, and the node's target for reuse, since it is slow to load.
 
-    Raises StageError where the tab gets no link, and what a node raises.
+    Raises StageError if the tab cannot connect. Errors from the node propagate.
     """
     key, answers = secrets.token_hex(16), []
     progress("loading the target", 0, 1)
@@ -45,7 +45,7 @@ async def draft_live(
             assert node.address is not None
             node.guests.welcome(guest_id(key))
             if fault := await trio.to_thread.run_sync(tab.join, node.address, key):
-                raise StageError(f"the tab got no link: {fault}")
+                raise StageError(f"the tab could not connect: {fault}")
             for number, contract in enumerate(contracts):
                 progress("the real tab", number, len(contracts))
                 answers.append(Generation())

@@ -1,4 +1,4 @@
-"""What people ask a phone. Arithmetic and code, which other benchmarks ask, are easier to draft."""
+"""Everyday prompts, as typed on a phone. The arithmetic and code prompts of other benchmarks are easier to draft."""
 
 from __future__ import annotations
 
@@ -30,4 +30,4 @@ EVERYDAY = (
     ),
     Prompt("Write a letter to my manager in which I ask for a week off in June.", kind="letter"),
 )
-"""The classes take turns, so that a short run has all of them."""
+"""The classes are interleaved, so that a short run covers them all."""

@@ -1,4 +1,4 @@
-"""The target once, for many replays: what it says, and what its forwards take."""
+"""Run the target once and record its responses and forward pass times, for use in many replays."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from dsdproto.wire.messages import Contract, ModelOffer
 from reference_nodes.runtime.offers import LoadedTarget
 
 GRID = Grid(rows=(1, 2, 3, 4, 6, 8, 16), sessions=(1,), contexts=(64,), positions=(32,), repeat=5)
-"""Few cells: on a slow processor a large target needs half a second for the smallest."""
+"""The grid is small because a large target needs half a second for even the smallest cell on a slow CPU."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recording:
-    """A target as far as replays need it."""
+    """Everything that a replay needs to know about a target."""
 
     files: ModelFiles
     offer: ModelOffer
     contracts: Sequence[Contract]
     answers: Sequence[tuple[int, ...]]
     forwards: Profile
-    """processor time of one thread"""
+    """Forward pass times, as single-thread CPU time."""
 
 
 def record(target: LoadedTarget, contracts: Sequence[Contract], progress: Report) -> Recording:
-    """Answer greedy contracts without drafts, and time forwards. Raises BackendError."""
+    """Decode greedy contracts without drafts, and time forward passes. Raises BackendError."""
     answers = decode_side_by_side(target.backend, contracts, progress)
     text = [token for contract, answer in zip(contracts, answers) for token in (*contract.prompt, *answer)]
     stepper = VerifyStepper(target.executor, target.offer.name, text, contracts[0].sampling, clock=time.thread_time)

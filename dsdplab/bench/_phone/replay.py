@@ -1,4 +1,4 @@
-"""A server and its guest on the simulated clock, with the role machines and settings of real nodes."""
+"""Simulate a server and its guest tab, using the role state machines and settings of real nodes."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ GUEST = node_id(f"{TAB}-0")
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """Who drafts."""
+    """The drafters present in one replay."""
 
     rtt_ms: float | None = None
-    """between server and tab; None: there is no tab"""
+    """Round-trip time between server and tab, or None for no tab."""
     native: bool = False
-    """the server has a drafter of its own, on a spare core"""
+    """Whether the server has a local drafter on a spare core."""
 
 
 def replay_all(
     recording: Recording, tab: Engine, native: Engine, rtts: Sequence[float], progress: Report
 ) -> dict[Setting, list[Told]]:
-    """Every recorded question in every setting. Machines stay up from one answer to the next. Raises StageError."""
+    """Replay every recorded prompt in every setting. Nodes keep their state between prompts. Raises StageError."""
     first, offer = recording.contracts[0], recording.offer
     prompts = [contract.prompt for contract in recording.contracts]
     asked = Asked((offer.vocabulary_size, offer.vocabulary_digest), first.stop_tokens, prompts)
@@ -46,7 +46,7 @@ def replay_all(
     engines = {TAB: tab, NATIVE: native}
     stages = {each: Stage(_scenario(each), StandIns(recording, engines), asked, _WithGuest) for each in settings}
     told: dict[Setting, list[Told]] = {setting: [] for setting in settings}
-    # Question by question, since the engines that guess keep the KV cache of one text.
+    # Prompts are the outer loop, because the draft engines keep the KV cache of only one sequence.
     for number in range(len(prompts)):
         progress("replays", number, len(prompts))
         for setting, stage in stages.items():
@@ -57,7 +57,7 @@ def replay_all(
 def _scenario(setting: Setting) -> Scenario:
     nodes = Nodes()
     devices = {TARGET: nodes.verifier, NATIVE: nodes.drafter, TAB: nodes.drafter}
-    # A guest asks over HTTP, so the session's client is the server's own.
+    # A guest sends requests over HTTP, so the session's client runs on the server.
     server = {"name": SERVER, "count": 1, "roles": ["client", "leader", "verifier"], "device": TARGET}
     if setting.native:
         server |= {"roles": ["client", "leader", "verifier", "drafter"], "drafter_device": NATIVE, "slots": 2}
@@ -89,7 +89,7 @@ class _GuestsClients(Clients):
 
 
 class _WithGuest(AsNodes):
-    """The tab is a guest."""
+    """A simulated deployment in which the tab connects as a guest."""
 
     def _node(self, name: str, machine: NodeMachine, **what: Any) -> PlanNode:
         return _Server(name, machine, **what)
@@ -99,6 +99,6 @@ class _WithGuest(AsNodes):
             return _GuestsClients()
         if role is Role.DRAFTER:
             config = DrafterConfig(self._offer(role, group))
-            # A tab drafts as the reference does with one node a forward.
+            # A tab drafts like the reference drafter with one tree node per forward pass.
             return Drafter(replace(config, expansions=1) if group.name == TAB else config)
         return super()._role(role, machine, group, name)

@@ -1,4 +1,4 @@
-"""The figures of ``dsdp bench phone``: as ``--json`` prints them, and for people."""
+"""Build the ``--json`` report of ``dsdp bench phone``, and format it as text."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from reference_nodes.cli.output import table
 from reference_nodes.text.figures import Generation
 
 SIMULATED = (
-    "Speed-ups are simulated. The role machines of real nodes run on a simulated clock, which moves by the measured "
-    "times of the target's forwards and of the drafters' tokens. Texts and guesses are those of the real models. The "
+    "Speedups are simulated. The state machines of real nodes run on a simulated clock, which advances by the measured "
+    "times of target forward passes and draft tokens. Outputs and drafts come from the real models. The "
     "tab is Chromium on this machine, not a phone. Links have no jitter. The "
-    "server's own drafter has a core to itself, and takes nothing from the target."
+    "server's local drafter has a dedicated core, and does not slow down the target."
 )
 
 Replays = Mapping[Setting, Sequence[Told]]
 
 
 def of_steps(times: Mapping[str, Times], kind: str, image: Image) -> dict[str, Any]:
-    """Ratios are taken turn by turn. ``kind``: of the module that the page takes in this browser."""
+    """Summarize token times, with ratios per repetition. ``kind`` is the WebAssembly module that the web UI picks."""
     native = times[NATIVE]
     engines: dict[str, dict[str, Any]] = {}
     for name, own in times.items():
@@ -48,14 +48,14 @@ def of_steps(times: Mapping[str, Times], kind: str, image: Image) -> dict[str, A
 
 
 def of_replays(told: Replays, rtts: Sequence[float], kinds: Sequence[str]) -> dict[str, Any]:
-    """``kinds``: classes of the questions. Raises UsageError where no answer is long enough to have a speed."""
+    """Summarize the replays. ``kinds`` are the prompt classes. Raises UsageError if no response can be timed."""
     alone, own = told[Setting()], told[Setting(native=True)]
     apart = {f"{rtt:g}": _cell(told[Setting(rtt)], alone, kinds) for rtt in rtts}
     beside = {f"{rtt:g}": _cell(told[Setting(rtt, native=True)], own, kinds) for rtt in rtts}
     return {
         "speedup_apart": {rtt: cell["speedup"]["median"] for rtt, cell in apart.items()},
         "tokens_per_round": {rtt: cell["tokens_per_round"] for rtt, cell in apart.items()},
-        # A median would hide a loss that only some of the answers have.
+        # A median would hide a slowdown that affects only some responses.
         "speed_beside_own_drafter": {rtt: cell["speedup_overall"] for rtt, cell in beside.items()},
         "simulated": SIMULATED,
         "replays": {
@@ -68,11 +68,11 @@ def of_replays(told: Replays, rtts: Sequence[float], kinds: Sequence[str]) -> di
 
 
 def _cell(answers: Sequence[Told], without: Sequence[Told], kinds: Sequence[str]) -> dict[str, Any]:
-    """Speed while decoding, over that of the same answers ``without`` somebody."""
-    # An answer that came in one piece has no time between its tokens.
+    """Return decoding speed relative to the baseline ``without``: the same responses with one drafter fewer."""
+    # A response that arrived in one block has no inter-token time.
     timed = [at for at in range(len(kinds)) if answers[at].seconds_per_token and without[at].seconds_per_token]
     if not timed:
-        raise UsageError("each answer came in one piece, and so has no speed; ask for longer ones")
+        raise UsageError("every response arrived in one block, so its speed cannot be measured; request longer ones")
     mine, other = ([each[at].seconds_per_token for at in timed] for each in (answers, without))
     ratios, lengths = _over(other, mine), [len(answers[at].tokens) for at in timed]
     return {
@@ -93,7 +93,7 @@ def of_texts(
     drafted: Sequence[Generation],
     alone: Sequence[tuple[int, ...]],
 ) -> dict[str, Any]:
-    """Are the replays the ``recorded`` answers, and the real tab's answers to ``contracts`` the target's ``alone``?"""
+    """Check that the replays equal ``recorded``, and that the real tab's responses equal the target's ``alone``."""
     same = [tuple(one.tokens) == text for answers in told.values() for one, text in zip(answers, recorded, strict=True)]
     texts = {"replayed": {"answers": len(same), "same_text": sum(same)}}
     for name, sampled in (("greedy", False), ("sampled", True)):
@@ -108,7 +108,7 @@ def of_texts(
 
 
 def faults(texts: Mapping[str, Mapping[str, int]]) -> list[str]:
-    """Why ``identical`` is false, a sentence each."""
+    """Return one sentence for each reason why ``identical`` is false."""
     found = []
     for name, counts in texts.items():
         if differ := counts["answers"] - counts["same_text"]:
@@ -127,7 +127,7 @@ def _over(some: Sequence[float], others: Sequence[float]) -> list[float]:
 
 
 def phone_text(found: Mapping[str, Any]) -> str:
-    """For people. Brackets hold quartiles."""
+    """Format the report as text, with quartiles in parentheses."""
     columns = ("draft_token_ms", "draft_token_over_native", "prompt_token_ms", "prompt_token_over_native")
     steps = [
         (name, *(spread_text(each[key]) if key in each else "" for key in columns), each.get("module_bytes", ""))
@@ -154,7 +154,7 @@ def phone_text(found: Mapping[str, Any]) -> str:
     lines = [
         f"{found['draft_model']} on one thread, positions {PROMPT} to {POSITIONS}; processor time, median (quartiles)",
         table(("engine", "draft token, ms", "over native", "prompt token, ms", "over native", "module, bytes"), steps),
-        f"A tab fetches {found['weights_bytes'] / 1e6:.0f} MB of weights, and its module has "
+        f"A tab downloads {found['weights_bytes'] / 1e6:.0f} MB of weights, and its module uses "
         f"{found['memory_bytes'] / 1e6:.0f} MB of memory.",
         "",
         f"{found['model']}: {found['prompts']} questions, at most {found['max_tokens']} tokens, greedy; "

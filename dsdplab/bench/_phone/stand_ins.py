@@ -1,4 +1,4 @@
-"""Models for replays: they say what the real ones say, and move a clock by what those were measured to take."""
+"""Stub models for replays. They return the real models' outputs and advance a clock by their measured times."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ class Engine:
     """A draft model on one engine."""
 
     guess: Callable[[Text], Candidates]
-    """what may follow a text"""
+    """Returns the candidates for the token after a sequence."""
     times: Times
 
 
 class StandIns(LiveModels):
-    """The models of one set of machines.
+    """The stub models for one simulated cluster.
 
-    :param engines: by the name that devices have as their model.
+    :param engines: draft engines, keyed by the model name of the scenario's devices.
     """
 
     def __init__(self, recording: Recording, engines: Mapping[str, Engine]) -> None:
@@ -68,7 +68,7 @@ class _Watch:
 
 
 class _Cache:
-    """Which positions a KV cache would hold: each is named by the text that ends in it."""
+    """Tracks which positions a KV cache would hold. A position is identified by the prefix that ends there."""
 
     def __init__(self) -> None:
         self._held: dict[Hashable, set[Text]] = {}
@@ -78,7 +78,7 @@ class _Cache:
         return next((length for length in range(len(prefix), 0, -1) if tuple(prefix[:length]) in held), 0)
 
     def compute(self, key: Hashable, text: Text) -> int:
-        """Hold a text; returns how many of its positions are new."""
+        """Mark a sequence as cached and return the number of new positions."""
         had = self.cached(key, text)
         self._held.setdefault(key, set()).update(text[:length] for length in range(had + 1, len(text) + 1))
         return len(text) - had
@@ -88,7 +88,7 @@ class _Cache:
 
 
 class _Target(_Cache):
-    """A `TargetBackend` for greedy sessions that keep to the recorded texts."""
+    """A `TargetBackend` for greedy sessions that follow the recorded responses."""
 
     def __init__(self, recording: Recording, watch: _Watch) -> None:
         super().__init__()
@@ -108,7 +108,7 @@ class _Target(_Cache):
         return len(text)
 
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
-        (request,) = requests  # Questions are asked one after the other.
+        (request,) = requests  # Prompts run one at a time.
         texts = [tuple(request.prefix)]
         for parent, token in zip(request.parents, request.tokens):
             texts.append((*texts[parent], token))
@@ -129,14 +129,14 @@ class _Rows:
 
     def row(self, node: int) -> np.ndarray:
         if (token := self.follows[node]) is None:
-            raise BackendError("the session has left the text that the target says alone")
+            raise BackendError("the session has diverged from the target's recorded output")
         row = np.zeros(self.size, np.float32)
         row[token] = 1.0
         return row
 
 
 class _Draft(_Cache):
-    """A `DraftBackend`. A forward takes as long as a draft token, and each further row as a prompt token."""
+    """A `DraftBackend`. A forward pass costs one draft token, plus one prompt token for each additional row."""
 
     def __init__(self, name: str, engine: Engine, target: TargetBackend, watch: _Watch) -> None:
         super().__init__()

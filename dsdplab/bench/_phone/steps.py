@@ -1,4 +1,4 @@
-"""What a draft token and a prompt token take: the tab's modules and the native engine in turn, on the same text."""
+"""Time draft tokens and prompt tokens, alternating between the tab's modules and the native engine."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from dsdplab.profile.measure import Report
 from dsdpmodels.base import Candidates, DraftBackend, ExpandRequest
 
 PROMPT, POSITIONS = 128, 176
-"""A turn reads so many tokens as a prompt, and goes on one by one to the second number."""
+"""Each repetition prefills `PROMPT` tokens, then decodes one token at a time up to `POSITIONS`."""
 TURNS = 5
 NATIVE = "native"
 
 
 @dataclass(slots=True)
 class Times:
-    """Processor time of one thread in seconds, one value for each turn."""
+    """Single-thread CPU seconds per token, one value per repetition."""
 
     draft_token: list[float] = field(default_factory=list)
     prompt_token: list[float] = field(default_factory=list)
 
 
 class Native:
-    """The own engine: it reads, drafts and guesses as a :class:`Tab` does."""
+    """The built-in engine, behind the same interface as :class:`Tab`."""
 
     def __init__(self, backend: DraftBackend) -> None:
         self._backend = backend
@@ -44,11 +44,11 @@ class Native:
 
 
 def time_steps(tab: Tab, native: Native, words: Sequence[int], progress: Report) -> dict[str, Times]:
-    """By kind of module, and "native".
+    """Return the times for each kind of WebAssembly module, and for "native".
 
-    :param words: ids that the text is made of.
+    :param words: token ids to build the sequence from.
     """
-    # No token comes twice. Where a text repeats itself, the native engine computes further rows ahead.
+    # No token occurs twice: in a repetitive sequence, the native engine would compute extra rows ahead.
     text = list(dict.fromkeys([*words, *range(POSITIONS)]))[:POSITIONS]
     ways: dict[str, tuple[Callable[[], float], Callable[..., None], Callable[..., None]]] = {
         NATIVE: (time.thread_time, native.read, native.draft),
@@ -62,7 +62,7 @@ def time_steps(tab: Tab, native: Native, words: Sequence[int], progress: Report)
             read(text[:PROMPT])
             between = clock()
             draft(text, PROMPT)
-            if turn:  # During the first one the browser optimises its modules.
+            if turn:  # The first repetition is warm-up, while the browser optimizes its modules.
                 found[name].draft_token.append((clock() - between) / (POSITIONS - PROMPT))
                 found[name].prompt_token.append((between - begin) / PROMPT)
     return found

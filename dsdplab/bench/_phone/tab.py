@@ -1,4 +1,4 @@
-"""The page's own draft engine and draft node in a headless Chromium, told what to do from here."""
+"""Drive the web UI's draft engine and draft node in headless Chromium."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from reference_nodes.http.options import LOOPBACK
 from reference_nodes.http.static import page_files
 
 CANDIDATES = 8
-"""As many as a greedy drafter's scores depend on."""
+"""The number of top candidates that a greedy drafter's scores depend on."""
 SCRIPT = """
 import { kinds, openEngine } from "/page/draft-engine.js";
 import { DraftNode } from "/page/draft-link.js";
@@ -76,39 +76,39 @@ globalThis.bench = { kinds, after, read, draft, join, leave: () => node.stop() }
 
 
 class Tab:
-    """Made by :func:`open_tab`. Its methods raise StageError with what the page throws."""
+    """A browser tab, created by :func:`open_tab`. Its methods raise StageError for JavaScript exceptions."""
 
     def __init__(self, browser: Browser) -> None:
         self._browser = browser
         self.kinds: list[str] = self._call("kinds")
-        """of the modules that this browser runs; the first is the one that the page takes"""
+        """The kinds of WebAssembly module that this browser can run. The web UI uses the first."""
 
     def clock(self) -> float:
-        """Processor time of the thread that computes, seconds."""
+        """Return the CPU time of the tab's compute thread, in seconds."""
         metrics = self._browser.call("Performance.getMetrics")["metrics"]
         return next(float(entry["value"]) for entry in metrics if entry["name"] == "ThreadTime")
 
     def read(self, kind: str, prompt: Sequence[int]) -> None:
-        """Compute a prompt from its first token on, and what may follow it."""
+        """Prefill a prompt from scratch, and compute the candidates for the next token."""
         self._call("read", kind, prompt, CANDIDATES)
 
     def draft(self, kind: str, text: Sequence[int], first: int) -> None:
-        """Compute the tokens from position ``first`` on one by one, each with what may follow it."""
+        """Decode one token at a time from position ``first``, computing the candidates after each."""
         self._call("draft", kind, text, first, CANDIDATES)
 
     def guess(self, text: Sequence[int]) -> Candidates:
-        """What may follow a text."""
+        """Return the candidates for the token after ``text``."""
         found = sorted(self._call("after", self.kinds[0], text, CANDIDATES), key=lambda each: each["token"])
         ids, logits = [each["token"] for each in found], [each["logit"] for each in found]
         return Candidates(np.array(ids, np.int32), np.array(logits, np.float32))
 
     def join(self, address: str, key: str) -> str:
-        """Draft for the node at HOST:PORT as its guest. Returns why it has no link; empty: it has one."""
+        """Connect to the node at HOST:PORT as a guest drafter. Return the error, or "" on success."""
         link, protocols = f"ws://{address}{TUNNEL_PATH}", [GUEST_PROTOCOL, f"key.{key}"]
         return str(self._call("join", self.kinds[0], guest_id(key).hex(), link, protocols))
 
     def leave(self) -> None:
-        """Say GOODBYE to that node."""
+        """Send GOODBYE to the node."""
         self._call("leave")
 
     def _call(self, name: str, *arguments: Any) -> Any:
@@ -124,7 +124,7 @@ def _evaluate(browser: Browser, expression: str) -> Any:
 
 @contextmanager
 def open_tab(chromium: str, image: Image) -> Iterator[Tab]:
-    """A tab that has loaded the image with each module that it can run.
+    """Open a tab and load the model image into every module that the browser can run.
 
     :param chromium: the browser's path.
     """
@@ -138,7 +138,7 @@ def open_tab(chromium: str, image: Image) -> Iterator[Tab]:
 
 @contextmanager
 def _served(image: Image) -> Iterator[str]:
-    """The page's files and the image, at the address that it gives."""
+    """Serve the web UI's files and the model image, and yield the URL."""
     manifest = image.manifest
     files = {f"/page/{name}": data for name, data in page_files().items()}
     files |= {f"/draft/{kind}": image.module(kind) for kind in KINDS}
@@ -153,7 +153,7 @@ def _served(image: Image) -> Iterator[str]:
             self.wfile.write(files.get(self.path, b""))
 
         def log_message(self, format: str, *arguments: Any) -> None:
-            """Progress alone goes to stderr."""
+            """Suppress request logs, to keep stderr for progress output."""
 
     with ThreadingHTTPServer((LOOPBACK, 0), Handler) as server:
         threading.Thread(target=server.serve_forever).start()
