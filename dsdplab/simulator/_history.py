@@ -1,6 +1,7 @@
-"""What the real machines did in a simulated run, as actions of the model of `quorum` (spec/model/quorum.pml).
+"""Translate a simulated run into actions of the formal `quorum` model (spec/model/quorum.pml).
 
-Nothing is judged here. A promise or a block counts when the disk has it; all else when a machine does it.
+This module only records; it checks nothing. A promise or a block is recorded when it reaches the disk, and every other
+action when a state machine performs it.
 """
 
 from __future__ import annotations
@@ -25,24 +26,24 @@ from dsdproto.session import chain_of
 from dsdproto.wire.messages import Block, Close, Contract, End, Open, Opened, Resume
 
 Prefix = tuple[int, ...]
-"""The tokens after the prompt. A `finish` f is one more token, -2 - f."""
+"""The tokens after the prompt. A finish reason f is encoded as one more token, -2 - f."""
 FOREIGN = -1
-"""The token of a prefix that is named by a digest which no client was sent."""
+"""Placeholder token for a prefix whose digest was never sent to a client."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A call of an action of the model."""
+    """One call of an action in the model."""
 
     action: str
     arguments: tuple[int | Prefix, ...]
     then: tuple[tuple[str, int | Prefix], ...] = ()
-    """expressions of the model, each with the value that the real machine has after the step"""
+    """Model expressions, each with the value that the real state machine has after the step."""
 
 
 @dataclass(slots=True)
 class History:
-    """The steps of one session. Voters have their numbers in the group, channels theirs in the order of opening."""
+    """The steps of one session. Voters are numbered by position in the group, channels in order of opening."""
 
     contract: Contract
     group: list[str]
@@ -50,19 +51,19 @@ class History:
     channels: dict[Key, int] = field(default_factory=dict)
     _held: dict[Key, Prefix] = field(default_factory=dict)
     _named: dict[bytes, Prefix] = field(default_factory=dict)
-    """by digest, what a client was sent"""
+    """Prefixes that were sent to a client, by digest."""
     _logs: dict[str, Prefix] = field(default_factory=dict)
     _known: dict[str, Prefix] = field(default_factory=dict)
     _told: set[tuple[int, Step]] = field(default_factory=set)
-    """the steps of each ballot so far"""
+    """The steps already recorded for each ballot."""
     _ballots: list[Ballot] = field(default_factory=list)
-    """those that have adopted a log; a broken leader may have two in one view"""
+    """Ballots that have adopted a log. A buggy leader may have two in one view."""
 
     def __post_init__(self) -> None:
         self._named[chain_of(self.contract).digest] = ()
 
     def stored(self, name: str, record: VoterRecord) -> None:
-        """A record is on a voter's disk."""
+        """Record a write that reached a voter's disk."""
         x = self.group.index(name)
         if isinstance(record, Promised):
             self.steps.append(Step("Promise", (x, record.view)))
@@ -72,20 +73,20 @@ class History:
             self.steps.append(Step("Accept", (x, record.view, record.height), ((f"store[{x}].log", log),)))
 
     def voted(self, name: str, ledger: Ledger) -> None:
-        """A voter has handled an event."""
+        """Record any commit that a voter learned from the event it just handled."""
         known = self._committed(ledger)
         if known != self._known.get(name, ()):
             self._known[name] = known
             self.steps.append(Step("Learn", (self.group.index(name), ledger.promised, known)))
 
     def restarted(self, name: str, ledger: Ledger | None) -> None:
-        """A voter has read its store, which may hold no ledger of this session."""
+        """Record a voter's restart. ``ledger`` is None if its store has nothing for this session."""
         x = self.group.index(name)
         known = self._known[name] = () if ledger is None else self._committed(ledger)
         then: tuple[tuple[str, int | Prefix], ...] = ()
         if ledger is not None:
             then = (
-                # A ledger that was begun, and whose first promise was lost, reads as one of view 0.
+                # A ledger that was created but whose first promise was lost is restored with view 0.
                 (f"(memory[{x}].promised < 0 -> 0 : memory[{x}].promised)", ledger.promised),
                 (f"memory[{x}].label / HEIGHTS", ledger.view),
                 (f"HEIGHT(memory[{x}].label)", ledger.height),
@@ -94,7 +95,7 @@ class History:
         self.steps.append(Step("Restart", (x, known), then))
 
     def led(self, session: Session, ballot: Ballot) -> None:
-        """A leader has handled an event, and has adopted a log by now."""
+        """Record the new steps of a leader that has adopted a log and just handled an event."""
         view, chain = ballot.view, session.chain
         if not any(ballot is each for each in self._ballots):
             self._ballots.append(ballot)
@@ -113,7 +114,7 @@ class History:
                 self.steps.append(step)
 
     def opened(self, name: str, key: Key, asked: Open | Resume) -> None:
-        """A leader or voter sends OPENED."""
+        """Record that a leader or voter sent OPENED."""
         channel = self.channels[key] = len(self.channels)
         if isinstance(asked, Open):
             self._held[key] = ()
@@ -123,7 +124,7 @@ class History:
             self.steps.append(Step("Resume", (channel, self.group.index(name), held)))
 
     def sent(self, key: Key, message: Block | End) -> None:
-        """A leader or voter sends tokens, or the end of the stream, on a channel that has had its OPENED."""
+        """Record that a leader or voter sent tokens or the end of the stream, on a channel after its OPENED."""
         self._held[key] += message.tokens if isinstance(message, Block) else _end(message.finish)
         held = self._held[key]
         if isinstance(message, Block):
@@ -146,7 +147,7 @@ def _end(finish: int | None) -> Prefix:
 
 @dataclass(slots=True)
 class _Recorder:
-    """Puts what disks and machines do into one order."""
+    """Merges disk writes and state machine actions into one sequence."""
 
     histories: dict[bytes, History] = field(default_factory=dict)
     trace: list[tuple[float, str, str, str, Any]] = field(default_factory=list)
@@ -154,7 +155,7 @@ class _Recorder:
     _asked: dict[Key, Open | Resume] = field(default_factory=dict)
 
     def read_disks(self) -> None:
-        """Take in what was stored since the last time. Comes before every other step."""
+        """Record the disk writes since the last call. Call this before recording any other step."""
         for _, kind, name, _, what in self.trace[self._read :]:
             if kind == "stored":
                 _, record = what
@@ -171,7 +172,7 @@ class _Recorder:
                 self.histories[session.id].led(session, ballot)
 
     def said(self, name: str, event: Event | TakeOver | TurnDone, effects: list[Effect]) -> None:
-        """Take in what a machine says to clients. ``name`` is that of a voter's node, and empty for a leader."""
+        """Record messages sent to clients. ``name`` is the voter's node name, or empty for a leader."""
         if isinstance(event, Received) and isinstance(event.message, Open | Resume):
             self._asked[event.link, event.channel] = event.message
         for effect in effects:
@@ -185,13 +186,13 @@ class _Recorder:
 
 
 def record(scenario: Scenario) -> tuple[Outcome, list[History]]:
-    """Run a scenario of `quorum` without followers; returns how it went, and the history of each of its sessions."""
+    """Run a `quorum` scenario without followers, and return its outcome and each session's history."""
     recorder = _Recorder()
 
     class RecordedLeader(Leader):
         def handle(self, event: Event | TakeOver | TurnDone, now: float) -> list[Effect]:
             recorder.read_disks()
-            before = dict(self.sessions)  # a session is forgotten in the event that commits its end
+            before = dict(self.sessions)  # the event that commits a session's end also removes it
             effects = super().handle(event, now)
             recorder.led((before | self.sessions).values())
             recorder.said("", event, effects)
@@ -210,7 +211,7 @@ def record(scenario: Scenario) -> tuple[Outcome, list[History]]:
             effects = super().handle(event, now)
             for session, seat in self.seats.items():
                 recorder.histories[session].voted(name_of(self.node_id), seat.ledger)
-            # The END that answers CLOSE is that of the channel, not of the stream (clause Q-54).
+            # The END in reply to CLOSE ends the channel, not the stream (clause Q-54).
             if not (isinstance(event, Received) and isinstance(event.message, Close)):
                 recorder.said(name_of(self.node_id), event, effects)
             return effects

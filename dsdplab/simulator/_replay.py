@@ -1,7 +1,7 @@
-"""Trace validation: Spin takes the steps of a simulated run through the actions of the model of `quorum`.
+"""Trace validation: use Spin to replay a simulated run in the formal model of the `quorum` profile.
 
-A history becomes a Promela program that includes spec/model/quorum.pml and calls one action after the other. An action
-whose guard does not hold blocks the program, and so does a value that the real machine has otherwise.
+A history becomes a Promela program that includes spec/model/quorum.pml and calls its actions in sequence. The program
+blocks if an action's guard is false, or if a value in the model differs from that in the real state machine.
 """
 
 from __future__ import annotations
@@ -24,34 +24,34 @@ from dsdplab.simulator.swarm import Swarm
 from dsdproto.errors import LocalError
 
 MODEL = Path(__file__).resolve().parents[2] / "spec" / "model" / "quorum.pml"
-"""Where a checkout has it."""
+"""The model's path in a source checkout."""
 SHOWN = 12
-"""Steps that are shown of a history that the model does not allow."""
+"""Number of steps to print from a history that the model rejects."""
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A run that the model does not allow, or in which a check of the simulator found a violation."""
+    """A run that the model rejects, or in which one of the simulator's checks found a violation."""
 
     seed: int
     text: str
     steps: list[str]
-    """the last ones, up to the one that the model does not allow; none if it allows all"""
+    """The last steps, ending with the rejected one. Empty if the model allows them all."""
 
 
 @dataclass(slots=True)
 class Replayed:
-    """What came of some seeds."""
+    """The result of replaying a range of seeds."""
 
     seeds: int = 0
     steps: Counter[str] = field(default_factory=Counter)
-    """by action"""
+    """Number of steps by action."""
     runs_with: Counter[str] = field(default_factory=Counter)
     failure: Failure | None = None
 
 
 def missing_tools() -> list[str]:
-    """The programs that the model needs and that are not on the PATH. Spin preprocesses with gcc."""
+    """Return the required programs that are not on PATH. Spin needs gcc as its preprocessor."""
     return [name for name in ("spin", "gcc") if shutil.which(name) is None]
 
 
@@ -63,18 +63,18 @@ def replay(
     model: Path = MODEL,
     progress: Callable[[Swarm, int], None] | None = None,
 ) -> Replayed:
-    """Hold the runs of ``seeds`` against the model, up to the first that fails.
+    """Check the runs of ``seeds`` against the model, stopping at the first failure.
 
-    Raises LocalError where Spin or the model is missing, or Spin cannot read the model.
+    Raises LocalError if Spin or the model is missing, or Spin cannot read the model.
 
-    :param takeovers: leaders are struck again and again (:func:`~dsdplab.simulator.scenario.hunted`).
-    :param mutant: plant this bug in the machines first.
+    :param takeovers: fail leaders repeatedly (:func:`~dsdplab.simulator.scenario.hunted`).
+    :param mutant: inject this bug into the state machines first.
     :param progress: called after each seed, as by :func:`~dsdplab.simulator.swarm.sweep`.
     """
     if missing := missing_tools():
         raise LocalError(f"the model needs {' and '.join(missing)} on the PATH; Debian's packages have these names")
     if not model.is_file():
-        raise LocalError(f"no model at {model}; name spec/model/quorum.pml of a checkout with --model")
+        raise LocalError(f"no model at {model}; pass a checkout's spec/model/quorum.pml to --model")
     result, begin = Replayed(), time.monotonic()
     with TemporaryDirectory() as folder, planted(mutant) if mutant else nullcontext():
         shutil.copy(model, Path(folder, "quorum.pml"))
@@ -106,7 +106,7 @@ def _count(result: Replayed, histories: list[History]) -> None:
 
 
 def _check(seed: int, history: History, folder: Path) -> Failure | None:
-    """Have Spin run one history in ``folder``, which holds quorum.pml. Raises LocalError if Spin fails."""
+    """Run one history through Spin in ``folder``, which holds quorum.pml. Raises LocalError if Spin fails."""
     Path(folder, "run.pml").write_text(_program(history), "ascii")
     ran = subprocess.run(["spin", "run.pml"], cwd=folder, capture_output=True, text=True, check=False)
     said = ran.stdout + ran.stderr
@@ -122,7 +122,7 @@ def _check(seed: int, history: History, folder: Path) -> Failure | None:
 
 def _program(history: History) -> str:
     values = [value for step in history.steps for value in (*step.arguments, *(value for _, value in step.then))]
-    # In this order the prefixes that begin with p follow it without a gap.
+    # In sorted order, all extensions of a prefix directly follow it.
     prefixes = sorted({(), *(value for value in values if isinstance(value, tuple))})
     numbers = {prefix: number for number, prefix in enumerate(prefixes)}
     last = [max(numbers[other] for other in prefixes if other[: len(prefix)] == prefix) for prefix in prefixes]
@@ -154,7 +154,7 @@ def _program(history: History) -> str:
 
 
 def _lines(history: History, name: Callable[[Prefix], str]) -> list[str]:
-    """The steps in Promela, with prefixes as ``name`` writes them."""
+    """Format the steps as Promela, using ``name`` to format prefixes."""
 
     def text(value: int | Prefix) -> str:
         return name(value) if isinstance(value, tuple) else str(value)

@@ -1,7 +1,7 @@
-"""TM-1 in parts, behind the executors' interface: what a head and its stages compute with in a simulated world.
+"""The TM-1 test model split across machines: simulated executors for a head (first layers) and its stages.
 
-Nothing is looked up in a table that knows the whole model: a head's verdicts come from the rows that its stages gave,
-so a place that holds something wrong shows in the next token.
+No table knows the whole model. A head's verdicts come from the rows that its stages return, so wrong data in any KV
+cache slot shows up in the next token. The code calls a slot a *place*, and a stage's range of layers a *part*.
 """
 
 from __future__ import annotations
@@ -32,24 +32,24 @@ if TYPE_CHECKING:
     from dsdplab.simulator.world import World
 
 ROW = 8
-"""Bytes."""
+"""Bytes per row."""
 ROOT = -1
 Asking = Generator[RowsWanted, RowsGiven, VerifyDone]
 
 
 class Missing(Exception):
-    """Nobody computes some of the layers; the text says which."""
+    """Some layers have no stage. The message says which."""
 
 
 class StageTable:
-    """The layers of a stage: what they keep, by place."""
+    """The executor for a stage's layers, with their state by slot."""
 
     def __init__(self) -> None:
         self.seat: SeatWork | None = None
         self._kept: dict[int, int] = {}
 
     def run(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | None:
-        """Raises LocalError for what the machine should not have let through."""
+        """Run the work. Raises LocalError for work that the state machine should have rejected."""
         if not isinstance(work, LayersWork):
             self.seat, self._kept = (work if isinstance(work, SeatWork) else None), {}
             return None
@@ -64,11 +64,11 @@ class StageTable:
 
 
 class HeadTable(TableVerifier):
-    """The first layers of a target, and all that is no layer. Equal beginnings of texts share their places.
+    """The executor for a head: the first layers and everything outside the layers. Common prefixes share slots.
 
-    While a forward waits for rows, others may begin. They see its places only once it is done.
+    While one forward pass waits for rows, others may start. They see its slots only after it finishes.
 
-    :param slots: places that it uses; once they are full it forgets everything, and overwrites them.
+    :param slots: cache size. When it is full, the whole cache is cleared and the slots are reused.
     """
 
     def __init__(self, model: TestModel, own: int, slots: int = 1 << 16) -> None:
@@ -76,18 +76,18 @@ class HeadTable(TableVerifier):
         self._own, self._slots = own, slots
         self._parts = self._count = 0
         self._under_way: dict[int, Asking] = {}
-        """by their numbers"""
+        """Forward passes in progress, by number."""
         self._heard: list[int] = []
-        """by part: the last machine that came new"""
+        """For each part, the turn of the most recent replacement stage."""
         self._forget()
 
     @property
     def roomy(self) -> bool:
-        """Whether it need not forget anything: it could not while several forwards are under way."""
+        """Whether the cache is large enough never to be cleared, which concurrent forward passes require."""
         return self._slots >= 1 << 16
 
     def cut(self, layout: Layout) -> None:
-        """The target is cut so."""
+        """Set how the target is split, and clear the cache."""
         self._parts = len(layout.parts)
         self._slots = min(self._slots, layout.slots)
         self._heard = [0] * self._parts
@@ -95,20 +95,20 @@ class HeadTable(TableVerifier):
 
     def _forget(self) -> None:
         self._places: dict[tuple[int, int], int] = {}
-        """by parent and token"""
+        """Slots by parent slot and token."""
         self._parents: list[int] = []
         self._tokens: list[int] = []
         self._kept: dict[int, int] = {}
         self._contexts: dict[int, int] = {ROOT: CONTEXT_START}
-        """what left the last layer, by place"""
+        """Output of the last layer, by slot."""
         self._sent: list[dict[int, int]] = [{} for _ in range(self._parts)]
         self._there: list[set[int]] = [set() for _ in range(self._parts)]
-        """places that the machine of each part knows"""
+        """For each part, the slots that its stage has computed."""
 
     def run(  # type: ignore[override]
         self, work: VerifyWork | GrammarWork | RowsGiven
     ) -> VerifyDone | GrammarDone | RowsWanted:
-        """As an executor; a forward stops where it wants rows, and goes on with :class:`RowsGiven`."""
+        """Run the work. A forward pass pauses when it needs a stage's rows, and resumes on :class:`RowsGiven`."""
         if isinstance(work, GrammarWork):
             return super().run(work)
         if isinstance(work, VerifyWork):
@@ -143,7 +143,7 @@ class HeadTable(TableVerifier):
         except Missing as missing:
             why = str(missing)
             return VerifyDone((why,) * len(work.score), None if work.prefill is None else why, len(new), 0.0)
-        self._places |= own  # another forward may have come to the same text: the last one counts
+        self._places |= own  # another pass may have computed the same prefix: the last one wins
         contexts = [[self._contexts[place] for place in places] for places in nodes]
         walks = tuple([self._walk(item, each) for item, each in zip(work.score, contexts)])
         return VerifyDone(walks, read, len(new), 0.0)
@@ -151,7 +151,7 @@ class HeadTable(TableVerifier):
     # ------------------------------------------------------------ places
 
     def _place(self, parent: int, token: int, own: dict[tuple[int, int], int]) -> int:
-        """:param own: places of this forward, which grow."""
+        """Return the slot for a token, allocating it in `own`, this pass's new slots, if necessary."""
         key = parent, token
         place = self._places.get(key)
         if place is None:
@@ -162,7 +162,7 @@ class HeadTable(TableVerifier):
         return place
 
     def _known(self, tokens: Sequence[int]) -> int:
-        """How many leading tokens have places."""
+        """Return how many leading tokens are cached."""
         place = ROOT
         for count, token in enumerate(tokens):
             if (place, token) not in self._places:
@@ -185,7 +185,7 @@ class HeadTable(TableVerifier):
     # ------------------------------------------------------------ layers
 
     def _compute(self, new: Sequence[int], ends: set[int]) -> Generator[RowsWanted, RowsGiven, None]:
-        """:param ends: places behind which tokens are chosen: of others nobody wants what leaves the last layer."""
+        """Compute the `new` slots. The last layer's output is needed only for `ends`, where tokens are sampled."""
         rows = []
         for place in new:
             parent = self._parents[place]
@@ -202,7 +202,7 @@ class HeadTable(TableVerifier):
             self._contexts.update(zip(wanted, (yield from self._through(last, wanted))))
 
     def _through(self, part: int, places: Sequence[int]) -> Generator[RowsWanted, RowsGiven, list[int]]:
-        """Have a part compute these, and what it lacks before them. Raises Missing."""
+        """Have a stage compute these slots and any missing ancestors. Raises Missing."""
         while True:
             yield from self._feed(part, self._before(places))
             rows = yield from self._ask(part, places, True)
@@ -210,12 +210,12 @@ class HeadTable(TableVerifier):
                 return rows
 
     def _feed(self, part: int, places: Collection[int]) -> Generator[RowsWanted, RowsGiven, None]:
-        """See to it that the machine of a part has these places, and those before them."""
+        """Ensure that a stage has these slots and their ancestors."""
         while lacking := sorted((self._before(places) | set(places)) - self._there[part]):
             yield from self._ask(part, lacking, False)
 
     def _ask(self, part: int, asked: Sequence[int], wanted: bool) -> Generator[RowsWanted, RowsGiven, list[int] | None]:
-        """The rows; None: there is a new machine, which has nothing."""
+        """Return the stage's output rows, or None if it was replaced and its cache is empty."""
         parents = tuple([place if (parent := self._parents[place]) == ROOT else parent for place in asked])
         rows = packed([self._sent[part][place] for place in asked])
         work = LayersWork(tuple(asked), parents, rows, wanted)
@@ -223,7 +223,7 @@ class HeadTable(TableVerifier):
         if given.error:
             raise Missing(given.error)
         if given.renewed:
-            if given.turn > self._heard[part]:  # else another forward was told first
+            if given.turn > self._heard[part]:  # otherwise another pass has already handled it
                 self._heard[part] = given.turn
                 self._there[part].clear()
             return None
@@ -231,7 +231,7 @@ class HeadTable(TableVerifier):
         return rows_of(given.rows)
 
     def _before(self, new: Collection[int]) -> set[int]:
-        """All places that the new ones hang below."""
+        """Return the ancestors of the `new` slots."""
         found, own = set[int](), set(new)
         for place in new:
             place = self._parents[place]
@@ -242,9 +242,9 @@ class HeadTable(TableVerifier):
 
 
 def one_by_one(world: World, seconds: Callable[[Any], float]) -> Callable[[Any], float]:
-    """How long steps take of a model that does them in the order in which it is asked.
+    """Return a duration function for a model that runs steps sequentially, including their time in the queue.
 
-    :param seconds: of a step alone.
+    :param seconds: returns the duration of a step without queueing.
     """
     free = 0.0
 
@@ -257,7 +257,7 @@ def one_by_one(world: World, seconds: Callable[[Any], float]) -> Callable[[Any],
 
 
 def rows_in(work: VerifyWork | LayersWork) -> int:
-    """How many a machine computes for it."""
+    """Return the number of rows that a machine computes for this work."""
     if isinstance(work, LayersWork):
         return len(work.slots)
     read = 0 if work.prefill is None else min(work.prefill.budget, len(work.prefill.prefix))
@@ -265,7 +265,7 @@ def rows_in(work: VerifyWork | LayersWork) -> int:
 
 
 def rows_of(data: bytes) -> list[int]:
-    """A row is one u64be."""
+    """Decode rows, each a big-endian u64."""
     return [int.from_bytes(data[at : at + ROW], "big") for at in range(0, len(data), ROW)]
 
 

@@ -1,4 +1,4 @@
-"""Processes that simulate side by side."""
+"""A process pool for running simulations in parallel."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from multiprocessing.pool import Pool
 
 @contextmanager
 def side_by_side(jobs: int) -> Iterator[Pool]:
-    """A pool that ends with the block. Ctrl-C is for whoever began it: a pool whose processes hear it as well may wait
-    for them for ever.
+    """Yield a pool that is terminated when the block exits.
+
+    Only the parent receives Ctrl-C. If the workers did too, the pool could wait for them forever.
     """
     with ExitStack() as stack:
         with _ctrl_c_put_off():
@@ -24,7 +25,7 @@ def side_by_side(jobs: int) -> Iterator[Pool]:
 
 @contextmanager
 def _ctrl_c_put_off() -> Iterator[None]:
-    """Ctrl-C comes when the block has ended, and never to the processes that it starts."""
+    """Defer Ctrl-C until the block exits, and block it permanently in processes started within the block."""
     heard: list[int] = []
     with ExitStack() as stack:
         # A mask is not enough: another thread may take the signal, and Python then interrupts the main one.
@@ -32,7 +33,7 @@ def _ctrl_c_put_off() -> Iterator[None]:
             handler = signal.signal(signal.SIGINT, lambda number, _: heard.append(number))
             stack.callback(signal.signal, signal.SIGINT, handler)
         if hasattr(signal, "pthread_sigmask"):
-            resource_tracker.ensure_running()  # which would let Ctrl-C through again
+            resource_tracker.ensure_running()  # starting it later would unblock SIGINT
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})  # processes inherit it
             stack.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
         yield

@@ -1,5 +1,6 @@
-"""Targets of members that pass on state. Whatever they fetched, kept or rolled back, each answer is compared with that
-of a model that remembers nothing.
+"""Checked targets for scenarios with KV cache transfer.
+
+Whatever state a target has received, cached or rolled back, each result is compared with that of a stateless model.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ EXECUTORS = logging.getLogger("dsdp.executors")
 
 @lru_cache(maxsize=1 << 10)
 def block_of(prefix: tuple[int, ...]) -> bytes:
-    """The state of the last 64 positions of a prefix (clause ST-15), from the test model directly."""
+    """Return the state of a prefix's last 64 positions (clause ST-15), computed directly from the test model."""
     context, rows = context_of(prefix[:-STATE_BLOCK]), []
     for token in prefix[-STATE_BLOCK:]:
         context = advance(context, token)
@@ -30,7 +31,7 @@ def block_of(prefix: tuple[int, ...]) -> bytes:
 
 
 class ErringTarget(Tm1Target):
-    """Gives out state with one wrong bit; the digest is that of what it gives."""
+    """Exports state with one bit flipped. The digest matches the corrupted data."""
 
     def export(self, key: Hashable, prefix: Sequence[int], start: int) -> bytes:
         """See :meth:`Tm1Target.export`."""
@@ -40,10 +41,10 @@ class ErringTarget(Tm1Target):
 
 
 class WatchedTarget:
-    """An executor whose answers are checked.
+    """An executor whose results are checked.
 
-    :param may_hold: gives the sessions of which something may be kept just now.
-    :param exact: everybody gives out right state.
+    :param may_hold: returns the sessions whose state may currently be cached.
+    :param exact: whether all nodes export correct state.
     """
 
     def __init__(
@@ -76,7 +77,7 @@ class WatchedTarget:
         if self._exact:
             return self._executor.run(work)
         level = EXECUTORS.level
-        EXECUTORS.setLevel(logging.ERROR)  # that state is wrong is no news here
+        EXECUTORS.setLevel(logging.ERROR)  # warnings about corrupt state are expected here
         try:
             return self._executor.run(work)
         finally:

@@ -1,4 +1,4 @@
-"""What ends a run of the swarm early."""
+"""The exception that ends a fault simulator run when a check fails."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Leaders and verifiers that are watched at work: what the roles of one node say to each other never leaves it, and
-neither does what a model keeps.
+"""Instrumented leaders and verifiers, for checking what the simulated network cannot observe.
+
+That covers messages between the roles of one node, and the state that a model caches.
 """
 
 from __future__ import annotations
@@ -18,35 +19,35 @@ from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Assign, Assigned, Done, Enlist, Error, Fetch, Follow, Release, Verdict, Verify
 
 RETURN_SECONDS = 10.0
-"""For which a verifier may keep the prefix of a session whose link broke (clause V-12)."""
+"""Seconds that a verifier may cache the prefix of a session whose link failed (clause V-12)."""
 DOMAIN_SECONDS = 600.0
-"""For which it may keep one for others of the same domain (clause V-20)."""
+"""Seconds that a verifier may cache a prefix for other sessions in the same cache domain (clause V-20)."""
 
 
 @dataclass(slots=True)
 class Rounds:
-    """What a leader has asked of verifiers for one session in one view."""
+    """A leader's verification requests for one session in one view."""
 
     target: tuple[str, bytes] | None = None
-    """model and numeric profile of whoever was asked first"""
+    """Model and numeric profile of the first verifier used."""
     waits: Key | None = None
-    """channel of the VERIFY that is not answered yet"""
+    """Channel of the outstanding VERIFY."""
     latest: Key | None = None
-    """channel of the last VERIFY"""
+    """Channel of the last VERIFY."""
 
 
 @dataclass
 class WatchedLeader(Leader):
-    """Checks that one verifier at a time is asked, and that all of them are the same target (clauses L-5 and L-10)."""
+    """Checks that a session uses one verifier at a time, always with the same target (clauses L-5 and L-10)."""
 
     rounds: dict[bytes, Rounds] = field(default_factory=dict)
-    """by session"""
+    """Request state by session."""
     follows: int = 0
-    """FOLLOW messages sent"""
+    """Number of FOLLOW messages sent."""
     moves: int = 0
-    """times that a session went on elsewhere though its verifier was still there"""
+    """Number of times that a session moved although its verifier was still available."""
     _verifiers: dict[Key, bytes] = field(default_factory=dict)
-    """session of each channel that ASSIGN opened"""
+    """The session of each channel opened by ASSIGN."""
     _targets: dict[Key, tuple[str, bytes]] = field(default_factory=dict)
     _released: set[Key] = field(default_factory=set)
 
@@ -82,7 +83,7 @@ class WatchedLeader(Leader):
             case Release():
                 self._released.add(key)
                 self._closed(key)
-            case Enlist():  # the next view may go on with another target (clause Q-45)
+            case Enlist():  # the next view may continue with a different target (clause Q-45)
                 self.rounds.pop(message.session, None)
 
     def _asks(self, key: Key) -> None:
@@ -110,16 +111,16 @@ class WatchedLeader(Leader):
 
 @dataclass
 class WatchedVerifier(Verifier):
-    """Knows of whom its model may have something (clauses V-12 and V-20)."""
+    """Tracks the sessions whose state the model is allowed to cache (clauses V-12 and V-20)."""
 
     may_hold: frozenset[Key] = frozenset()
-    """sessions, when the last job began"""
+    """The allowed sessions at the start of the last job."""
     broken: int = 0
-    """transfers of state to this node that a lost connection ended"""
+    """Number of KV cache transfers to this node that a lost connection interrupted."""
     _open: dict[Key, bytes | None] = field(default_factory=dict)
-    """domain of each session"""
+    """Cache domain of each open session."""
     _over: dict[Key, float] = field(default_factory=dict)
-    """by session that has ended: until when its prefix may be kept"""
+    """For each finished session, the time until which its prefix may be cached."""
     _fetches: set[Key] = field(default_factory=set)
 
     def handle(self, event: Event, now: float) -> list[Effect]:
@@ -156,7 +157,7 @@ class WatchedVerifier(Verifier):
 
 
 def check_prefixes(world: World) -> None:
-    """What a verifier takes for the prefix of a session is what its leader has verified (clauses V-4 and V-14)."""
+    """Check that each follower's prefix matches what its leader has verified (clauses V-4 and V-14)."""
     for node in world.nodes.values():
         leader = node.machine.roles.get(Role.LEADER)
         if node.alive and isinstance(leader, Leader):

@@ -1,7 +1,8 @@
-"""``dsdp sim swarm --machines``: the machines of ``dsdp up`` join, die, come back and change their speed.
+"""``dsdp sim swarm --machines``: simulate ``dsdp up`` machines that join, fail, return and change speed.
 
-``nodes`` builds the role machines for the layers that a machine holds, ``computer`` runs the Reconciler of ``dsdp up``
-around them, ``asking`` is the client, ``limited`` sends arbitrary reports, and ``story`` draws the events and judges.
+``nodes`` builds the role state machines for the layers that a machine holds, and ``computer`` runs the Reconciler of
+``dsdp up`` around them. ``asking`` is the client, ``limited`` sends arbitrary reports, and ``story`` generates the
+random events and checks the outcome.
 """
 
 from dsdplab.simulator._upkeep.story import HEALS, Healed, can_hold, play

@@ -1,4 +1,4 @@
-"""One answer at a time, asked for by the fault simulator's client and checked as there."""
+"""Send one request at a time, with the fault simulator's client and its checks."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dsdproto.roles.client import Committed, Completed, Failed, Interrupted, Ses
 
 @dataclass(slots=True)
 class Answer(ClientDriver):
-    """Under `quorum` it is resumed until it is complete. Under `solo` a failure is its end."""
+    """One request and its response. Under `quorum` it is resumed until complete; under `solo` a failure ends it."""
 
     began: float = field(default=0.0, kw_only=True)
     ended: float = inf
@@ -24,7 +24,7 @@ class Answer(ClientDriver):
     tokens: int = 0
     complete: bool = False
     broken: str = ""
-    """why it failed or was interrupted, the first time that it was"""
+    """The reason for the first failure or interruption, if any."""
 
     @property
     def quorum(self) -> bool:
@@ -49,13 +49,13 @@ class Answer(ClientDriver):
 
 
 def ask(lan: Lan, checker: Checker, number: int, leader: str, tokens: int, quorum: bool) -> Answer:
-    """Open the session with this number at a leader to which the client has a link."""
+    """Open session `number` on a leader that the client has a link to."""
     scenario = Scenario(
         seed=0,
         commit=CommitProfile.QUORUM if quorum else CommitProfile.SOLO,
         members=len(lan.nodes) - 1,
         tokens=tokens,
-        prompt=(3, 1, 4) if tokens > 2 else (),  # The shortest answers save the time of a prefill, too.
+        prompt=(3, 1, 4) if tokens > 2 else (),  # The shortest requests also skip the prefill, to save time.
         opens_at=MEMBERS.index(leader),
         temperature=0.8,
     )

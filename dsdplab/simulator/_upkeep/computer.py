@@ -1,4 +1,4 @@
-"""One simulated machine of ``dsdp up``: the real Reconciler, with made-up disks, memory and delivery of reports."""
+"""One simulated ``dsdp up`` machine: the real Reconciler, with simulated disk, memory and report delivery."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ from reference_nodes.up.memory import Memory
 from reference_nodes.up.part import Part
 
 OBSERVE_S = 0.5
-"""Within which a machine notices a change of its own node, or a peer's report."""
+"""Maximum delay before a machine notices a change in its own node or a peer's report."""
 PROBE_S = 8.0
-"""Within which a machine finds out what it has room for."""
+"""Maximum time that a machine takes to find out how many layers fit in its memory."""
 NOISE, DISTURBED = 0.03, 0.15
-"""By how much a measurement is off, and the share of those that other work makes up to five times as long."""
+"""Relative error of a speed measurement, and the fraction of measurements that other load slows by up to 5x."""
 DRAFTER = "ngram"
 
 
 class Judge(Protocol):
-    """Whoever watches the machines."""
+    """Callbacks through which the scenario observes and checks the machines."""
 
     def changes(self, computer: Computer) -> None: ...
     def measured(self, computer: Computer) -> None: ...
@@ -52,26 +52,26 @@ class Judge(Protocol):
 
 @dataclass(slots=True)
 class Site:
-    """What all machines share."""
+    """State shared by all simulated machines."""
 
     lan: Lan
     rng: random.Random
     judge: Judge
     computers: dict[str, Computer] = field(default_factory=dict)
     limited: tuple[Peer, ...] = ()
-    """nodes with limited certificates, which all machines hear"""
+    """Nodes with limited certificates, whose reports reach all machines."""
     skipped: float = 0.0
-    """idle seconds that the machines' clocks have seen, and their nodes have not"""
+    """Skipped idle seconds. They count on the Reconcilers' clocks, but not on the nodes'."""
     pending: int = 0
-    """things that machines are about to do"""
+    """Number of scheduled actions that have not run yet."""
 
     @property
     def now(self) -> float:
-        """On the machines' clocks."""
+        """Current time on the Reconcilers' clocks."""
         return self.lan.now + self.skipped
 
     def later(self, seconds: float, action: Callable[..., None], *args: Any) -> None:
-        """Call ``action`` after a while. The cluster is not at rest until then."""
+        """Call ``action`` after a delay. The cluster does not count as settled until then."""
         self.pending += 1
         self.lan.at(self.lan.now + seconds, self._do, action, args)
 
@@ -80,7 +80,7 @@ class Site:
         action(*args)
 
     def rewired(self) -> None:
-        """Machines came or went, or the network has changed."""
+        """Update reachability after machines joined or left, or the network changed."""
         for computer, other in permutations(self.computers.values(), 2):
             if self.lan.reaches(computer.name, other.name) != (other.name in computer.near):
                 computer.near ^= {other.name}
@@ -90,11 +90,11 @@ class Site:
 
 @dataclass(eq=False, slots=True)
 class Computer:
-    """One machine through all its restarts.
+    """One simulated machine, across all its restarts.
 
-    :param said: what it holds and is like; at first, what it joins with.
-    :param seconds: that a forward takes in truth.
-    :param loading: seconds in which it loads the whole model from its disk; fetching takes twice as long again.
+    :param said: the layers and properties that the machine reports; initially those that it joins with.
+    :param seconds: the true duration of a forward pass.
+    :param loading: seconds to load the whole model from disk. Downloading it first takes twice as long in addition.
     """
 
     site: Site
@@ -104,13 +104,13 @@ class Computer:
     loading: float
     first: bool
     fails: bool = False
-    """its next load fails"""
+    """Whether the next load will fail."""
     runs: Span | None = None
-    """the layers that its node computes"""
+    """The layers that the node is running."""
     near: set[str] = field(default_factory=set)
-    """whom it can reach"""
+    """Names of the reachable machines."""
     gone: dict[str, float] = field(default_factory=dict)
-    """when it gives up those whom it cannot reach"""
+    """For each unreachable machine, the time at which it is considered lost."""
     reconciler: Reconciler = field(init=False)
     _saved: Memory = field(default_factory=Memory)
     _stored: bool = False
@@ -121,7 +121,7 @@ class Computer:
     _heard: dict[str, Peer] = field(default_factory=dict)
     _requests: set[e.Request] = field(default_factory=set)
     _relinked: float = -inf
-    """when its links are back after a change of roles"""
+    """The time at which links are restored after a role change."""
     _life: int = 0
     _waking: bool = False
     _alarm: float = inf
@@ -140,7 +140,7 @@ class Computer:
         return self.reconciler.state
 
     def start(self) -> None:
-        """Run the Reconciler's start, and open the node with the part that comes out."""
+        """Run the Reconciler's startup, and start the node with the resulting roles and layers."""
         site, self._stored = self.site, self._stored or self.said.stored or self.said.holds == WHOLE
         roles = self._first_part().roles if self.said.fixed else None
         if self._saved.asked and self._saved.part and roles:
@@ -176,7 +176,7 @@ class Computer:
         return Part(tuple(sorted(roles)), MODEL, DRAFTER if drafts else None, "it joins so", layers)
 
     def die(self, silent: bool) -> None:
-        """:param silent: the power is lost, so no link is closed."""
+        """:param silent: simulate a power loss, which does not close the links."""
         self._life += 1
         self.site.lan.kill(self.name, self.site.rng.choice((0, 1, 99)), silent)
         self.site.rewired()
@@ -191,7 +191,7 @@ class Computer:
     # ------------------------------------------------------------ events
 
     def wake(self) -> None:
-        """Look at the node and its peers soon."""
+        """Schedule a check of the node and its peers."""
         if not self._waking and self.alive:
             self._waking = True
             self._later(OBSERVE_S * self.site.rng.random(), self._woken)
@@ -201,7 +201,7 @@ class Computer:
         self.refresh()
 
     def refresh(self) -> None:
-        """Tell the Reconciler what has changed, or that its deadline has passed."""
+        """Notify the Reconciler if anything has changed or its deadline has passed."""
         seen, before, due = self._observe(), self.reconciler.observed, self.site.now >= self.reconciler.deadline
         assert before is not None
         if seen != before or due:
@@ -225,7 +225,7 @@ class Computer:
         return e.Observed(hello, (*self._heard.values(), *site.limited), self._busy(), head=head)
 
     def _busy(self) -> bool:
-        """Whether a session runs through it."""
+        """Return whether a session is using this machine."""
         lan = self.site.lan
         return self.site.judge.asked(lan.now) and bool(lan.nodes[self.name].machine.owners)
 
@@ -252,7 +252,7 @@ class Computer:
         return actions
 
     def _set_alarm(self) -> None:
-        """An alarm does not keep the cluster from being at rest: some timers recur for ever."""
+        """Schedule the Reconciler's deadline. It is not counted as pending work, because some timers recur forever."""
         lan = self.site.lan
         if (at := self.reconciler.deadline - self.site.skipped + 1e-6) < self._alarm or self._alarm <= lan.now:
             self._alarm = at
@@ -307,7 +307,7 @@ class Computer:
             case e.ProbeMemory():
                 return self.room, 1 if self.room.whole else LAYERS, self._stored, ""
             case e.MeasureSpeed():
-                # What disturbs two measurements in a row is a change of speed, and an event of its own.
+                # Two slow measurements in a row would be a change of speed, which is a separate event.
                 rng = self.site.rng
                 self._disturbed = not self._disturbed and rng.random() < DISTURBED
                 return self.seconds * (rng.uniform(1.3, 5.0) if self._disturbed else rng.uniform(1 - NOISE, 1 + NOISE))

@@ -1,4 +1,4 @@
-"""A node with a limited certificate that reports whatever it likes."""
+"""A node with a limited (role-restricted) certificate that sends arbitrary reports."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dsdproto.wire import messages as m
 from reference_nodes.network._peer_reports import Peer
 
 ROLES = ((Role.DRAFTER,), (Role.CLIENT,), (Role.CLIENT, Role.DRAFTER), (Role.LEADER, Role.DRAFTER))
-"""Verifiers, stages and voters are left out: what they offer counts towards placement, as their role allows."""
+"""Excludes verifiers, stages and voters, whose reports legitimately affect placement."""
 
 
 def arbitrary_peer(rng: random.Random) -> Peer:

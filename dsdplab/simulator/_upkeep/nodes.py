@@ -1,4 +1,4 @@
-"""The role machines of nodes whose layers change, on a network that costs nothing while it is idle."""
+"""Role state machines for nodes whose layers change, on a simulated network that has no events while idle."""
 
 from __future__ import annotations
 
@@ -30,30 +30,30 @@ from reference_nodes.healing import Span
 
 WHOLE = (0, LAYERS)
 NOTICE = 4.0
-"""Seconds of silence after which a machine is given up."""
+"""Seconds of silence after which a machine is considered lost."""
 REDIAL = 1.0
-"""Seconds within which links are back."""
+"""Maximum seconds to reconnect a link."""
 STEP = 0.002
-"""Seconds of a message, a sync, and all work but a forward."""
+"""Duration in seconds of a message, a disk sync, and any work other than a forward pass."""
 SLOTS = 1 << 16
 DRAFT_MODEL = TestModel(VOCABULARY, MODEL_SEED, agreement_q16=52429, drafter=1)
 LEADING = LeaderConfig(gather_for=0.0)
 
 
 class Lan(FaultyWorld):
-    """Everybody keeps a link to everybody. Who cannot be reached is dialed again only once it can be."""
+    """A fully connected network. An unreachable node is redialed only once it is reachable again."""
 
     def __init__(self, rng: random.Random) -> None:
         super().__init__(rng, Conditions(heartbeat=NOTICE, redial=REDIAL - 4 * STEP, redial_longest=REDIAL - 4 * STEP))
         self.forward = STEP
-        """seconds that verifiers take"""
+        """Seconds per verifier forward pass."""
         self.away: frozenset[str] = frozenset()
-        """machines that reach each other, and neither the rest nor the client"""
+        """The partitioned machines, which can reach each other but not the others or the client."""
         self.clients = Clients()
         self.add(SimNode(CLIENT, NodeMachine(_hello(CLIENT, (Role.CLIENT,), (), 0), {Role.CLIENT: self.clients})))
 
     def plug_in(self, name: str, on_durable: Callable[[SimNode, Any], None]) -> None:
-        """Add a machine on the client's side. It does not run yet."""
+        """Add a machine on the client's side of any partition, without starting it."""
         others = list(self.nodes)
         machine = NodeMachine(_hello(name, (Role.VOTER,), (), 0))
         node = self.nodes[name] = SimNode(name, machine, alive=False, disk=Disk(lambda: STEP, on_durable=on_durable))
@@ -64,7 +64,7 @@ class Lan(FaultyWorld):
                 self.block_all([(name, other), (other, name)])
 
     def part(self, away: Collection[str]) -> None:
-        """Cut these machines off, and let those back that were."""
+        """Partition these machines from the rest, and reconnect any that were partitioned before."""
         before, self.away = self.away, frozenset(away)
         for sender, receiver in self._roads:
             was, cut = (sender in before) != (receiver in before), (sender in away) != (receiver in away)
@@ -73,21 +73,21 @@ class Lan(FaultyWorld):
         self._dial_again()
 
     def reaches(self, one: str, other: str) -> bool:
-        """Whether both run, on the same side."""
+        """Return whether both nodes are running and on the same side of the partition."""
         return self.nodes[one].alive and self.nodes[other].alive and (one in self.away) == (other in self.away)
 
     def head(self, name: str) -> Head | None:
-        """The verifier of a machine that has the first layers only."""
+        """Return the machine's verifier if it is a head, which holds only the first layers of a split model."""
         verifier = self.nodes[name].machine.roles.get(Role.VERIFIER)
         return verifier if isinstance(verifier, Head) else None
 
     def serves(self, name: str) -> bool:
-        """Whether a machine has a verifier with all layers."""
+        """Return whether the machine has a verifier with access to all layers."""
         head = self.head(name)
         return Role.VERIFIER in self.nodes[name].machine.roles if head is None else head.group.ready
 
     def take_roles(self, name: str, layers: Span | None, drafts: bool) -> None:
-        """Start a machine's node with these layers. If it runs, its links drop and come back."""
+        """Start a machine's node with these layers. If it is already running, its links drop and reconnect."""
         node = self.nodes[name]
         if node.alive:
             self.kill(name, kept=1 << 16, silent=False)
@@ -138,7 +138,7 @@ class Lan(FaultyWorld):
         if self._reachable(dialing):
             super()._dial(dialing, attempt)
         else:
-            dialing.failures = 1  # _dial_again knows it by that.
+            dialing.failures = 1  # Marks it for _dial_again.
 
     def _dial_again(self) -> None:
         for dialing in self._dialings.values():

@@ -1,4 +1,4 @@
-"""One seed: bursts of events, each followed by rest, and the judgement of what the machines make of them."""
+"""Run one randomized scenario: bursts of events, each followed by a quiet period, checking how the cluster reacts."""
 
 from __future__ import annotations
 
@@ -27,23 +27,23 @@ from dsdproto.testmodel import LAYERS
 from reference_nodes.healing import AGREE, GRACE, Machine, Room, Span, copies, survival
 
 HEAR, LOOK = 4 * OBSERVE_S, 1.0
-"""Seconds in which news and the replies to it have gone round, and between two tries of the client."""
+"""Seconds for a report and its replies to propagate, and seconds between client retries."""
 HEALS = NOTICE + HEAR + GRACE + AGREE + GRACE + SHUNNED + 2 * (LOOK + REDIAL)
-"""Seconds after the last event within which the model answers again, loading not counted."""
+"""Maximum seconds from the last event until the model responds again, excluding load time."""
 RESTS = 900.0
-"""Seconds after which a cluster that has not come to rest never will."""
+"""Seconds after which a cluster that has not settled counts as a violation."""
 MOST = 6
-"""Machines of a run."""
+"""Maximum number of machines in a run."""
 SPEEDS = tuple([0.1 * 1.25**step for step in range(10)])
-"""Seconds of a forward. Neighbours differ by more than noise, and by about what makes a machine clearly faster."""
+"""Forward pass times in seconds. The steps exceed the noise, and are near the threshold for "clearly faster"."""
 OFF = 1.2
-"""Ratio by which a machine may err about its speed for good: measurements agree within 15 %, and have noise."""
+"""Permitted lasting error in a machine's measured speed, as a ratio: 15 % agreement tolerance plus noise."""
 SIZES = ((20,), (20, 20, 10, 0), (20, 10, 10, 6), (12, 10, 8, 6), (9, 7, 5, 3))
-"""Layers that the machines of a run have memory for. A head needs that of two more."""
+"""Memory sizes in layers; each run draws from one tuple. A head needs the memory of two extra layers."""
 
 
 def can_hold(machines: Sequence[Machine], layers: int) -> bool:
-    """Whether these machines could hold a model between them. It tries each order, and knows nothing of the plan."""
+    """Return whether these machines can hold a model together. Tries every order, independently of the planner."""
     if any(each.holds == (0, layers) or (not each.fixed and each.room and each.room.whole) for each in machines):
         return True
     for order in permutations(machines):
@@ -60,27 +60,27 @@ def can_hold(machines: Sequence[Machine], layers: int) -> bool:
 
 @dataclass(slots=True)
 class Healed:
-    """What a run came to."""
+    """The result of one run."""
 
     violation: Violation | None = None
     lines: list[tuple[float, str]] = field(default_factory=list)
-    """events, changes and answers, by the machines' clocks"""
+    """Log of events, placement changes and responses, timed by the Reconcilers' clocks."""
     counts: Counter[str] = field(default_factory=Counter)
     longest: dict[str, float] = field(default_factory=dict)
-    """seconds"""
+    """Longest recovery times in seconds, by cause."""
     trace: list[tuple[float, str, str, str, Any]] = field(default_factory=list, repr=False)
     events: int = 0
-    """of the simulator"""
+    """Number of simulator events."""
     seconds: float = 0.0
-    """virtual"""
+    """Simulated duration."""
 
     def digest(self) -> str:
-        """SHA-256 over all that happened: equal for equal runs, in whichever process."""
+        """Return a SHA-256 of the whole run, which is equal for equal runs in any process."""
         return sha256(repr((self.lines, self.trace, self.events, str(self.violation))).encode()).hexdigest()
 
 
 def play(seed: int) -> Healed:
-    """Run a seed to its end or to the first violation. Raises nothing that a machine raises."""
+    """Run a seed to its end or to the first violation. Exceptions are reported as violations."""
     story = Story(seed)
     healed = story.healed
     try:
@@ -94,7 +94,7 @@ def play(seed: int) -> Healed:
 
 
 class Story:
-    """Draws the events, asks for answers, and raises :class:`Violation`."""
+    """A randomized scenario: generates events, sends requests, and raises :class:`Violation` if a check fails."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(f"dsdp machines {seed}")
@@ -105,28 +105,28 @@ class Story:
         self.lan.observe, self.lan.on_sent = self._observed, self._checker.sent
         self._sizes = self.rng.choice(SIZES)
         self._events = 0
-        """since the cluster was at rest; so are the next two"""
+        """Events since the cluster last settled. The next two fields cover the same period."""
         self._changes = Counter[str]()
         self._loading = 0.0
-        """the longest"""
+        """Longest load time."""
         self._struck = self._switched = self._measured = -inf
-        """when the last event was, when a node last took roles, and when a change of speed was last found out"""
+        """Times of the last event, the last role change, and the last detected change of speed."""
         self._changed: dict[str, float] = {}
-        """when each machine changed last"""
+        """Time of each machine's last placement change."""
         self._unmeasured: set[str] = set()
-        """machines that have not found out yet that their speed has changed"""
+        """Machines that have not yet detected their change of speed."""
         self._owed: tuple[float, str] | None = None
-        """since when, and after what, an answer is due"""
+        """If a response is due: since when, and after what."""
         self._answer: Answer | None = None
         self._judged = True
         self._calm = False
-        """nothing had happened for a while when that answer began"""
+        """Whether the cluster had been quiet for a while when the current request began."""
         self._sessions = 0
 
-    # ------------------------------------------------------------ the events
+    # ------------------------------------------------------------ events
 
     def tell(self) -> None:
-        """Machines join; then come one or two bursts of events; then an hour passes in which nothing happens."""
+        """Run the scenario: machines join, one or two bursts of events follow, and then an idle hour."""
         rng = self.rng
         for _ in range(rng.choice((2, 2, 3, 3, 3, 3, 4, 4, 5))):
             self._pass(rng.choice((0.1, 3.0, 30.0)) * rng.random())
@@ -161,7 +161,7 @@ class Story:
         self.site.later(GRACE * rng.random(), self._intrude)
 
     def _intrude(self) -> None:
-        """A limited node sends a report. That is no event: nothing may come of it."""
+        """Send a report from a limited node. It does not count as an event, since it must have no effect."""
         self.site.limited = (arbitrary_peer(self.rng),)
         self._note("reports of limited nodes", "a limited node sends an arbitrary report")
         self._wake_all()
@@ -202,7 +202,7 @@ class Story:
         computer.start()
 
     def _die(self, computer: Computer, at_rest: bool) -> None:
-        """Where :func:`survival` says that an answer outlives it, it mostly dies in the middle of one."""
+        """Kill a machine, usually mid-response if :func:`survival` says that the response should survive."""
         living, silent = self._living(), self.rng.random() < 0.5
         safe = len(living) >= 3 and computer.said in living and computer.name not in survival(living, LAYERS)
         if at_rest and safe and self.rng.random() < 0.7 and (answer := self._ask(6, True, 0.02)) is not None:
@@ -247,7 +247,7 @@ class Story:
         return [each.state.speed.due for each in self._measuring()]
 
     def _measuring(self) -> list[Computer]:
-        """A machine measures itself only if it has room for the model, and others to compare with."""
+        """Return the machines that measure their speed: those with memory for the model, and peers to compare with."""
         able = [each for each in self.site.computers.values() if each.alive and each.room.whole and each.near]
         return [each for each in able if not each.said.fixed]
 
@@ -258,12 +258,12 @@ class Story:
         return all(each.reconciler.settled for each in site.computers.values() if each.alive)
 
     def _skip(self, to: float) -> None:
-        """Let idle time pass, up to a moment on the machines' clocks."""
+        """Skip idle time, up to `to` on the Reconcilers' clocks."""
         self.site.skipped += max(0.0, to - self.site.now)
         self._wake_all()
 
     def _rest(self) -> None:
-        """Wait for the answer after a burst, and until every machine has measured itself and has nothing more to do."""
+        """After a burst, wait for a response, and until every machine has measured its speed and settled."""
         site = self.site
         if self._events:
             self._owe(self._struck, "an event")
@@ -284,10 +284,10 @@ class Story:
         self._changes.clear()
         self.healed.lines.append((site.now, "at rest"))
 
-    # ------------------------------------------------------------ what the machines do
+    # ------------------------------------------------------------ callbacks from the machines
 
     def changes(self, computer: Computer) -> None:
-        """A Reconciler has decided that its machine should hold something else."""
+        """Check a Reconciler's decision to hold different layers."""
         name, holds = computer.name, computer.said.holds
         self._note("changes", f"{name} is to hold {_said(holds)}{' (urgent)' if computer.state.urgent else ''}")
         if computer.said.fixed or (holds is not None and not computer.room.takes(holds, LAYERS)):
@@ -300,24 +300,25 @@ class Story:
             raise Violation("flap", f"{name} changes again though nothing has happened since its last change")
 
     def measured(self, computer: Computer) -> None:
-        """A machine says another speed than before."""
+        """Record that a machine reports a new speed."""
         if computer.name in self._unmeasured:
             self._unmeasured.remove(computer.name)
             self._measured = self.lan.now
 
     def cooldown(self, computer: Computer) -> None:
-        """A load has failed, or the machine is ready to try again."""
+        """Record that a load has failed, or that the machine is ready to retry."""
         failed = bool(computer.state.failures)
         self._event("failed loads" if failed else "retries", f"{computer.name} {'cannot' if failed else 'may'} load")
         self._owe(self.lan.now, "an event")
 
     def loads(self, seconds: float) -> None:
-        """A machine begins to fetch and load."""
+        """Record that a machine has started to download and load layers."""
         self._loading = max(self._loading, seconds)
 
     def before_roles(self, computer: Computer) -> float:
-        """A node is about to take other roles. Somebody may ask just then, and mostly does where it has layers to lose.
-        Returns the seconds until it goes on.
+        """Randomly start a request just before a node changes roles, usually if the node holds layers.
+
+        Returns the seconds by which to delay the role change.
         """
         if self._owed is not None or not self._judged or self.rng.random() > (0.8 if computer.runs else 0.1):
             return 0.0
@@ -328,7 +329,7 @@ class Story:
         return 1.0
 
     def took_roles(self, computer: Computer, before: Span | None) -> None:
-        """A node runs with other layers, or a head has started anew."""
+        """Record that a node runs with different layers, or that a head has restarted."""
         self._switched, anew = self.lan.now, before == computer.runs and self.lan.head(computer.name) is not None
         self.healed.counts["heads started anew"] += anew
         text = "starts anew" if anew else f"runs with {_said(computer.runs)}"
@@ -338,7 +339,7 @@ class Story:
             self._owe(self.lan.now, "a change")
 
     def asked(self, at: float) -> bool:
-        """Whether an answer was under way at a moment not long ago."""
+        """Return whether the latest request was in progress at time `at`."""
         return self._answer is not None and self._answer.began <= at < self._answer.ended
 
     def _observed(self, node: SimNode, event: Any) -> None:
@@ -347,18 +348,18 @@ class Story:
             self.site.computers[node.name].wake()
 
     def _lacks_news(self, head: Computer) -> bool:
-        """Whether its group may have changed since its Reconciler last looked."""
+        """Return whether the head's group of stages may have changed since its Reconciler last observed it."""
         seen = head.reconciler.observed.head if head.reconciler.observed else None
         return seen is None or not seen.complete or not self.lan.serves(head.name)
 
-    # ------------------------------------------------------------ answers
+    # ------------------------------------------------------------ requests
 
     def _living(self) -> list[Machine]:
-        """The machines that the client reaches."""
+        """Return the machines that the client can reach."""
         return [each.said for each in self.site.computers.values() if self.lan.reaches(CLIENT, each.name)]
 
     def _owe(self, since: float, after: str) -> bool:
-        """If the machines can hold the model, ask until it answers."""
+        """If the machines can hold the model, keep sending requests until one succeeds, and return True."""
         rooms = {name: Room() if each.state.failures else each.room for name, each in self.site.computers.items()}
         if not can_hold([replace(each, room=rooms[each.id]) for each in self._living()], LAYERS):
             return False
@@ -376,7 +377,7 @@ class Story:
         self.site.later(LOOK, self._insist, owed)
 
     def _ask(self, tokens: int, quorum: bool, forward: float, at: str = "") -> Answer | None:
-        """Ask at a machine that has all layers, best ``at`` this one. While none has, asking would only cost time."""
+        """Send a request to a machine that serves the model, preferably ``at``. Return None if there is none."""
         lan = self.lan
         linked = [name_of(up.peer.node_id) for up in lan.nodes[CLIENT].machine.links.values()]
         leaders = [name for name in linked if lan.reaches(CLIENT, name) and lan.serves(name)]

@@ -1,4 +1,4 @@
-"""Planted bugs, by plane: each takes one rule out of the machines, and the swarm has to notice."""
+"""Injectable bugs (mutants), by area. Each removes one rule from the state machines; the swarm must detect it."""
 
 from dsdplab.simulator.mutants import _guests, _healing, commit, following, parts, state
 from dsdplab.simulator.mutants.commit import *  # noqa: F403  version 0.1.0 had them here

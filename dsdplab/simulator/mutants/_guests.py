@@ -1,4 +1,4 @@
-"""Planted bugs about guests, who must see no text but that of the sessions which name them."""
+"""Injectable bugs for guest drafters, which must see only the sessions that name them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dsdproto.roles.leader.session import Session
 
 @mutant("G-4", (workers, "attach_drafters"), guests=True)
 def guest_drafts_after_a_takeover(original: Callable[..., None]) -> Callable[..., None]:
-    """A leader that takes a session over does not know its guest, and takes the first one that it has a link to."""
+    """A leader that takes over a session does not know its guest, and attaches the first connected one."""
 
     def attach_drafters(leader: Leader, session: Session) -> None:
         if session.view:

@@ -1,4 +1,4 @@
-"""Planted bugs of the plan that says who holds which layers, and of the steward that follows it."""
+"""Injectable bugs in layer placement: the planner, and the controller that applies its plan."""
 
 from __future__ import annotations
 
@@ -10,36 +10,36 @@ from dsdplab.simulator.mutants.planting import mutant
 from reference_nodes.healing import Change, Machine, Room, Speed, Steward, _plan
 
 RULE = "healing"
-"""No clause of the protocol says how a cluster heals."""
+"""Used in place of a clause id, since the protocol does not specify placement."""
 
 
 @mutant(RULE, (_plan, "fill"), machines=True)
 def lost_layers_are_not_taken(original: Callable[..., Any]) -> Callable[..., None]:
-    """Only a machine with room for the whole model stands in."""
+    """Lost layers are replaced only by a machine with memory for the whole model."""
     return lambda *_: None
 
 
 @mutant(RULE, (_plan, "_room"), machines=True)
 def everybody_has_room(original: Callable[[Machine], Room]) -> Callable[[Machine], Room]:
-    """Each machine is taken to have room for the whole model."""
+    """Every machine is assumed to have memory for the whole model."""
     return lambda each: replace(original(each), whole=True)
 
 
 @mutant(RULE, (_plan, "QUORUM"), machines=True)
 def nobody_stands_by(original: int) -> int:
-    """Three machines keep one copy of the model."""
+    """A cluster of three machines keeps only one copy of the model."""
     return original + 1
 
 
 @mutant(RULE, (_plan, "answers"), machines=True)
 def any_machine_may_die(original: Callable[..., bool]) -> Callable[..., bool]:
-    """An answer is said to outlive the only machine that has the model."""
+    """A response is assumed to survive the loss of the only machine that has the model."""
     return lambda *_: True
 
 
 @mutant(RULE, (_plan, "_copied"), machines=True)
 def plan_forgets_who_has_the_model(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Copies go to the machines that rank first, whoever has loaded one."""
+    """Copies are assigned to the highest-ranked machines, ignoring which have already loaded the model."""
 
     def copied(shares: _plan.Plan, able: Sequence[Machine], wanted: int, layers: int) -> Any:
         return original(shares, [replace(each, holds=None, stored=False) for each in able], wanted, layers)
@@ -49,7 +49,7 @@ def plan_forgets_who_has_the_model(original: Callable[..., Any]) -> Callable[...
 
 @mutant(RULE, (Speed, "measured"), machines=True)
 def one_measurement_is_believed(original: Callable[..., None]) -> Callable[..., None]:
-    """A machine's speed is what it measured last."""
+    """A machine's speed is taken from its last measurement alone."""
 
     def measured(self: Speed, seconds: float, now: float) -> None:
         original(self, seconds, now)
@@ -60,7 +60,7 @@ def one_measurement_is_believed(original: Callable[..., None]) -> Callable[..., 
 
 @mutant(RULE, (Steward, "look"), machines=True)
 def every_change_is_urgent(original: Callable[..., Change | None]) -> Callable[..., Change | None]:
-    """A machine takes its new roles whatever runs through it."""
+    """A machine changes roles even while sessions are using it."""
 
     def look(*args: Any) -> Change | None:
         change = original(*args)

@@ -1,4 +1,4 @@
-"""Planted bugs of following and changing over: sessions that other verifiers can go on with."""
+"""Injectable bugs in followers (hot standby verifiers) and in moving a session between verifiers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dsdproto.wire.messages import Follow
 
 @mutant("V-14", (requests, "check_follow"), followers=True)
 def follow_is_taken_without_its_base(original: Callable[..., None]) -> Callable[..., None]:
-    """A follower puts the tokens of FOLLOW behind what it has, whatever base they name."""
+    """A follower appends the tokens of FOLLOW without checking the base that they name."""
 
     def check(follow: Follow, session: Asked, max_context: int) -> None:
         original(replace(follow, position=session.chain.position, base=session.chain.short), session, max_context)
@@ -37,7 +37,7 @@ def changing_over_loses_tokens(original: Callable[..., None]) -> Callable[..., N
 
 @mutant("L-10", (workers, "answer_due"), followers=True)
 def silent_verifier_is_not_let_go(original: Callable[..., None]) -> Callable[..., None]:
-    """A follower is asked while the verifier before it, silent for too long, still has its VERIFY."""
+    """A follower is promoted while the timed-out verifier still has an outstanding VERIFY."""
 
     def answer_due(leader: Leader, session: Session, now: float) -> None:
         before = len(leader.out)
@@ -49,7 +49,7 @@ def silent_verifier_is_not_let_go(original: Callable[..., None]) -> Callable[...
 
 @mutant("L-5", (following, "same_target"), (choosing, "same_target"), followers=True)
 def another_profile_is_good_enough(original: Callable[..., bool]) -> Callable[..., Any]:
-    """A verifier with another numeric profile follows the session, and goes on with it."""
+    """A verifier with a different numeric profile follows the session, and takes it over."""
 
     def same_target(one: Answers, other: Answers) -> bool:
         return one.model == other.model

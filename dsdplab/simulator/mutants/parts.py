@@ -1,4 +1,4 @@
-"""Planted bugs of targets that lie on several machines."""
+"""Injectable bugs for targets that are split across machines: a head with the first layers, and stages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dsdproto.wire.messages import ModelOffer
 
 @mutant("LY-7", (Group, "_lose"), parts=True)
 def new_stage_is_taken_for_the_old_one(original: Callable[..., None]) -> Callable[..., None]:
-    """A stage that takes the place of a lost one is not sent what that one had got."""
+    """A stage that replaces a lost one is not sent the rows that the lost one had received."""
 
     def lose(self: Group, key: Key, why: str, now: float) -> None:
         part, _ = self.seats[key]
@@ -31,7 +31,7 @@ def new_stage_is_taken_for_the_old_one(original: Callable[..., None]) -> Callabl
 
 @mutant("C-18", (NodeMachine, "_show"), parts=True)
 def nobody_hears_of_a_later_target(original: Callable[..., None]) -> Callable[..., None]:
-    """Whoever was connected before all layers had a place is not told that there is a target now."""
+    """Peers that connected before all layers were placed are not told that the target is now available."""
 
     def show(self: NodeMachine, role: Role, models: tuple[ModelOffer, ...], queue: Any, out: list[Effect]) -> None:
         original(self, role, models, [], [])
@@ -41,7 +41,7 @@ def nobody_hears_of_a_later_target(original: Callable[..., None]) -> Callable[..
 
 @mutant("LY-3", (Stage, "_vacate"), parts=True)
 def seat_outlives_its_head(original: Callable[..., None]) -> Callable[..., None]:
-    """A stage stays with a head whose link is gone, and refuses the others."""
+    """A stage stays assigned to a head whose link is down, and refuses other heads."""
 
     def vacate(self: Stage) -> None:
         if self.tenant is not None and self.tenant.key[0] in self._nodes:
@@ -52,7 +52,7 @@ def seat_outlives_its_head(original: Callable[..., None]) -> Callable[..., None]
 
 @mutant("LY-7", (Group, "_let_go"), parts=True)
 def heads_wait_for_each_other(original: Callable[..., None]) -> Callable[..., None]:
-    """Two heads that want the same stages each keep those that they have."""
+    """Two heads that need the same stages deadlock, each keeping the ones it has."""
 
     def let_go(self: Any, now: float) -> None:
         return None
@@ -62,7 +62,7 @@ def heads_wait_for_each_other(original: Callable[..., None]) -> Callable[..., No
 
 @mutant("LY-7", (Group, "wanted"), parts=True)
 def forward_asks_as_if_it_had_heard(original: Callable[..., None]) -> Callable[..., None]:
-    """A forward that asked before the model heard of a new stage is taken for one that asked afterwards."""
+    """A request for rows made before the model learned of a new stage is treated as made afterwards."""
 
     def wanted(self: Group, job: Any, wanted: RowsWanted, now: float) -> None:
         original(self, job, replace(wanted, heard=None), now)

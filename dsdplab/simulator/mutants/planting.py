@@ -1,6 +1,4 @@
-"""Bugs that can be planted: a mutant wraps or replaces functions while :func:`planted` is open; the machines themselves
-do not know.
-"""
+"""Bug injection. A mutant patches functions while :func:`planted` is active; the state machines need no hooks."""
 
 from __future__ import annotations
 
@@ -12,24 +10,24 @@ from typing import Any
 from dsdproto.errors import LocalError
 
 Patch = tuple[Any, str, Callable[[Any], Any]]
-"""(owner, attribute, what makes the replacement of the original)"""
+"""(owner, attribute, function that builds the replacement from the original)"""
 
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
     name: str
     breaks: str
-    """the clause"""
+    """The clause that the bug violates."""
     text: str
     patches: tuple[Patch, ...]
     followers: bool = False
-    """only a swarm whose verifiers read along and pass on state can notice"""
+    """Detectable only in scenarios with followers and KV cache transfer."""
     parts: bool = False
-    """only one whose targets lie on several machines"""
+    """Detectable only in scenarios with split targets."""
     machines: bool = False
-    """only one whose machines come and go under ``dsdp up``"""
+    """Detectable only in scenarios where ``dsdp up`` machines join and leave."""
     guests: bool = False
-    """only one with guests"""
+    """Detectable only in scenarios with guest drafters."""
 
 
 MUTANTS: dict[str, Mutant] = {}
@@ -43,7 +41,7 @@ def mutant(
     machines: bool = False,
     guests: bool = False,
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Register a bug: the decorated function makes a replacement from the original, one for all ``places``."""
+    """Register a bug. The decorated function builds the replacement for each of ``places`` from its original."""
 
     def register(make: Callable[..., Any]) -> Callable[..., Any]:
         name = make.__name__.replace("_", "-")
@@ -57,9 +55,9 @@ def mutant(
 
 @contextmanager
 def planted(name: str) -> Iterator[Mutant]:
-    """The machines have this bug as long as the context is open. Raises LocalError for a name that is not known."""
+    """Inject the named bug for the duration of the block. Raises LocalError for an unknown name."""
     if name not in MUTANTS:
-        raise LocalError(f"no mutant {name!r}; there are {', '.join(MUTANTS)}")
+        raise LocalError(f"no mutant {name!r}; choose from {', '.join(MUTANTS)}")
     found = MUTANTS[name]
     originals = [(owner, attribute, vars(owner)[attribute]) for owner, attribute, _ in found.patches]
     try:

@@ -1,4 +1,4 @@
-"""Planted bugs of the state plane, and of what verifiers keep of sessions."""
+"""Injectable bugs in KV cache transfer, and in what verifiers cache from sessions."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dsdproto.wire.messages import Held
 
 @mutant("V-12, V-20", (leaving, "released"), followers=True)
 def prefix_outlives_its_release(original: Callable[..., None]) -> Callable[..., None]:
-    """What is computed of a session is kept after RELEASE, though its client wants it shared with nobody."""
+    """A session's KV cache is kept after RELEASE, although its client allowed no sharing."""
 
     def released(verifier: Verifier, key: Key, now: float) -> None:
         session = verifier.sessions.get(key)
@@ -33,7 +33,7 @@ def prefix_outlives_its_release(original: Callable[..., None]) -> Callable[..., 
 
 @mutant("V-11, V-12", (tm1._Contexts, "cached"), followers=True)
 def what_was_replaced_is_not_rolled_back(original: Callable[..., int]) -> Callable[..., int]:
-    """A session that comes back is gone on with from all that was computed of it, whatever its tokens are by now."""
+    """A returning session reuses its whole cached state, even where its tokens have changed."""
 
     def cached(self: Any, key: Hashable, prefix: Sequence[int]) -> int:
         return min(len(self._known.get(key, ([], []))[0]), len(prefix))
@@ -43,7 +43,7 @@ def what_was_replaced_is_not_rolled_back(original: Callable[..., int]) -> Callab
 
 @mutant("ST-2", (Verifier, "_prefixes"), (Tm1Target, "export"), followers=True)
 def last_block_is_given_before_it_is_full(original: Callable[..., Any]) -> Callable[..., Any]:
-    """The block that a verifier is at work on is given to others: its last positions are blank."""
+    """A partly computed block is sent to other verifiers, with its last positions blank."""
     if original.__name__ == "_prefixes":
 
         def prefixes(self: Verifier) -> Iterator[Prefix]:
@@ -63,7 +63,7 @@ def last_block_is_given_before_it_is_full(original: Callable[..., Any]) -> Calla
 
 @mutant("ST-10", (Tm1Target, "adopt"), followers=True)
 def fetched_position_counts_as_computed(original: Callable[..., int]) -> Callable[..., int]:
-    """The next token comes from the hidden state of the last fetched position, which was never computed here."""
+    """The next token comes from the hidden state of the last transferred position, which was never computed here."""
 
     def adopt(self: Any, key: Hashable, prefix: Sequence[int], start: int, blocks: Sequence[bytes]) -> int:
         before = self.cached(key, prefix)
@@ -78,7 +78,7 @@ def fetched_position_counts_as_computed(original: Callable[..., int]) -> Callabl
 
 @mutant("ST-10", (Tm1Target, "adopt"), followers=True)
 def seam_is_not_looked_at(original: Callable[..., int]) -> Callable[..., int]:
-    """Fetched state is gone on from whether its last position comes out the same here or not."""
+    """Transferred state is used even if recomputing its last position gives a different result."""
 
     def adopt(self: Any, key: Hashable, prefix: Sequence[int], start: int, blocks: Sequence[bytes]) -> int:
         try:
@@ -95,7 +95,7 @@ def seam_is_not_looked_at(original: Callable[..., int]) -> Callable[..., int]:
 
 @mutant("ST-7", (Portion, "held"), followers=True)
 def zero_digest_counts_as_a_block(original: Callable[..., None]) -> Callable[..., None]:
-    """A taker waits for blocks that the holder has said it has not."""
+    """A receiver waits for blocks that the holder has reported as missing."""
 
     def held(self: Portion, message: Held) -> None:
         original(self, message)

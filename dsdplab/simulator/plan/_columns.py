@@ -1,7 +1,7 @@
-"""Columns of counts and times, as programs write them and as a spreadsheet of any country saves them again.
+"""Parse columns of counts and times, as written by programs or re-saved by a spreadsheet in any locale.
 
-Whether "1,250" has a fraction, and whether 03/04 is in March, the rest of the column says. Where it does not, nothing
-is guessed.
+The rest of the column decides whether "1,250" has a fraction, and whether 03/04 is in March. If the column is
+ambiguous, parsing fails instead of guessing.
 """
 
 from __future__ import annotations
@@ -14,24 +14,24 @@ from functools import partial
 from typing import Any
 
 GROUPED = re.compile(r"[1-9]\d{0,2}([.,'’\s])\d{3}(?:\1\d{3})*")
-"""A whole number with a mark between its thousands."""
+"""An integer with thousands separators."""
 DATE = re.compile(r"(\d{1,4})([./-])(\d\d?)\2(\d{1,4}),?\s+(\d\d?):(\d\d)(?::(\d\d(?:[.,]\d+)?))?\s*([AP]M)?", re.I)
 CLOCK = re.compile(r"\d\d?(:\d\d){1,2}([.,]\d+)?")
-"""A time without its day: Excel shows dates with fractions of a second as 15:46.7, and saves what it shows."""
+"""A time without a date. Excel displays timestamps with fractional seconds as 15:46.7, and saves what it displays."""
 FORMAT = "give the column the format yyyy-mm-dd hh:mm:ss.000 and save it again"
 
 
 class BadCell(ValueError):
-    """The text goes on from the column's name: "is missing"."""
+    """An invalid cell. The message is meant to follow the column's name, as in "is missing"."""
 
     def __init__(self, row: int, text: str) -> None:
         super().__init__(text)
         self.row = row
-        """counted from 0"""
+        """Zero-based row index."""
 
 
 def counts(cells: Sequence[Any]) -> list[int]:
-    """Whole numbers. Raises :class:`BadCell`."""
+    """Parse a column of integers. Raises :class:`BadCell`."""
     decimals = all(str(cell).strip().endswith(".000") for cell in cells)
 
     def count(cell: Any) -> float:
@@ -43,10 +43,10 @@ def counts(cells: Sequence[Any]) -> list[int]:
 
 
 def times(cells: Sequence[Any], unit: float, point: bool) -> list[float]:
-    """Seconds, of dates or numbers. Raises :class:`BadCell`.
+    """Parse a column of dates or numbers as seconds. Raises :class:`BadCell`.
 
-    :param unit: seconds of a number.
-    :param point: the file's form speaks for a decimal point, where its numbers can be read either way.
+    :param unit: seconds per unit, for numeric cells.
+    :param point: assume a decimal point if the numbers are ambiguous, because the file's format suggests one.
     """
     found, faults = [], []
     for mark in ".,":
@@ -55,13 +55,13 @@ def times(cells: Sequence[Any], unit: float, point: bool) -> list[float]:
         except BadCell as error:
             faults.append(error)
     if not found:
-        raise max(faults, key=lambda error: error.row)  # of the reading that fits best
+        raise max(faults, key=lambda error: error.row)  # from the interpretation that got furthest
     for row, (one, other) in enumerate(zip(found[0], found[-1])):
         cell = str(cells[row]).strip()
         if not DATE.fullmatch(cell):
             if one != other and not point:
-                advice = "save it without marks between thousands, and with commas between columns"
-                raise BadCell(row, f"is {cell!r}, whose mark may begin a fraction or part thousands; {advice}")
+                advice = "save it without thousands separators, and with commas between columns"
+                raise BadCell(row, f"is {cell!r}, which may have a decimal or a thousands separator; {advice}")
         elif one - found[0][0] != other - found[-1][0]:
             raise BadCell(row, f"is {cell!r}, in which day and month cannot be told apart; {FORMAT}")
     return found[0]
@@ -80,7 +80,7 @@ def _each(cells: Sequence[Any], read: Callable[[Any], float]) -> list[float]:
 
 
 def _time(cell: Any, unit: float, mark: str) -> float:
-    """`mark`: the decimal one; with a comma, the day comes before the month. Raises ValueError."""
+    """Parse one time. `mark` is the decimal separator; a comma implies day-first dates. Raises ValueError."""
     text = cell.strip() if isinstance(cell, str) else ""
     if CLOCK.fullmatch(text):
         raise ValueError(f"is {text!r}, which has lost its day; {FORMAT}")
@@ -94,12 +94,12 @@ def _time(cell: Any, unit: float, mark: str) -> float:
 
 
 def _local_date(text: str, day_first: bool) -> float:
-    """Raises ValueError."""
-    wrong = ValueError(f"is {text[:40]!r}, which is no date")
+    """Parse a date in a locale-specific format. Raises ValueError."""
+    wrong = ValueError(f"is {text[:40]!r}, which is not a date")
     if (found := DATE.fullmatch(text)) is None:
         raise wrong
     first, between, second, third, hour, minute, seconds, half = found.groups()
-    if seconds is None:  # all requests of a minute would come at once
+    if seconds is None:  # all requests in a minute would arrive at once
         raise ValueError(f"is {text!r}, which has lost its seconds; {FORMAT}")
     if len(first) == 4:
         year, month, day = int(first), int(second), int(third)
@@ -114,7 +114,7 @@ def _local_date(text: str, day_first: bool) -> float:
 
 
 def _number(cell: Any, mark: str) -> float:
-    """`mark`: the decimal one. Raises ValueError."""
+    """Parse a number, with `mark` as the decimal separator. Raises ValueError."""
     value = cell
     if isinstance(cell, str):
         whole, decimal, fraction = cell.strip().partition(mark)
@@ -125,5 +125,5 @@ def _number(cell: Any, mark: str) -> float:
     except (ValueError, OverflowError):
         number = math.nan
     if not math.isfinite(number):
-        raise ValueError(f"is {str(cell)[:40]!r}, which is no number")
+        raise ValueError(f"is {str(cell)[:40]!r}, which is not a number")
     return number

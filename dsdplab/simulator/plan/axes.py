@@ -36,7 +36,7 @@ def axis_of(text: str) -> Axis:
     key = key.strip()
     if not equals or not key or not listed.strip():
         raise ScenarioError(
-            "--over", f"{text!r} is no axis; one is key=a,b,c or key=1:8, for example link.rtt=0.01,0.03"
+            "--over", f"{text!r} is not an axis; use key=a,b,c or key=1:8, for example link.rtt=0.01,0.03"
         )
     values: list[str] = []
     for part in split(listed):
@@ -94,5 +94,5 @@ def grid(axes: Sequence[Axis]) -> list[dict[str, str]]:
         if keys.count(key) > 1:
             raise ScenarioError("--over", f"{key} is swept twice; give all its values at once")
     if (points := math.prod(len(axis.values) for axis in axes)) > MOST_POINTS:
-        raise ScenarioError("--over", f"{points:,} points are more than {MOST_POINTS:,}; take fewer values of an axis")
+        raise ScenarioError("--over", f"{points:,} points are more than {MOST_POINTS:,}; use fewer values on an axis")
     return [dict(zip(keys, values)) for values in itertools.product(*(axis.values for axis in axes))]

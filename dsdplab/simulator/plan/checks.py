@@ -47,7 +47,7 @@ def check(scenario: Scenario) -> None:
     _check_acceptance(scenario)
     _check_faults(scenario)
     if scenario.warmup >= scenario.duration + scenario.drain:
-        text = f"{scenario.warmup:g} s leave nothing of the {scenario.duration + scenario.drain:g} s to count"
+        text = f"{scenario.warmup:g} s leave nothing of the {scenario.duration + scenario.drain:g} s to measure"
         raise ScenarioError("warmup", text)
 
 
@@ -57,23 +57,23 @@ def _check_stages(scenario: Scenario) -> None:
             continue
         path = f"device.{name}.stages"
         if not device.stages:
-            raise ScenarioError(path, "is empty; name the devices that hold the layers, the first ones first")
+            raise ScenarioError(path, "is empty; name the devices that hold the layers, in layer order")
         known = [each for each, other in scenario.device.items() if isinstance(other, Affine | Table)]
         for stage in device.stages:
             if stage not in known:
                 text = f"no affine or profiled device {stage!r}; there are {', '.join(known) or 'none'}"
                 raise ScenarioError(path, text + nearest(stage, known))
         if any(group.computes_on("drafter")[1] == name for group in scenario.group if "drafter" in group.roles):
-            raise ScenarioError(path, "only targets are spread over machines; a drafter computes on one")
+            raise ScenarioError(path, "only targets can be split across machines; a drafter runs on one")
 
 
 def _check_group(scenario: Scenario, group: Group) -> None:
     path = f"group.{group.name}"
     _check_stay(group)
     if not group.name or "\0" in group.name or len(group.name.encode()) > 20:
-        raise ScenarioError(path, "a name has 1 to 20 bytes")
+        raise ScenarioError(path, "a name must have 1 to 20 bytes")
     if not group.roles:
-        raise ScenarioError(f"{path}.roles", "nodes without a role do nothing")
+        raise ScenarioError(f"{path}.roles", "a group needs at least one role")
     for role in COMPUTING:
         if role not in group.roles:
             continue
@@ -90,7 +90,7 @@ def _check_group(scenario: Scenario, group: Group) -> None:
     if "voter" in group.roles and "leader" not in group.roles:
         raise ScenarioError(f"{path}.roles", "a voter takes over as a leader: give the group both roles")
     if scenario.commit == "quorum" and "leader" in group.roles and "voter" not in group.roles:
-        raise ScenarioError(f"{path}.roles", "under commit = 'quorum' a leader is a voter as well")
+        raise ScenarioError(f"{path}.roles", "under commit = 'quorum' a leader must be a voter as well")
 
 
 def _check_stay(group: Group) -> None:
@@ -98,7 +98,7 @@ def _check_stay(group: Group) -> None:
     if group.leave and group.leave <= group.join:
         raise ScenarioError(f"{path}.leave", f"{group.leave:g} s is no later than they join")
     if group.apart and not group.join and not group.leave:
-        raise ScenarioError(f"{path}.apart", "says nothing without join or leave")
+        raise ScenarioError(f"{path}.apart", "has no effect without join or leave")
 
 
 def is_live(scenario: Scenario) -> bool:
@@ -129,12 +129,12 @@ def _check_live(scenario: Scenario) -> None:
         )
         raise ScenarioError(modelled[0], text)
     if live and scenario.verifying.kv_tokens != KV_TOKENS:
-        raise ScenarioError("verifying.kv_tokens", "live verifiers have the memory that their model has; leave it out")
+        raise ScenarioError("verifying.kv_tokens", "live verifiers use their model's real KV cache; omit this key")
     if live and scenario.shared.count:
-        text = "live verifiers read real text; leave it out, and give them prompts that begin alike"
+        text = "live verifiers use real text; omit this key, and give them prompts with a common prefix"
         raise ScenarioError("shared.count", text)
     if live and scenario.state.move != "compute":
-        raise ScenarioError("state.move", "live verifiers read their texts; leave it out, or make all devices modelled")
+        raise ScenarioError("state.move", "live verifiers always prefill; omit this key, or make all devices modelled")
 
 
 def _check_links(scenario: Scenario, names: list[str]) -> None:
@@ -160,7 +160,7 @@ def _check_links(scenario: Scenario, names: list[str]) -> None:
         if "client" in held and not together("client", "leader", name):
             raise ScenarioError(f"group.{name}", "its clients have no link to a leader: add a [[link]] between them")
         if "leader" in held and not together("leader", "verifier", name):
-            raise ScenarioError(f"group.{name}", "its leaders have no verifier, on board or over a [[link]]")
+            raise ScenarioError(f"group.{name}", "its leaders have no verifier, on the same node or over a [[link]]")
 
 
 def _check_faults(scenario: Scenario) -> None:
@@ -184,7 +184,7 @@ def _check_workload(scenario: Scenario) -> None:
         if isinstance(length, FromTrace) and isinstance(work, Poisson) and not length.file:
             raise ScenarioError(f"workload.{name}.file", "is empty")
         if isinstance(length, FromPrompts) and (name != "prompt" or not is_live(scenario)):
-            text = "kind 'prompts' is for the prompts of live devices: what is modelled reads no text"
+            text = "kind 'prompts' is for live devices: modelled devices use no text"
             raise ScenarioError(f"workload.{name}", text)
         if isinstance(length, FromRecord) and not any(
             isinstance(each, Recorded) for each in scenario.acceptance.values()
@@ -201,10 +201,10 @@ def _check_acceptance(scenario: Scenario) -> None:
                 text = f"worsens + improves = {model.worsens + model.improves:g}; at most 1 (else use 'iid')"
                 raise ScenarioError(f"acceptance.{name}", text)
             if model.worsens + model.improves == 0.0:
-                raise ScenarioError(f"acceptance.{name}", "worsens and improves are both 0: no state is ever left")
+                raise ScenarioError(f"acceptance.{name}", "worsens and improves are both 0, so the state never changes")
         for key, rates in rows.items():
             if not rates:
-                raise ScenarioError(f"acceptance.{name}.{key}", "is empty; at least the first choice's rate")
+                raise ScenarioError(f"acceptance.{name}.{key}", "is empty; give at least the first choice's rate")
             if sum(rates) > 1.0 + 1e-9:
                 text = f"adds up to {sum(rates):g}; at most one choice is the target's token, so at most 1"
                 raise ScenarioError(f"acceptance.{name}.{key}", text)

@@ -1,4 +1,4 @@
-"""What clients ask for, as contracts of sessions: of modelled devices only a length, of live ones real text."""
+"""Turn simulated requests into session contracts: only a length for modelled devices, real text for live ones."""
 
 from __future__ import annotations
 
@@ -23,26 +23,26 @@ _prompt = lru_cache(maxsize=256)(prompt_of)
 
 
 class Contracts(Protocol):
-    """Makes the contracts of a run."""
+    """Builds the contracts for a run."""
 
     vocabulary: tuple[int, bytes]
     """(size, digest)"""
     lengths: Sequence[int]
-    """of the prompts that requests take in turn, tokens; empty where a request's length makes its prompt"""
+    """Token counts of the prompts that requests cycle through. Empty if prompts are generated from a length."""
 
     def of(self, request: Request, quorum: bool) -> Contract:
-        """The contract of a request."""
+        """Return the contract for a request."""
         ...
 
 
 class Planned:
-    """Prompts that only have a length; session and length travel in the seed, as the oracles need them."""
+    """Contracts with synthetic prompts. The seed encodes the session number and prompt length, for the oracles."""
 
     vocabulary = (VOCABULARY, VOCABULARY_DIGEST)
     lengths: Sequence[int] = ()
 
     def of(self, request: Request, quorum: bool) -> Contract:
-        """The contract of a request."""
+        """Return the contract for a request."""
         seed, prompt = seed_of(request.number, request.prompt), _prompt(request.prompt)
         if request.front is not None:
             prompt = begun(prompt, *request.front, request.number)
@@ -50,12 +50,12 @@ class Planned:
 
 
 class Asked:
-    """Real text.
+    """Contracts with real text.
 
-    :param stop_tokens: ids that end an answer before its length does.
-    :param prompts: ids of each, taken in turn; empty: as many ids of ``text`` as a request's prompt has tokens.
-    :param text: ids of running text.
-    :param temperature: 0 is greedy. Each prompt has a seed of its own.
+    :param stop_tokens: ids that end a response early.
+    :param prompts: token ids of prompts to cycle through. If empty, each request takes a slice of ``text``.
+    :param text: token ids of running text.
+    :param temperature: 0 is greedy. When sampling, each prompt has its own seed.
     """
 
     def __init__(
@@ -71,11 +71,11 @@ class Asked:
         self._stop, self._prompts, self._text = tuple(sorted(set(stop_tokens))), prompts, text
 
     def of(self, request: Request, quorum: bool) -> Contract:
-        """The contract of a request."""
+        """Return the contract for a request."""
         if self._prompts:
             prompt = tuple(self._prompts[request.number % len(self._prompts)])
         else:
-            # Each request begins elsewhere in the text: alike prompts would have alike answers.
+            # Start each request at a different offset, since similar prompts would get similar responses.
             begin = request.number * STRIDE
             prompt = tuple(self._text[(begin + index) % len(self._text)] for index in range(request.prompt))
         seed = 1 + request.number % max(len(self._prompts), 1) if self._temperature else 0
@@ -83,11 +83,11 @@ class Asked:
 
 
 STRIDE = 17
-"""Tokens by which a request's running text begins later than that of the one before."""
+"""Offset in tokens between the slices of running text for consecutive requests."""
 
 
 def asked_of(scenario: Scenario, target: Live) -> Asked:
-    """The contracts of a scenario with live devices. Raises ScenarioError for a file of prompts that cannot be used."""
+    """Return the contracts for a scenario with live devices. Raises ScenarioError for an unusable prompt file."""
     from reference_nodes.cli.options import Prompt, UsageError, read_prompts
     from reference_nodes.text.usual_prompts import questions
     from reference_nodes.text.vocabulary import Vocabulary

@@ -1,4 +1,4 @@
-"""What a run costs those who own the devices: energy and money, for each token."""
+"""The energy and money that a simulated run costs, in total and per token."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ HOUR = 3600.0
 
 
 def costs_of(scenario: Scenario, window: Window, end: float) -> dict[str, Any] | None:
-    """Joules and money of all devices while the run counted, and tokens for each; None: no device says what it costs.
+    """Return energy and money for the measured interval, and tokens per unit of each. None if no device has costs.
 
-    :param end: until when it counts, seconds.
+    :param end: end of the measured interval, in seconds.
     """
     devices: dict[str, dict[str, float]] = {}
     for name, device in scenario.device.items():
@@ -37,12 +37,12 @@ def costs_of(scenario: Scenario, window: Window, end: float) -> dict[str, Any] |
 
 
 def _names(group: Group) -> set[str]:
-    """The devices of each of its nodes."""
+    """Return the names of the devices that each node of the group uses."""
     return {group.computes_on(role)[1] for role in ("verifier", "drafter") if role in group.roles}
 
 
 def _there(group: Group, begin: float, end: float) -> float:
-    """Seconds for which its nodes are there, all together."""
+    """Return the total seconds that the group's nodes are present between `begin` and `end`."""
     seconds = 0.0
     for index in range(group.count):
         late = index * group.apart

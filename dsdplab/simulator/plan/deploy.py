@@ -1,8 +1,8 @@
-"""Which machines do what: from machines, links and a goal to roles, drafters and cuts, by trying them in the simulator.
+"""Plan a deployment: choose roles, drafters and layer splits for given machines by simulating the options.
 
-A file says what there is, in the words of scenario files, with ``[[machine]]`` in place of ``[[group]]``. All sets of
-machines that hold the target are tried, or the fewest that hold its layers together where none does; and for each of
-them no drafters, those of the people who ask, or all that are left.
+The input uses the scenario file syntax, with ``[[machine]]`` instead of ``[[group]]``. The planner tries every set of
+machines that can each hold the target or, if none can, the fewest that hold its layers together. For each it tries no
+drafters, drafters on the users' machines, and drafters on all remaining machines.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ GOALS = {
     "cost": ("costs.tokens_per_money", True),
     "energy": ("costs.tokens_per_joule", True),
 }
-"""The figure that decides, and whether more of it is better."""
+"""For each goal, the deciding metric and whether higher is better."""
 
 
 @dataclass(slots=True)
 class Planned:
-    """A choice with what it comes to, beside the obvious one."""
+    """The best deployment and its metric, next to those of the naive ("obvious") deployment."""
 
     wishes: Wishes
     choice: Choice
@@ -50,16 +50,16 @@ class Planned:
 
     @property
     def gain(self) -> float:
-        """How many times as good as the obvious choice."""
+        """The factor by which the best deployment beats the naive one."""
         more = GOALS[self.wishes.goal][1]
         return self.value / self.obvious_value if more else self.obvious_value / self.value
 
 
-# ---------------------------------------------------------------- what may be done
+# ---------------------------------------------------------------- candidate deployments
 
 
 def choices(wishes: Wishes) -> Iterator[Choice]:
-    """Everything that is worth trying."""
+    """Yield every deployment that is worth simulating."""
     whole = [machine.name for machine in wishes.machine if machine.target and machine.memory >= wishes.model.memory]
     sets: list[tuple[tuple[str, ...], tuple[tuple[str, int, int], ...]]] = [
         (chosen, ()) for count in range(1, len(whole) + 1) for chosen in combinations(whole, count)
@@ -74,8 +74,9 @@ def choices(wishes: Wishes) -> Iterator[Choice]:
 
 
 def cuts_of(wishes: Wishes) -> tuple[tuple[str, int, int], ...]:
-    """The fewest machines that hold the target's layers together, the largest first: what each takes by itself with
-    ``dsdp up``, typed in this order. Raises ScenarioError.
+    """Split the target's layers across the fewest machines, largest first. Raises ScenarioError.
+
+    Each machine gets the layers that ``dsdp up`` would choose if the machines were started in this order.
     """
     from reference_nodes.up.layers import choose
 
@@ -95,7 +96,7 @@ def cuts_of(wishes: Wishes) -> tuple[tuple[str, int, int], ...]:
         if not gaps(0, wishes.model.layers, [(first, last) for _, first, last in cuts]):
             return tuple(cuts)
     there = sum([machine.count * machine.memory for machine in wishes.machine if machine.target])
-    text = f"takes {wishes.model.memory:g} GB, and all machines that may hold it have {there:g} GB together"
+    text = f"needs {wishes.model.memory:g} GB, but the machines that may hold it have {there:g} GB together"
     raise ScenarioError("model.memory", text)
 
 
@@ -104,7 +105,7 @@ def _busy(targets: Sequence[str], cuts: Sequence[tuple[str, int, int]]) -> set[s
 
 
 def obvious_of(wishes: Wishes) -> Choice:
-    """All drafters to the target that is nearest to those who ask, and a window of four."""
+    """Return the naive deployment: the target nearest to the users, with all drafters and a window of four."""
     first = next(choices(wishes))
     asking = [machine.name for machine in wishes.machine if machine.asks]
     whole = [machine.name for machine in wishes.machine if machine.target and machine.memory >= wishes.model.memory]
@@ -122,11 +123,11 @@ def _round_trip(wishes: Wishes, one: str, other: str) -> float:
     return next((link.rtt for link in wishes.link if set(link.between) == {one, other}), inf)
 
 
-# ---------------------------------------------------------------- what it comes to
+# ---------------------------------------------------------------- evaluation
 
 
 def table_of(wishes: Wishes, choice: Choice, seed: int) -> dict[str, Any]:
-    """The scenario of a choice. Machines that do nothing are switched off."""
+    """Return the scenario for a deployment. Machines without a role are switched off."""
     devices = {name: plain(device) for name, device in wishes.device.items()}
     leaders = set(choice.targets)
     if choice.cuts:
@@ -138,7 +139,7 @@ def table_of(wishes: Wishes, choice: Choice, seed: int) -> dict[str, Any]:
         roles = ["client"] * machine.asks
         if machine.name in leaders:
             roles += ["leader", "verifier"]
-            # The other machines of such a group hold layers, if anything.
+            # The group's other machines only hold layers, if they are used at all.
             group |= {"device": "parts", "count": 1} if choice.cuts else {"device": machine.target}
         elif machine.name in choice.drafters:
             roles.append("drafter")
@@ -166,7 +167,7 @@ def table_of(wishes: Wishes, choice: Choice, seed: int) -> dict[str, Any]:
 
 
 def _stages(wishes: Wishes, choice: Choice) -> dict[str, Any]:
-    """Devices for a target in parts: each takes its share of what the whole target takes there."""
+    """Return the devices for a split target. Each takes its layers' share of the whole model's time on that machine."""
     by_name = {machine.name: machine for machine in wishes.machine}
     names = [node.rpartition("-")[0] for node, _, _ in choice.cuts]
     devices: dict[str, Any] = {}
@@ -188,20 +189,20 @@ def _stages(wishes: Wishes, choice: Choice) -> dict[str, Any]:
 
 
 def value_of(wishes: Wishes, choice: Choice, seeds: Sequence[int]) -> float:
-    """What the goal's figure comes to, in the mean over seeds; the worst there is where no answer ended."""
+    """Return the goal's metric, averaged over the seeds. A run that completes no request gets the worst value."""
     figure, more = GOALS[wishes.goal]
     values = []
     for seed in seeds:
         report = run(parse(table_of(wishes, choice, seed)))
         if wishes.goal != "latency" and "costs" not in report.figures:
-            raise ScenarioError("device", f"the goal is {wishes.goal}, and no device says what it costs")
+            raise ScenarioError("device", f"the goal is {wishes.goal}, but no device has a price or power draw")
         value = report[figure] if report["requests.done"] else None
         values.append(value if value is not None else 0.0 if more else inf)
     return fmean(values)
 
 
 def plan(wishes: Wishes, seeds: Sequence[int] = (1, 2)) -> Planned:
-    """The best of all choices for the goal. Raises ScenarioError."""
+    """Return the best deployment for the goal. Raises ScenarioError."""
     more = GOALS[wishes.goal][1]
     found = [(value_of(wishes, choice, seeds), choice) for choice in choices(wishes)]
     value, best = (max if more else min)(found, key=lambda each: each[0])

@@ -86,7 +86,7 @@ class MeasuredDevice:
         except ProfileError as error:
             raise ScenarioError("profile", str(error)) from None
         if profile.role != role:
-            text = f"{given.profile} was measured on a {profile.role}, and a {role} is to compute on it"
+            text = f"{given.profile} was measured on a {profile.role}, but is used for a {role}"
             raise ScenarioError("profile", text)
         table = Measured(profile, given.scale, given.spread == "measured")
         self.message, self.between, self.seconds = table.message, table.between, table.seconds

@@ -280,7 +280,7 @@ class Fleet:
             else:
                 offer = self.models.draft(device, self._target, where).offer
             if offer.vocabulary_digest != self.contracts.vocabulary[1]:
-                text = f"{device.model} has another vocabulary than the target {self._target.model}"
+                text = f"{device.model} has a different vocabulary from the target {self._target.model}"
                 raise ScenarioError(f"{where}.model", text)
             return replace(offer, max_context=min(context, offer.max_context))
         size, digest = self.contracts.vocabulary

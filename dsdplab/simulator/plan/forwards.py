@@ -1,4 +1,4 @@
-"""What forwards take on a device, and what is counted of them, whoever decides what is in them."""
+"""Time and count forward passes on a simulated device. Shared by message-level and round-level simulation."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from dsdplab.simulator.plan.measure import Meter
 
 @dataclass(slots=True)
 class Verifying:
-    """Forwards of one verifier."""
+    """Times and counts one verifier's forward passes."""
 
     device: DeviceModel
     luck: Callable[[], float]
     meter: Meter
     name: str = ""
-    """of the device"""
+    """The device's name."""
 
     def seconds(
         self, sessions: int, rows: int, nodes: int, context: int, prefilled: int, positions: int, others: float = 0.0
     ) -> tuple[float, float]:
-        """(seconds of the part that scores, seconds of the whole job with the node around it).
+        """Record a job. Return the seconds spent scoring, and the seconds for the whole job including node overhead.
 
-        :param rows: of all that is scored, ``nodes`` of them drafts.
-        :param context: prefix positions of these sessions.
-        :param prefilled: positions of the prefix of which ``positions`` are read in the same job.
-        :param others: seconds that the job takes besides.
+        :param rows: total rows scored, of which ``nodes`` are drafts.
+        :param context: total prefix length of these sessions.
+        :param prefilled: length of the prompt prefix, of which ``positions`` tokens are prefilled in this job.
+        :param others: additional seconds that the job takes.
         """
         device, verified = self.device, self.meter.window.verified
         beyond = rows - sessions - nodes
@@ -55,18 +55,18 @@ class Verifying:
 
 @dataclass(slots=True)
 class Drafting:
-    """Forwards of one drafter."""
+    """Times and counts one drafter's forward passes."""
 
     device: DeviceModel
     luck: Callable[[], float]
     meter: Meter
     name: str = ""
-    """of the device"""
+    """The device's name."""
 
     def seconds(self, sessions: int, rows: int, context: int, prompt: int) -> tuple[float, float]:
-        """(seconds of the forward, seconds of the whole job) for ``rows`` expanded nodes of so many sessions.
+        """Record a job that expands ``rows`` nodes. Return the seconds for the forward pass and for the whole job.
 
-        :param prompt: positions that are read for the first time.
+        :param prompt: prompt tokens that are prefilled in this job.
         """
         if not rows:
             return 0.0, 0.0

@@ -1,4 +1,4 @@
-"""How long a message is under way: delay, jitter, bandwidth, and segments that are lost and sent again."""
+"""Message transit time, from delay, jitter, bandwidth and the retransmission of lost segments."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ FASTEST_RETRANSMIT = 0.01
 
 
 class Way(Protocol):
-    """One way from a node to another, with room for so many bits a second."""
+    """One direction of a link. Times are in seconds, and bandwidth is in bits per second."""
 
     delay: float
     jitter: float
@@ -27,7 +27,7 @@ class Way(Protocol):
 
 
 def transit(way: Way, now: float, size: int) -> float:
-    """When a message that is sent now arrives, if nothing else holds it up."""
+    """Return the arrival time of a message sent `now`, ignoring in-order delivery."""
     at = now
     if way.bandwidth:
         at = way.free_at = max(now, way.free_at) + 8.0 * (size + SEGMENT_BYTES) / way.bandwidth
@@ -35,7 +35,7 @@ def transit(way: Way, now: float, size: int) -> float:
     if way.jitter:
         at += way.jitter * way.luck()
     if way.loss:
-        # A lost segment is sent again, after twice as long each time; what is behind it waits in the receiver.
+        # A lost segment is retransmitted with exponential backoff, and blocks the data after it.
         for _ in range(1 + size // SEGMENT):
             wait = way.retransmit
             while way.luck() < way.loss:
@@ -45,13 +45,13 @@ def transit(way: Way, now: float, size: int) -> float:
 
 
 def retransmit_of(link: Link) -> float:
-    """Seconds until a lost segment is sent again for the first time."""
+    """Return the seconds until a lost segment's first retransmission."""
     return link.retransmit or 2 * link.rtt + FASTEST_RETRANSMIT
 
 
 @dataclass(slots=True, eq=False)
 class Lane:
-    """One way of a connection that never breaks; messages arrive in order."""
+    """One direction of a connection that never fails. Messages arrive in order."""
 
     link: Link
     luck: Callable[[], float]
@@ -62,9 +62,9 @@ class Lane:
     retransmit: float = field(init=False)
     free_at: float = 0.0
     last: float = 0.0
-    """when the latest message arrives"""
+    """Arrival time of the latest message."""
     plain: bool = field(init=False)
-    """neither bandwidth nor losses hold anything up"""
+    """Whether the link has unlimited bandwidth and no loss."""
 
     def __post_init__(self) -> None:
         link = self.link

@@ -1,6 +1,6 @@
-"""Real models as devices: what they say is real, and what a forward took here is what its device's clock moves by.
+"""Live devices: real models in the simulator. Each forward pass advances its device's clock by the measured time.
 
-A forward runs alone in this process, so nodes of a run never slow each other down, as machines of their own would not.
+Forward passes run one at a time in this process, so nodes never slow each other down, just as on separate machines.
 """
 
 from __future__ import annotations
@@ -19,15 +19,14 @@ from dsdproto.roles.work import DraftDone, DraftWork, PrefillItem, ScoreItem, Ve
 from reference_nodes.runtime.offers import LoadedDraft, LoadedTarget, load_drafter, load_verifier
 
 Clock = Callable[[], float]
-"""Seconds from some beginning; only differences count."""
+"""Returns seconds since an arbitrary origin."""
 
 
 class LiveModels:
     """The models of live devices, loaded once for any number of nodes and runs.
 
-    :param clock: times the forwards. By default processor time of this thread: models compute in one thread and wait
-        for nothing, so that is what a forward takes on an idle machine, and what other programs take of this one's time
-        does not count. (On an idle machine it agrees with the time of day.)
+    :param clock: times the forward passes. The default is this thread's CPU time. Models run on one thread and never
+        block, so this equals the wall-clock time on an idle machine, and excludes time taken by other programs.
     """
 
     def __init__(self, clock: Clock = time.thread_time) -> None:
@@ -38,15 +37,15 @@ class LiveModels:
         self._running: list[LiveVerify | LiveDraft] = []
 
     def seat(self, model: str, loaded: LoadedTarget) -> None:
-        """Have ``loaded`` stand for the target of that name from now on."""
+        """Use ``loaded`` as the target with this name from now on."""
         self._targets[model, 1] = loaded
 
     def target(self, device: Live, where: str) -> LoadedTarget:
-        """The model of a verifier's device.
+        """Return the model for a verifier's device, loading it if needed.
 
-        :param where: path of the device's key, for errors.
+        :param where: the device's key path in the scenario, for error messages.
 
-        Raises ScenarioError where there is no such model, or it cannot verify.
+        Raises ScenarioError if the model does not exist or cannot verify.
         """
         key = (device.model, device.layers_times)
         if key not in self._targets:
@@ -57,9 +56,9 @@ class LiveModels:
         return self._targets[key]
 
     def draft(self, device: Live, target: Live, where: str) -> LoadedDraft:
-        """The model of a drafter's device, for a target's. Raises as :meth:`target`."""
+        """Return the model for a device that drafts for ``target``. Raises like :meth:`target`."""
         if device.layers_times != 1:
-            raise ScenarioError(f"{where}.layers_times", "is for verifiers; a drafter computes its model as it is")
+            raise ScenarioError(f"{where}.layers_times", "is for verifiers; a drafter runs its model unchanged")
         key = (device.model, target.model)
         if key not in self._drafts:
             try:
@@ -69,19 +68,19 @@ class LiveModels:
         return self._drafts[key]
 
     def verify(self, device: Live, where: str, meter: Meter) -> LiveVerify:
-        """What computes for one verifier, from now until :meth:`clear`. Raises as :meth:`target`."""
+        """Return an executor for one verifier, valid until :meth:`clear`. Raises like :meth:`target`."""
         node = LiveVerify(self.target(device, where), device, meter, self.clock, next(self._nodes), where)
         self._running.append(node)
         return node
 
     def expand(self, device: Live, target: Live, where: str, meter: Meter) -> LiveDraft:
-        """What computes for one drafter, from now until :meth:`clear`. Raises as :meth:`draft`."""
+        """Return an executor for one drafter, valid until :meth:`clear`. Raises like :meth:`draft`."""
         node = LiveDraft(self.draft(device, target, where), device, meter, self.clock, next(self._nodes), where)
         self._running.append(node)
         return node
 
     def clear(self) -> None:
-        """A run is over: forget its sessions."""
+        """Release all sessions at the end of a run."""
         for node in self._running:
             node.clear()
         self._running.clear()
@@ -95,13 +94,13 @@ class _Sessions:
         self.held: dict[Hashable, None] = {}
 
     def key(self, session: Hashable) -> Hashable:
-        """The model's name for a session of the node."""
+        """Register a session of this node, and return its key in the shared model."""
         key = (self._node, session)
         self.held[key] = None
         return key
 
     def released(self, sessions: tuple[Hashable, ...]) -> tuple[Hashable, ...]:
-        """The same for sessions that end."""
+        """Unregister finished sessions, and return their keys in the shared model."""
         keys = tuple((self._node, session) for session in sessions)
         for key in keys:
             self.held.pop(key, None)
@@ -116,7 +115,7 @@ class LiveVerify:
         self._sessions, self._name = _Sessions(node), where.removeprefix("device.")
 
     def run(self, work: VerifyWork) -> tuple[VerifyDone, float]:
-        """(result with the seconds that the node reports, seconds of the whole job)."""
+        """Return the result (with the duration that the node reports) and the seconds for the whole job."""
         sessions, clock, scale = self._sessions, self._clock, self._device.scale
         score = tuple(replace(item, session=sessions.key(item.session)) for item in work.score)
         prefill: PrefillItem | None = None
@@ -159,7 +158,7 @@ class LiveVerify:
                 verified.accepted += _depth(walked.accepted, item.parents)
 
     def clear(self) -> None:
-        """Forget all sessions."""
+        """Release all sessions."""
         self._executor.run(VerifyWork((), None, tuple(self._sessions.held)))
         self._sessions.held.clear()
 
@@ -172,7 +171,7 @@ class LiveDraft:
         self._sessions, self._name = _Sessions(node), where.removeprefix("device.")
 
     def run(self, work: DraftWork) -> tuple[DraftDone, float]:
-        """(result with the seconds that the node reports, seconds of the whole job)."""
+        """Return the result (with the duration that the node reports) and the seconds for the whole job."""
         expand = tuple(replace(item, session=self._sessions.key(item.session)) for item in work.expand)
         release = self._sessions.released(work.release)
         begin = self._clock()
@@ -186,13 +185,13 @@ class LiveDraft:
         return DraftDone(done.children, took), took + self._device.overhead if expand else 0.0
 
     def clear(self) -> None:
-        """Forget all sessions."""
+        """Release all sessions."""
         self._executor.run(DraftWork((), tuple(self._sessions.held)))
         self._sessions.held.clear()
 
 
 def _depth(node: int, parents: tuple[int, ...]) -> int:
-    """How many drafts lie on the way to a node."""
+    """Return the number of drafts on the path to a tree node."""
     depth = 0
     while node:
         node = parents[node - 1]

@@ -31,7 +31,7 @@ def find(name: str) -> Path:
     known = gallery()
     if name in known:
         return known[name]
-    text = f"no such file, and no scenario of the gallery; that has {', '.join(known)}{nearest(name, list(known))}"
+    text = f"no such file or built-in scenario; the built-in ones are {', '.join(known)}{nearest(name, list(known))}"
     raise ScenarioError("", text, name)
 
 
@@ -47,7 +47,7 @@ def load(source: str | Path, settings: Iterable[str] = ()) -> Scenario:
     try:
         table = tomllib.loads(textfiles.read(path))
     except (tomllib.TOMLDecodeError, textfiles.TextError, RecursionError) as error:
-        raise ScenarioError("", f"is no TOML: {error}", str(path)) from None
+        raise ScenarioError("", f"is not valid TOML: {error}", str(path)) from None
     try:
         return parse(table, settings, folder=str(path.parent), name=path.stem)
     except ScenarioError as error:
@@ -58,7 +58,7 @@ def parse(table: dict[str, Any], settings: Iterable[str] = (), *, folder: str = 
     """A scenario from the plain tables of a file. Raises ScenarioError."""
     table = {"name": name, **table} if name else dict(table)
     if "folder" in table:
-        raise ScenarioError("folder", "is no key of a scenario file; files are found beside it")
+        raise ScenarioError("folder", "is not a scenario key; paths are relative to the scenario file")
     for setting in settings:
         apply(table, setting)
     scenario = read(Scenario, table)
@@ -87,7 +87,7 @@ def apply(table: dict[str, Any], setting: str) -> None:
     key, equals, text = setting.partition("=")
     key = key.strip()
     if not equals or not key:
-        raise ScenarioError(setting, "is no setting; one is key=value, for example workload.rate=4")
+        raise ScenarioError(setting, "is not a setting; use key=value, for example workload.rate=4")
     names = key.split(".")
     put(table, names, typed({names[-1]: value_of(text.strip())})[names[-1]], key)
 

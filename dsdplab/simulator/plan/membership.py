@@ -1,4 +1,4 @@
-"""Nodes that start later than others, and nodes that leave in good order: ``join`` and ``leave`` of a group."""
+"""Nodes that join late or drain and leave, according to a group's ``join`` and ``leave`` keys."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from dsdproto.roles.leader import Leader
 from dsdproto.roles.verifier import Verifier
 
 LEAVE_SECONDS = 60.0
-"""That sessions have to go elsewhere or to end, as live nodes give them."""
+"""Seconds that sessions get to move or finish when a node drains, as with live nodes."""
 LOOK_EVERY = 0.25
 
 
 def begin_to_leave(node: PlanNode, within: float) -> None:
-    """A node tells its peers that it will have left in so many seconds, and takes no more sessions (clause C-15)."""
+    """Announce that a node will leave within `within` seconds and accepts no new sessions (clause C-15)."""
     node.perform(node.machine.leave(within, node.now))
 
 
 @dataclass(slots=True)
 class Membership:
-    """Has the nodes of a fleet come and go at their times."""
+    """Starts and stops a fleet's nodes at their scheduled times."""
 
     fleet: Fleet
     drive: Drive
 
     def plan(self) -> None:
-        """Put all that is to come on the heap."""
+        """Schedule all joins and departures."""
         for name, stay in self.fleet.stays.items():
             if stay.begins:
                 self.fleet.world.at(stay.begins, self.fleet.start, name)
@@ -45,7 +45,7 @@ class Membership:
         self._look(name, now + LEAVE_SECONDS)
 
     def _look(self, name: str, latest: float) -> None:
-        """The node ends as soon as nobody needs it."""
+        """Stop the node once it is no longer needed, or at time `latest`."""
         node, world = self._node(name), self.fleet.world
         if node.alive and world.now < latest and self._needed(node):
             world.at(world.now + LOOK_EVERY, self._look, name, latest)
@@ -54,7 +54,7 @@ class Membership:
             self.drive.node_died(name)
 
     def _needed(self, node: PlanNode) -> bool:
-        """Whether it verifies for others, leads, or has somebody who reads an answer there."""
+        """Return whether the node verifies for another leader, leads a session, or has an open client request."""
         verifier, leader = (node.machine.roles.get(role) for role in (Role.VERIFIER, Role.LEADER))
         if isinstance(verifier, Verifier):
             served = verifier.sessions.keys() - verifier.followers.all.keys()

@@ -1,11 +1,11 @@
-"""Verifiers that join a running cluster: how soon they carry their share, and what all of them come to after that.
+"""Metrics for verifiers that join a running cluster: how soon they take their share of the load, and total throughput.
 
-A verifier's *share* of the tokens goes by what its device could do, among those that are there: with equal devices all
-have the same. It carries its share once it has verified :data:`LEAST` of that within the last :data:`SPAN` seconds.
+A verifier's *share* of the tokens is proportional to its device's capacity among the verifiers present. It has reached
+its share once it has verified at least :data:`LEAST` of that within the last :data:`SPAN` seconds.
 
-The *ideal* is what devices could do with forwards as full as limits allow, one right after the other, with the rows,
-tokens, contexts and prompts that sessions had in this run. No protocol, queue or choice of verifier takes anything from
-it, so a cluster with less to do than that stays below it however well it is used.
+The *ideal* throughput assumes back-to-back forward passes, as full as the limits allow, with this run's average rows,
+tokens, contexts and prompts. It has no protocol, queueing or routing losses. A cluster with less load than that stays
+below the ideal however well it is used.
 """
 
 from __future__ import annotations
@@ -22,28 +22,28 @@ from dsdplab.simulator.plan.measure import Verified
 from dsdplab.simulator.plan.scenario import Live, Scenario
 
 SPAN = 5.0
-"""Seconds."""
+"""Length of the sliding window, in seconds."""
 LEAST = 0.8
 EVERY, MOST = 0.5, 4096
-"""Seconds from one look to the next, at least, and how many looks there are."""
+"""Minimum seconds between samples, and the maximum number of samples."""
 
 
 @dataclass(slots=True)
 class Newcomers:
-    """Watches the verifiers of a run in which some join later."""
+    """Samples verifier throughput in a run where some verifiers join late."""
 
     fleet: Fleet
     looks: list[tuple[float, Counter[str]]] = field(default_factory=list)
-    """(when, tokens that each verifier had verified by then)"""
+    """Samples: (time, tokens verified so far by each verifier)."""
 
     @property
     def names(self) -> list[str]:
-        """Verifiers that join before the run is over."""
+        """Names of the verifiers that join during the run."""
         stays, duration = self.fleet.stays, self.fleet.scenario.duration
         return [name for name in self.fleet.verified if name in stays and 0.0 < stays[name].begins < duration]
 
     def begin(self) -> None:
-        """Look at them from now on, if there are any."""
+        """Start sampling, if any verifier joins late."""
         if self.names:
             self._look(max(EVERY, self.fleet.scenario.duration / MOST))
 
@@ -54,7 +54,7 @@ class Newcomers:
             world.at(world.now + every, self._look, every)
 
     def figures(self) -> dict[str, Any]:
-        """Plain figures, once the run is over; ``seconds`` are None for who never carried its share."""
+        """Return the metrics after the run. ``seconds`` is None for a verifier that never reached its share."""
         speeds, stays = self._speeds(), self.fleet.stays
         begun = [stays[name].begins for name in self.names]
         took = [self._seconds(name, speeds) for name in self.names]
@@ -73,7 +73,7 @@ class Newcomers:
     # ------------------------------------------------------------ shares
 
     def _seconds(self, name: str, speeds: dict[str, float]) -> float | None:
-        """From when a verifier joined until it carried its share."""
+        """Return the seconds from a verifier's join until it reached its share."""
         begins, before = self.fleet.stays[name].begins, 0
         for now, tokens in self.looks:
             while self.looks[before + 1][0] <= now - SPAN:
@@ -95,9 +95,7 @@ class Newcomers:
     # ------------------------------------------------------------ the ideal
 
     def _over_ideal(self, begin: float, end: float, speeds: dict[str, float]) -> float | None:
-        """Tokens verified from ``begin`` to ``end`` over those that the devices could have; None: no time passed, or
-        nobody can tell.
-        """
+        """Return throughput from ``begin`` to ``end`` over the ideal. None for an empty interval or live devices."""
         looks = [look for look in self.looks if begin <= look[0] <= end]
         if len(looks) < 2 or not self._modelled:
             return None
@@ -111,7 +109,7 @@ class Newcomers:
         return not any(isinstance(device, Live) for device in self.fleet.scenario.device.values())
 
     def _speeds(self) -> dict[str, float]:
-        """Tokens a second that each verifier's device could do; live devices are taken to be alike."""
+        """Return each verifier's capacity in tokens per second. Live devices are assumed to be equal."""
         scenario, verified = self.fleet.scenario, self.fleet.meter.window.verified
         speeds: dict[str, float] = {}
         for name in self.fleet.verified:
@@ -128,9 +126,7 @@ class Newcomers:
 
 
 def capacity_of(scenario: Scenario, verified: Verified) -> float:
-    """Tokens a second that all verifiers could do, in forwards as full as limits allow, with rounds as they were; 0:
-    nobody can tell.
-    """
+    """Return the ideal tokens per second of all verifiers, given this run's average round, or 0 if unknown."""
     if not verified.rounds or any(isinstance(device, Live) for device in scenario.device.values()):
         return 0.0
     most, total = fullest(scenario, verified), 0.0
@@ -143,7 +139,7 @@ def capacity_of(scenario: Scenario, verified: Verified) -> float:
 
 
 def fullest(scenario: Scenario, verified: Verified) -> int:
-    """Sessions, such as there were, that one forward may hold."""
+    """Return the maximum number of this run's average sessions that fit in one forward pass."""
     limits, rounds = scenario.verifying, verified.rounds
     most = min(limits.max_sessions, limits.max_rows * rounds // (rounds + verified.nodes))
     if limits.kv_tokens:
@@ -152,8 +148,9 @@ def fullest(scenario: Scenario, verified: Verified) -> int:
 
 
 def speed_of(device: DeviceModel, verified: Verified, most: int) -> float:
-    """Tokens a second of a device in forwards of up to ``most`` sessions, whichever number suits it best, with the
-    rows, tokens, context and prompt positions of an average round.
+    """Return a device's best tokens per second over batches of 1 to ``most`` sessions.
+
+    Each session has the rows, tokens, context and prefill of an average round.
     """
     rounds, best = verified.rounds, 0.0
     for sessions in range(1, most + 1):

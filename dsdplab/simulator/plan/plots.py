@@ -42,7 +42,7 @@ def over(
     measured = x if x is not None and x not in keys and is_figure(results, x) else None
     key = _main_axis(results) if x is None or measured else x
     if key not in keys:
-        text = f"{key} was not swept, and is no figure of a report; swept was {', '.join(keys) or 'nothing'}"
+        text = f"{key} was not swept, and is not a metric of the report; swept keys: {', '.join(keys) or 'nothing'}"
         raise ScenarioError("--x", text)
     lines: dict[tuple[str, ...], list[Point]] = {}
     for point in results.points:

@@ -42,7 +42,7 @@ def waste(rows: Mapping[str, Figures], width: str = "page") -> Figure:
         wasted = {cause: part or 0.0 for cause, part in speculation["waste"].items()}
         parts.append({} if share is None else {"accepted": share} | wasted)
     if not any(parts):
-        raise ScenarioError("", "no draft token of an answer that ended: there is no waste to draw")
+        raise ScenarioError("", "no completed response had draft tokens: there is no waste to draw")
     shown = [cause for cause in ("accepted", *CAUSES) if cause == "accepted" or any(part.get(cause) for part in parts)]
     legend = 0.2 * -(-len(shown) // (2 if width == "page" else 1))
     figure, (axis,) = new_figure(1, width, 0.65 + legend + 0.27 * len(rows))
@@ -220,7 +220,7 @@ def courses(runs: Mapping[str, Figures], shown: Sequence[str] = PANELS, width: s
             raise ScenarioError("", f"{name} has no figures over time; run it with --set series=1 (seconds a window)")
     for name in shown:
         if name not in COURSES:
-            raise ScenarioError("--show", f"{name} is not known over time; there are {', '.join(COURSES)}")
+            raise ScenarioError("--show", f"{name} has no time series; there are {', '.join(COURSES)}")
     figure, axes = new_figure(len(shown), width, 1.6)
     end = max(len(figures["series"]["done"]) * figures["series"]["width"] for figures in runs.values())
     for axis, name in zip(axes, shown):

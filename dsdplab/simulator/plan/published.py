@@ -1,6 +1,6 @@
-"""Published figures beside ours: each is computed anew with what its source says of the set-up.
+"""Reproduce published results in the simulator, using the setup that each source describes.
 
-Where a source leaves something open, it is stated here. What stays apart says why.
+Where a source leaves a parameter open, the assumption is stated here. A result outside its tolerance gives the reason.
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ ROUND_TRIPS = {
     45: 488.99,
     50: 539.62,
 }
-"""Milliseconds of a drafter's round, by number of drafters."""
+"""Published round time in milliseconds, by number of drafters."""
 JOBS = 92.3
-"""A second; 91.9 to 92.6 for all of them."""
+"""Published jobs per second; it is 91.9 to 92.6 for every number of drafters."""
 JOB = 0.01083
-"""Seconds that their one server takes."""
+"""Seconds per job on the source's single server."""
 THREE_TARGETS = {5: 124.1, 10: 202.4, 15: 270.1, 20: 332.3, 25: 395.3, 30: 453.2, 35: 482.0, 40: 484.7, 45: 484.3}
-"""Jobs a second, by number of drafters."""
+"""Published jobs per second, by number of drafters."""
 WEIGHTS = {"fast": 1.0, "middle": 0.75, "slow": 0.4}
-"""Of their three targets."""
+"""Relative speeds of the source's three targets."""
 
 
 @dataclass(frozen=True, slots=True)
 class Compared:
-    """One published figure, and ours."""
+    """One published figure and the simulated value."""
 
     name: str
     source: str
@@ -55,20 +55,20 @@ class Compared:
     ours: float
     within: bool
     reason: str = ""
-    """why not, or what was stated"""
+    """Why the value is outside its tolerance, or which assumption was made."""
 
     def as_json(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in self.__slots__}
 
 
 def near(name: str, source: str, published: float, ours: float, share: float, reason: str = "") -> Compared:
-    """A figure that is to be matched within a share of itself; ``reason`` counts where it is not."""
+    """Compare a figure with the relative tolerance ``share``. ``reason`` is reported only if the comparison fails."""
     within = abs(ours / published - 1.0) <= share
     return Compared(name, source, f"{published:.5g}", ours, within, "" if within else reason)
 
 
 def compare(progress: Callable[[str], None] = lambda part: None) -> list[Compared]:
-    """Run all of it. Takes some seconds."""
+    """Run all comparisons, which takes several seconds. Each one's docstring is its progress label."""
     out: list[Compared] = []
     for part in (closed_loop, unequal_targets, windows, remote_drafts, split_target):
         progress((part.__doc__ or "").rstrip(".\n "))
@@ -77,7 +77,7 @@ def compare(progress: Callable[[str], None] = lambda part: None) -> list[Compare
 
 
 def closed_loop() -> Iterator[Compared]:
-    """One server that takes one job at a time, and drafters that wait for it."""
+    """Drafters in a closed loop with one server that runs one job at a time."""
     for drafters, published in ROUND_TRIPS.items():
         report = _run({"server": JOB}, drafters, rest=0.02, seconds=25.0)
         name = f"{drafters} drafters at one server"
@@ -86,11 +86,11 @@ def closed_loop() -> Iterator[Compared]:
 
 
 def unequal_targets() -> Iterator[Compared]:
-    """Three unequal targets, to which the shortest queue leads."""
+    """Three unequal targets with shortest-queue routing."""
     most = max(THREE_TARGETS.values())
-    # Their weights, and a total that is the published one once all are busy.
+    # Use the published weights, scaled so that the saturated total matches the published one.
     servers = {name: sum(WEIGHTS.values()) / weight / most for name, weight in WEIGHTS.items()}
-    # What a round takes besides: as the five drafters of the first point have it.
+    # Calibrate the rest of the round time from the first data point, with five drafters.
     rest = 5 / THREE_TARGETS[5] - len(servers) / most
     for drafters, published in THREE_TARGETS.items():
         ours = _jobs(_run(servers, drafters, rest=rest, seconds=12.0))
@@ -101,7 +101,7 @@ def unequal_targets() -> Iterator[Compared]:
 
 
 def windows() -> Iterator[Compared]:
-    """Windows beside a fixed one of four tokens."""
+    """Window policies against a fixed window of four tokens."""
     found = {}
     for policy in ("static4", "awc", "ours"):
         cell = Cell(DRAFTERS[0], RTTS[0], policy)
@@ -120,7 +120,7 @@ def windows() -> Iterator[Compared]:
 
 
 def remote_drafts() -> Iterator[Compared]:
-    """When remote drafts pay, by round trip."""
+    """Break-even round-trip time for remote drafts."""
     verify, draft, size, rate = 0.1, 0.01, 4, 0.8
     longest = break_even(rate, size, verify, size * draft / size, verify)
     rates = []
@@ -136,7 +136,7 @@ def remote_drafts() -> Iterator[Compared]:
 
 
 def split_target() -> Iterator[Compared]:
-    """Time per token of a target that is split over machines."""
+    """Time per token of a target that is split across machines."""
     compute, rtt, hop = 0.0129, 0.02, 0.002
     for stages in (2, 3, 4):
         device = {"kind": "stages", "stages": ["part"] * stages, "rtt": rtt, "per_hop": hop}
@@ -148,7 +148,7 @@ def split_target() -> Iterator[Compared]:
         yield near(f"{stages} stages, {1e3 * rtt:g} ms apart: a token, ms", MESH, published, ours, 0.05, reason)
 
 
-# ---------------------------------------------------------------- set-ups
+# ---------------------------------------------------------------- scenarios
 
 
 def _fast(scenario: Any) -> Any:
@@ -166,10 +166,10 @@ def _run(
     draft: float | None = None,
     rate: float = 0.8,
 ) -> Report:
-    """Drafters that ask without end, at servers that take one job of so many seconds at a time.
+    """Simulate drafters in a closed loop. ``servers`` gives the seconds per job; each runs one job at a time.
 
-    :param rest: seconds of a round besides the server.
-    :param draft: seconds of a draft token, in place of those that ``rest`` leaves for it.
+    :param rest: seconds per round outside the server.
+    :param draft: seconds per draft token, instead of a quarter of ``rest``.
     """
     table = _table(servers, drafters, seconds)
     table["device"]["drafter"] = {"kind": "affine", "base": rest / 4 if draft is None else draft}
@@ -205,7 +205,7 @@ def _jobs(report: Report) -> float:
 
 
 def text_of(rows: Sequence[Compared]) -> str:
-    """A table for people."""
+    """Format the comparisons as a table."""
     width = max([len(row.name) for row in rows])
     lines, source = [], ""
     for row in rows:

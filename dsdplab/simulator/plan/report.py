@@ -224,7 +224,7 @@ def text_of(report: Report) -> str:
         costs = f["costs"]
         rows.append(
             f"costs        {costs['joules'] / 1e3:.2f} kJ, {number(costs['tokens_per_joule'])} tokens a joule; "
-            f"{costs['money']:.4g} of money, {number(costs['tokens_per_money'])} tokens for one"
+            f"price {costs['money']:.4g}, {number(costs['tokens_per_money'])} tokens per unit of money"
         )
     if requests["reasons"]:
         rows.append("reasons      " + ", ".join(f"{name} {times}" for name, times in requests["reasons"].items()))

@@ -96,7 +96,7 @@ class Results:
         """The inverse of :meth:`as_json`. Raises ScenarioError."""
         if not isinstance(body, dict) or body.get("format") != FORMAT:
             raise ScenarioError(
-                "", "is no result of a sweep; write one with `dsdp sim sweep ... --out FILE.json`", file
+                "", "is not the result of a sweep; write one with `dsdp sim sweep ... --out FILE.json`", file
             )
         if body.get("v") != VERSION:
             raise ScenarioError("v", f"version {body.get('v')!r} is not known, only {VERSION}: sweep again", file)
@@ -138,7 +138,7 @@ def read_results(path: Path) -> Results:
     except OSError as error:
         raise ScenarioError("", f"cannot be read: {error.strerror or error}", str(path)) from None
     except ValueError as error:
-        raise ScenarioError("", f"is no JSON: {error}", str(path)) from None
+        raise ScenarioError("", f"is not valid JSON: {error}", str(path)) from None
     return Results.from_json(body, str(path))
 
 
@@ -170,7 +170,7 @@ def figure(figures: dict[str, Any], path: str) -> float | None:
     below = [name for name in known if name.split(".")[: len(parts)] == parts]
     if below:
         hint = f"; below it are {', '.join(name[len(path) + 1 :] for name in below[:12])}"
-    raise ScenarioError(path, f"is no figure of a report{hint}")
+    raise ScenarioError(path, f"is not a metric of the report{hint}")
 
 
 # ---------------------------------------------------------------- for people

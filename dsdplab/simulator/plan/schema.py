@@ -88,10 +88,10 @@ def read(kind: Any, value: Any, path: str = "") -> Any:
         return value
     if origin is tuple:
         if not isinstance(value, list | tuple):
-            raise ScenarioError(path, f"{_said(value)} where a list belongs")
+            raise ScenarioError(path, f"{_said(value)} where a list is expected")
         kinds = get_args(kind)
         if kinds[-1] is not Ellipsis and len(value) != len(kinds):
-            raise ScenarioError(path, f"{len(value)} items where {len(kinds)} belong")
+            raise ScenarioError(path, f"{len(value)} items where {len(kinds)} are expected")
         return tuple(read(kinds[0], item, _item_path(path, i, item)) for i, item in enumerate(value))
     if origin is dict:
         return {name: read(get_args(kind)[1], item, f"{path}.{name}") for name, item in _table(value, path).items()}
@@ -105,11 +105,11 @@ def read(kind: Any, value: Any, path: str = "") -> Any:
 def _read_plain(kind: Any, value: Any, path: str) -> Any:
     if kind is float and isinstance(value, int | float) and not isinstance(value, bool):
         if not math.isfinite(value):
-            raise ScenarioError(path, f"{value} where a finite number belongs")
+            raise ScenarioError(path, f"{value} where a finite number is expected")
         return float(value)
     if kind is not Any and (not isinstance(value, kind) or (kind is int and isinstance(value, bool))):
         names = {float: "a number", int: "a whole number", str: "text in quotes", bool: "true or false"}
-        raise ScenarioError(path, f"{_said(value)} where {names.get(kind, kind.__name__)} belongs")
+        raise ScenarioError(path, f"{_said(value)} where {names.get(kind, kind.__name__)} is expected")
     return value
 
 
@@ -146,7 +146,7 @@ def _read_dataclass(cls: type, value: Any, path: str) -> Any:
 
 def _table(value: Any, path: str) -> dict[str, Any]:
     if not isinstance(value, dict):
-        raise ScenarioError(path, f"{_said(value)} where a table belongs")
+        raise ScenarioError(path, f"{_said(value)} where a table is expected")
     return value
 
 

@@ -48,7 +48,7 @@ def read_source(path: Path, where: Sequence[str] = ()) -> Source:
     except OSError as error:
         raise ScenarioError("", f"cannot be read: {error.strerror or error}", str(path)) from None
     except ValueError as error:
-        raise ScenarioError("", f"is no JSON: {error}", str(path)) from None
+        raise ScenarioError("", f"is not valid JSON: {error}", str(path)) from None
     if isinstance(body, dict) and "latency" in body and "speculation" in body:
         return _run(path.stem, body, body.get("settings", {}).get("slo", {}), str(path))
     try:
@@ -122,7 +122,7 @@ def joined(sources: Iterable[tuple[str, Source]]) -> Source:
     names = [name for _, source in listed for name in source.curves]
     for file, source in listed:
         if source.results is not None:
-            raise ScenarioError("", "the figures of a sweep are drawn by themselves: name one file", file)
+            raise ScenarioError("", "a sweep cannot be plotted together with other sources: name one file", file)
         for name, curves in source.curves.items():
             unique = name
             if names.count(name) > 1:
@@ -139,7 +139,7 @@ def joined(sources: Iterable[tuple[str, Source]]) -> Source:
 
 def _run(name: str, figures: Mapping[str, Any], slo: Mapping[str, float], file: str) -> Source:
     if any("quantiles" not in sketch for sketch in figures["latency"].values()):
-        raise ScenarioError("latency", "has no quantiles; it is of an earlier version: run it again", file)
+        raise ScenarioError("latency", "has no quantiles because it is from an earlier version: run it again", file)
     runs = {name: figures}
     without = figures.get("faults", {}).get("without")
     if without is not None:
@@ -170,7 +170,7 @@ def _csv(path: Path) -> dict[str, Sequence[Any]]:
         raise ScenarioError("", text, str(path))
     short = [number for number, line in enumerate(lines, start=2) if len(line) != len(head)]
     if short:
-        raise ScenarioError(f"line {short[0]}", f"has not {len(head)} columns", str(path))
+        raise ScenarioError(f"line {short[0]}", f"does not have {len(head)} columns", str(path))
     return dict(zip(head, zip(*lines))) if lines else dict.fromkeys(head, ())
 
 

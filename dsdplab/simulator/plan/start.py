@@ -1,4 +1,4 @@
-"""What to type to start what was planned, in the order in which to type it."""
+"""Turn a planned deployment into the commands that start it, in order."""
 
 from __future__ import annotations
 
@@ -9,16 +9,17 @@ from dsdplab.simulator.plan.results import rounded
 from dsdplab.simulator.plan.wishes import Choice, Wishes
 
 UNITS = {"latency": "ms for an answer", "cost": "tokens per unit of money", "energy": "tokens per joule"}
-"""By goal, as people read them."""
+"""The displayed unit of each goal's metric."""
 
 
 def commands(wishes: Wishes, choice: Choice) -> list[tuple[str, str]]:
-    """(machine, command) for each that does something or from which people ask, in the order in which to type them.
-    ``TOKEN`` is what the first one prints, a new one for each machine.
+    """Return (machine, command) for every machine with a role or users, in the order in which to run them.
+
+    ``TOKEN`` stands for a join token printed by the first machine; each machine needs a new one.
     """
     model = wishes.model.name
     if choice.cuts:
-        # Each takes the layers that fit and that nobody has: the cuts follow from the order.
+        # Each machine takes the unassigned layers that fit, so the start order determines the split.
         found = [(node, f"--model {model}") for node, _, _ in choice.cuts]
     else:
         found = [(node, f"--model {model} --roles leader,verifier") for node in _nodes(wishes, choice.targets)]
@@ -40,7 +41,7 @@ def _nodes(wishes: Wishes, groups: Sequence[str]) -> list[str]:
 
 
 def text_of(planned: Planned) -> str:
-    """For people: who does what, what that comes to, what to type."""
+    """Format the plan as text: roles, expected performance and commands."""
     wishes, choice = planned.wishes, planned.choice
     targets = ", ".join(choice.targets) or ", ".join(f"{node}: layers {a} to {b - 1}" for node, a, b in choice.cuts)
     scale = 1.0 if GOALS[wishes.goal][1] else 1e3

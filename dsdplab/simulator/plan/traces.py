@@ -1,8 +1,8 @@
-"""Files of requests: when they come, and how long prompt and answer are.
+"""Read request traces: arrival times, and prompt and response lengths.
 
-Our own format has one JSON object a line. Published traces are read as they come: Mooncake's JSON lines, and the CSV of
-Azure (2023 and 2024) and BurstGPT. Their times, dates or seconds since some day, count from the first request.
-Each may also be a table that a spreadsheet has saved.
+DSDP's format has one JSON object per line. Published traces are read unmodified: Mooncake's JSON lines, and the CSV
+files of Azure (2023 and 2024) and BurstGPT. Their times, whether dates or seconds, are made relative to the first
+request. Any of these may also be a table saved by a spreadsheet.
 """
 
 from __future__ import annotations
@@ -18,28 +18,28 @@ from dsdplab.simulator.plan.schema import ScenarioError
 from reference_nodes import textfiles
 
 FIELDS = ("arrival_ms", "prompt_tokens", "target_tokens")
-"""Of each line of our own format."""
+"""The fields of each line in DSDP's format."""
 DATED = 1e8
-"""Seconds: three years. Later times than that count from 1970."""
+"""Times of at least this many seconds (three years) are treated as Unix timestamps."""
 SPREADSHEET_DAYS = (43_000, 55_000)
-"""Days since 1900, as which spreadsheets keep the dates of 2017 to 2050."""
+"""The range of spreadsheet serial dates (days since 1900) for 2017 to 2050."""
 
 T = TypeVar("T")
 Row = tuple[int, dict[str, Any]]
-"""The number of a line, and its fields by their names in lower case."""
+"""A line number, and the line's fields by lowercase name."""
 
 
 @dataclass(frozen=True, slots=True)
 class Format:
-    """Where a trace has what."""
+    """The column names and conventions of a trace format."""
 
     name: str
     fields: tuple[str, str, str]
-    """time, tokens of the prompt, tokens of the answer"""
+    """Names of the time, prompt length and response length columns."""
     unit: float
-    """seconds of a number that stands for a time"""
+    """Seconds per unit of a numeric time."""
     published: bool = True
-    """times count from the first request, and requests without an answer had failed: they are left out"""
+    """If set, times are made relative to the first request, and failed requests (no output tokens) are skipped."""
 
 
 FORMATS = (
@@ -54,14 +54,14 @@ KNOWN = frozenset(field.lower() for form in FORMATS for field in form.fields)
 @dataclass(frozen=True, slots=True)
 class TraceLine:
     at: float
-    """seconds; in a trace with dates, from its first request on"""
+    """Arrival time in seconds; in a trace with dates, relative to the first request."""
     prompt: int
     output: int
 
 
 @lru_cache(maxsize=8)
 def read_trace(path: Path) -> tuple[TraceLine, ...]:
-    """The requests of a trace, by time. Raises ScenarioError with file and line."""
+    """Return a trace's requests, sorted by time. Raises ScenarioError with the file and line."""
     try:
         text = textfiles.read(path)
         objects = text.lstrip().startswith("{")
@@ -76,7 +76,7 @@ def read_trace(path: Path) -> tuple[TraceLine, ...]:
         if form.published and made.output < 1:
             continue
         if made.prompt < 1 or made.output < 1 or made.at < 0.0:
-            raise ScenarioError(f"line {number}", "tokens are at least 1, times at least 0", str(path))
+            raise ScenarioError(f"line {number}", "token counts must be at least 1, times at least 0", str(path))
         lines.append(made)
     if not lines:
         raise ScenarioError("", "holds no requests", str(path))
@@ -90,17 +90,17 @@ def _published() -> str:
 
 
 def _objects(text: str, path: Path) -> Iterator[Row]:
-    """Of JSON lines. Raises ScenarioError."""
+    """Parse JSON lines into rows. Raises ScenarioError."""
     for number, line in enumerate(textfiles.lines(text), start=1):
         if not line.strip():
             continue
         try:
             item = textfiles.from_json(line)
         except ValueError as error:
-            what = error if "{" in line else "it is no JSON object, nor a row that names the columns"
+            what = error if "{" in line else "it is neither a JSON object nor a header row"
             raise ScenarioError(f"line {number}", f"{what}; {_wanted(FORMATS[0])}", str(path)) from None
         if not isinstance(item, dict):
-            raise ScenarioError(f"line {number}", f"it is no JSON object; {_wanted(FORMATS[0])}", str(path))
+            raise ScenarioError(f"line {number}", f"it is not a JSON object; {_wanted(FORMATS[0])}", str(path))
         yield number, {name.lower(): value for name, value in item.items() if name.lower() in KNOWN}
 
 
@@ -111,7 +111,7 @@ def _wanted(form: Format) -> str:
 
 
 def _lines(rows: Sequence[Row], form: Format, separator: str, path: Path) -> Iterator[TraceLine]:
-    """One for each row. Raises ScenarioError."""
+    """Convert each row to a TraceLine. Raises ScenarioError."""
 
     def column(name: str, read: Callable[[Sequence[Any]], list[T]]) -> list[T]:
         try:
@@ -121,7 +121,7 @@ def _lines(rows: Sequence[Row], form: Format, separator: str, path: Path) -> Ite
 
     time, prompt, output = form.fields
     at = column(time, partial(times, unit=form.unit, point=separator == ","))
-    # Azure's times are dates. As seconds, a week of days would pass in a moment.
+    # Azure's times are dates. If serial days were read as seconds, a week would pass in seven seconds.
     if form.name == "Azure" and SPREADSHEET_DAYS[0] < min(at) < max(at) < min(SPREADSHEET_DAYS[1], min(at) + 8):
         raise ScenarioError(f"line {rows[0][0]}", f"{time} counts days, as spreadsheets do; {FORMAT}", str(path))
     return map(TraceLine, at, column(prompt, counts), column(output, counts))

@@ -1,4 +1,4 @@
-"""What ``dsdp sim plan`` is given: machines, links, models and a goal, in the words of scenario files."""
+"""The input of ``dsdp sim plan``: machines, links, models and a goal, in the syntax of scenario files."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from reference_nodes import textfiles
 
 READY = Path(__file__).parent / "machines"
 MOST_TARGETS = 4
-"""Groups of machines that may hold the target, of which all sets are tried."""
+"""Maximum number of machine groups that may hold the target, since every subset is tried."""
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """Machines that are alike."""
+    """A group of identical machines."""
 
     name: str
     memory: Amount
-    """GB free for models, of each"""
+    """GB free for models on each machine."""
     count: Number = 1
     target: str = ""
-    """device that says what the whole target takes here; empty: it does not compute the target"""
+    """The device that models the whole target's speed on this machine. Empty if it cannot run the target."""
     drafter: str = ""
-    """device that says what the draft model takes here; empty: it does not draft"""
+    """The device that models the draft model's speed on this machine. Empty if it cannot draft."""
     asks: bool = False
-    """people ask here"""
+    """Whether users send requests from this machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,17 +37,17 @@ class Model:
     """The target."""
 
     name: str
-    """as ``dsdp up --model`` takes it"""
+    """The value for ``dsdp up --model``."""
     memory: Amount
-    """GB, with room for a few conversations"""
+    """GB needed, including the KV cache for a few conversations."""
     layers: Number
     draft_model: str = ""
-    """as ``dsdp up --draft-model`` takes it; empty: it is found by measuring"""
+    """The value for ``dsdp up --draft-model``. If empty, ``dsdp up`` chooses one by measuring."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wishes:
-    """What there is, and what is wanted."""
+    """The available machines, the workload and the goal."""
 
     model: Model
     machine: tuple[Machine, ...]
@@ -58,39 +58,39 @@ class Wishes:
     goal: Literal["latency", "cost", "energy"] = "latency"
     about: str = ""
     duration: Period = 30.0
-    """simulated for each try"""
+    """Simulated seconds per candidate deployment."""
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """Who does what."""
+    """A candidate deployment: the assignment of roles to machines."""
 
     targets: tuple[str, ...]
-    """groups whose machines hold the whole target"""
+    """Groups whose machines each hold the whole target."""
     cuts: tuple[tuple[str, int, int], ...] = ()
-    """(node, first layer, last layer exclusive) where no machine holds it all; the first one answers"""
+    """(node, first layer, end layer exclusive) if no machine holds the whole target. The first node is the leader."""
     drafters: tuple[str, ...] = ()
     window: int | None = None
-    """draft tokens that each round waits for; None: what live leaders do"""
+    """Draft tokens that each round waits for, or None for the adaptive policy of live leaders."""
 
 
 def ready() -> dict[str, Path]:
-    """The files that come with the program, by name."""
+    """Return the built-in example files, by name."""
     return {path.stem: path for path in sorted(READY.glob("*.toml"))}
 
 
 def load_wishes(name: str) -> Wishes:
-    """Read a file, or one of :func:`ready`. Raises ScenarioError."""
+    """Read a file, or a built-in example from :func:`ready`. Raises ScenarioError."""
     known = ready()
     path = Path(name) if Path(name).is_file() else known.get(name)
     if path is None:
-        text = f"no such file; ready ones are {', '.join(known)}{nearest(name, list(known))}"
+        text = f"no such file; the built-in examples are {', '.join(known)}{nearest(name, list(known))}"
         raise ScenarioError("", text, name)
     try:
         wishes = read(Wishes, tomllib.loads(textfiles.read(path)))
         _check(wishes)
     except (tomllib.TOMLDecodeError, textfiles.TextError) as error:
-        raise ScenarioError("", f"is no TOML: {error}", str(path)) from None
+        raise ScenarioError("", f"is not valid TOML: {error}", str(path)) from None
     except ScenarioError as error:
         raise ScenarioError(error.path, error.text, str(path)) from None
     assert isinstance(wishes, Wishes)
@@ -109,9 +109,9 @@ def _check(wishes: Wishes) -> None:
                 text = f"no affine or profiled device {device!r}; there are {', '.join(known)}{nearest(device, known)}"
                 raise ScenarioError(f"machine.{machine.name}.{key}", text)
     if not any(machine.asks for machine in wishes.machine):
-        raise ScenarioError("machine", "nobody asks: one entry needs asks = true")
+        raise ScenarioError("machine", "no machine sends requests: one entry needs asks = true")
     targets = [machine for machine in wishes.machine if machine.target]
     if not targets:
-        raise ScenarioError("machine", "none says what the target takes there: set its target")
+        raise ScenarioError("machine", "no machine can run the target: one entry needs a target device")
     if len(targets) > MOST_TARGETS:
         raise ScenarioError("machine", f"{len(targets)} entries may hold the target, at most {MOST_TARGETS}")

@@ -1,4 +1,4 @@
-"""Axis labels in words: what swept keys and figures of a report are, with their units."""
+"""Readable axis labels, with units, for swept keys and report metrics."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KEYS = {
     "output": "answer (tokens)",
     "price": "price of an hour",
 }
-"""By key, or by the last part of one."""
+"""Labels by key, or by a key's last component."""
 FIGURES = {
     "verifiers.load": "load, as a share of capacity",
     "verifiers.utilisation": "share of the time in which verifiers compute",
@@ -50,7 +50,7 @@ LATENCIES = {
 
 
 def in_words(path: str) -> str:
-    """A figure of the report for an axis, with its unit."""
+    """Return the axis label for a report metric, with its unit."""
     area, _, rest = path.partition(".")
     name, _, which = rest.partition(".")
     if area == "latency" and name in LATENCIES and which != "count":

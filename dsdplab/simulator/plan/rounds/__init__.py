@@ -1,19 +1,19 @@
-"""The same cluster, thought of in rounds and not in messages: several times as fast, where nothing interferes.
+"""Round-level simulation: several times as fast as simulating every message, for scenarios without disruptions.
 
-A scenario with ``detail = "rounds"`` runs here. What decides is the same as in live nodes: the objects of
-:mod:`dsdproto.policy` choose windows, batches, routes and when a drafter sends. What carries it is not: there are no
-tries, digests and encoded messages, because a draft is a chain that is right up to some position, and no message is
-lost, late or for somebody else. So a verifier's forward is one event for all sessions in it, a block is with its
-client as soon as it is sent, and what drafters do is gone through when their leader chooses among drafts.
+A scenario with ``detail = "rounds"`` runs here. Decisions use the same code as live nodes: the objects of
+:mod:`dsdproto.policy` choose windows, batches, routes and when a drafter sends. The transport is simplified. There are
+no tries, digests or encoded messages, because a draft is a chain that is correct up to some position, and no message is
+lost, late or misdirected. So a verifier's forward pass is one event for all its sessions, a block is credited to its
+client when it is sent, and drafters are simulated lazily, when their leader chooses among drafts.
 
-Where something does interfere (faults, nodes that come and go, votes, memory that is full), :func:`why_not` says so, or
-:class:`Interferes` is raised in the middle of the run, and the scenario runs message by message.
+With faults, nodes that join or leave, voting or a full KV cache, the scenario falls back to message-level simulation.
+Either :func:`why_not` reports that in advance, or :class:`Interferes` is raised during the run.
 
 ============== =====================================================================
-``cluster``    builds the nodes of a scenario, and says what cannot be run so
+``cluster``    builds a scenario's nodes, and detects unsupported scenarios
 ``asking``     clients and their requests
-``leading``    rounds of a session: what to verify, what a verdict brings
-``verifying``  a verifier's forwards, and who shares them
+``leading``    a session's rounds: choosing drafts and applying verdicts
+``verifying``  a verifier's batches and forward passes
 ``drafting``   a drafter's chains, and when it sends them
 ``traffic``    links
 ============== =====================================================================

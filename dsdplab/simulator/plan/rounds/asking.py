@@ -1,4 +1,4 @@
-"""Clients: which leader a request goes to, when its tokens come, and what is asked next."""
+"""Simulated clients: route each request to a leader, record its tokens, and issue the next request."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ from dsdproto.wire.tokens import TOKEN_BYTES
 
 SESSION, DIGEST = bytes(16), bytes(32)
 SHORTEST = Planned().of(Request(0, 0.0, 0, 1, 1), False)
-"""A contract with a prompt and an answer of one token."""
+"""A contract with a one-token prompt and a one-token response."""
 OPEN_BYTES = size_of(Open(session=SESSION, contract=SHORTEST, max_drafters=1, origins=0))
 ATTACH_BYTES = size_of(
     Attach(session=SESSION, contract=SHORTEST, committed=(), credit=0, window=1, width=1, cache_domain=DIGEST)
 )
-"""With that contract, as ``OPEN_BYTES``."""
+"""Size of an ATTACH message with that contract. ``OPEN_BYTES`` is the same for OPEN."""
 
 
 def longer(request: Request) -> int:
-    """Bytes by which the contract of a request is longer than :data:`SHORTEST`."""
+    """Return how many more bytes a request's contract takes than :data:`SHORTEST`."""
     prompt = string_bytes(TOKEN_BYTES * request.prompt) - string_bytes(TOKEN_BYTES)
     return prompt + head_bytes(request.output) + head_bytes(seed_of(request.number, request.prompt)) - 2
 
@@ -48,13 +48,13 @@ class Clients:
     meter: Meter
     links: Links
     desks: list[tuple[Desk, list[Leader]]]
-    """each with the leaders that its node is linked with"""
+    """Each client node's routing state, with the leaders that it is linked to."""
     drafters: dict[str, Drafter]
-    """by name of the node"""
+    """Drafters by node name."""
     live: dict[int, Question] = field(default_factory=dict)
-    """by number of the request"""
+    """Open requests by number."""
     coming: int = 0
-    """requests that are on the heap: the next arrival, and who is thinking"""
+    """Number of scheduled requests: the next arrival, plus users in their think time."""
     _arrivals: Iterator[Request] = field(init=False)
     _horizon: float = field(init=False)
 
@@ -62,16 +62,16 @@ class Clients:
         self._horizon = self.scenario.duration + self.scenario.drain
 
     def begin(self) -> None:
-        """Have the first request come."""
+        """Schedule the first request."""
         self._arrivals = self.workload.arrivals()
         self._next_arrival()
 
     @property
     def idle(self) -> bool:
-        """Nothing is under way and nothing will come."""
+        """Whether no request is open or scheduled."""
         return not self.coming and not self.live
 
-    # ------------------------------------------------------------ asking
+    # ------------------------------------------------------------ requests
 
     def _next_arrival(self) -> None:
         request = next(self._arrivals, None)
@@ -96,7 +96,7 @@ class Clients:
         question.back, there = self.links.of(leader.name, desk.node.name)
         now, more = self.world.now, longer(request)
         if desk.node.name in self.drafters:
-            # What left this machine before leaves it first.
+            # Simulate this machine's earlier messages first, so that they leave in order.
             self.drafters[desk.node.name].catch_up(now)
         self.world.at(send(self.world, there, OPEN_BYTES + more, now), leader.open, question, ATTACH_BYTES + more)
 
@@ -106,10 +106,10 @@ class Clients:
         (lane, _), cost = self.links.of(leader.name, desk.node.name), leader.known_cost
         return Candidate(desk.open[leader.name], cost.queue, cost.forward, 0.0 if lane is None else lane.link.rtt)
 
-    # ------------------------------------------------------------ what comes back
+    # ------------------------------------------------------------ responses
 
     def block(self, question: Question, tokens: int, at: float) -> None:
-        """Tokens will be there at a time. Nobody waits for that, unless the figures begin or end before."""
+        """Record tokens that arrive at time `at`: immediately, unless measurement starts or ends before then."""
         if question.late or self.world.now < self.scenario.warmup <= at or at > self._horizon:
             question.late += 1
             self.world.at(at, self._take, question, tokens)
@@ -122,7 +122,7 @@ class Clients:
         self.meter.block(tokens, question.take(tokens, now), now)
 
     def end(self, session: Session) -> None:
-        """The stream is complete: its client hears of it behind the last block."""
+        """Send END to the client, after the stream's last block."""
         stats = Stats(
             rounds=session.rounds,
             drafted=session.drafted,

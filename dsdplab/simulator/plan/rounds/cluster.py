@@ -1,4 +1,4 @@
-"""Builds a scenario's nodes for runs in rounds, and says which scenarios cannot be run so."""
+"""Build a scenario's nodes for round-level simulation, and detect scenarios that it does not support."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from dsdproto.roles.leader.config import LeaderConfig
 
 
 def why_not(scenario: Scenario) -> str | None:
-    """What interferes in a scenario, so that it has to run message by message; None: nothing that can be known now."""
+    """Return why a scenario needs message-level simulation, or None if no reason is known before the run."""
     drafting = scenario.drafting
     leaders = {group.name for group in scenario.group if "leader" in group.roles}
     verifiers = {group.name for group in scenario.group if "verifier" in group.roles}
@@ -51,7 +51,7 @@ def why_not(scenario: Scenario) -> str | None:
 
 
 def _second_choices(scenario: Scenario) -> bool:
-    """Whether drafters may find a second choice likely enough to send."""
+    """Return whether a drafter's second choice can be likely enough to be sent."""
     floor = scenario.drafting.sibling_floor
     for given in scenario.acceptance.values():
         if isinstance(given, Iid):
@@ -67,14 +67,14 @@ def _second_choices(scenario: Scenario) -> bool:
 
 @dataclass(slots=True, eq=False)
 class Named:
-    """All that anybody asks of a client's node here."""
+    """A stub for a client's node. Only its name is used here."""
 
     name: str
 
 
 @dataclass(slots=True, eq=False)
 class Cluster:
-    """All nodes of a run. Raises ScenarioError for a file that cannot be used, and :class:`Interferes`."""
+    """All nodes of a run. Raises ScenarioError for an unusable input file, and :class:`Interferes`."""
 
     scenario: Scenario
     meter: Meter
@@ -83,7 +83,7 @@ class Cluster:
     _links: Links = field(init=False)
     _processes: dict[str, Process] = field(default_factory=dict)
     _leaders: dict[str, list[Leader]] = field(default_factory=dict)
-    """by group"""
+    """Leaders by group name."""
 
     def __post_init__(self) -> None:
         scenario, seed = self.scenario, self.scenario.seed
@@ -116,7 +116,7 @@ class Cluster:
                 leader.clients = self.clients
 
     def _neighbours(self, group: str) -> list[str]:
-        """Groups that one is linked with, in the order in which nodes find each other."""
+        """Return the groups linked to `group`, in the order in which nodes discover each other."""
         pairs = [link.between for link in self.scenario.link if group in link.between]
         return [near if far == group else far for near, far in pairs]
 
@@ -179,5 +179,5 @@ class Cluster:
 
 
 def names_of(group: Group) -> list[str]:
-    """The names of its nodes."""
+    """Return the names of the group's nodes."""
     return [f"{group.name}-{index}" for index in range(group.count)]

@@ -1,7 +1,7 @@
-"""Drafters: each grows a chain below the prefix of its sessions, a token a forward, and sends what is worth it.
+"""Simulated drafters. Each extends a chain per session by one token per forward pass, and sends the likely drafts.
 
-As :mod:`dsdproto.roles.drafter`, with a chain in place of a tree: the target's token is the drafter's first choice at
-every position before :attr:`Draft.wrong`, and nothing below that position is right.
+This mirrors :mod:`dsdproto.roles.drafter`, with a chain instead of a tree. The drafter's first choice matches the
+target at every position before :attr:`Draft.wrong`, and the chain is wrong from there on.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dsdproto.policy.flush import FlushPolicy
 
 
 class Chances(dict[int, float]):
-    """That the stream passes through the end of a path, by the path's cost."""
+    """Probability that a whole path is accepted, by the path's cost (its quantized negative log probability)."""
 
     def __missing__(self, cost: int) -> float:
         return 0.0
@@ -41,49 +41,49 @@ class _Seat(Protocol):
 
 
 def reach_of(costs: Iterable[int]) -> Iterable[float]:
-    """Chance of each node of a chain to be accepted."""
+    """Return the acceptance probability of each node of a chain."""
     return map(CHANCES.__getitem__, accumulate(costs))
 
 
 @dataclass(slots=True, eq=False)
 class Draft:
-    """One session at its drafter."""
+    """A drafter's state for one session."""
 
     number: int
-    """of the request, which its luck follows from"""
+    """The request's number, which determines its random acceptance."""
     prompt: int
     position: int
-    """length of the prefix, as the drafter knows it"""
+    """Length of the prefix, as known to the drafter."""
     end: int
-    """length at which the stream ends: nothing is drafted from there on"""
+    """Length at which the stream ends. Nothing is drafted beyond it."""
     rank_at: Callable[[int, int], tuple[int, tuple[int, ...]]]
-    """of the acceptance process"""
+    """The acceptance process: returns the rank of the target's token at a position, and the candidates' scores."""
     credit: int
     window: int
     seat: _Seat
     back: Lane | None
-    """to the leader"""
+    """The lane to the leader."""
     flush: FlushPolicy = field(default_factory=lambda: FlushPolicy(0.0))
     scores: list[int] = field(default_factory=list)
-    """of the chain's nodes, as the drafter has come to think of them"""
+    """Calibrated scores of the chain's nodes."""
     raw: list[int] = field(default_factory=list)
-    """as the model thought of them"""
+    """The same scores before calibration, as produced by the model."""
     cost: int = 0
-    """sum of ``scores``"""
+    """Sum of ``scores``."""
     sent: int = 0
-    """nodes of the chain that the leader was sent"""
+    """Number of the chain's nodes that were sent to the leader."""
     wrong: int = NEVER
-    """first position at which the chain is not what the target says"""
+    """First position at which the chain differs from the target."""
     there: bool = True
-    """its leader has not let go of it"""
+    """Whether the session is still attached."""
     busy: bool = False
-    """the token behind the chain is being computed"""
+    """Whether the chain's next token is being computed."""
     void: bool = False
-    """a token is being computed behind a chain that was given up"""
+    """Whether a token is still being computed for a discarded chain."""
     spare: bool = False
-    """it is, and was too unlikely, or beyond the credit"""
+    """Whether the next token is computed but held back, as too unlikely or beyond the credit."""
     read: bool = False
-    """its prompt was computed"""
+    """Whether the prompt has been prefilled."""
     alarm: float | None = None
 
 
@@ -91,8 +91,8 @@ class Draft:
 class Drafter:
     """The drafter role of one node.
 
-    It has a clock of its own: what happens here is of no interest before a leader chooses among drafts, and by then
-    all of it is gone through at once (:meth:`catch_up`).
+    The drafter is simulated lazily, on its own clock. Its state matters only when a leader chooses among drafts, and
+    :meth:`catch_up` then processes all pending events at once.
     """
 
     world: PlanWorld
@@ -104,32 +104,32 @@ class Drafter:
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
     drafts: dict[int, Draft] = field(default_factory=dict)
     now: float = 0.0
-    """when what is gone through happened"""
+    """Time of the event being processed."""
     watched: int = 0
-    """leaders that do nothing until they hear from here"""
+    """Number of sessions whose leader is blocked, waiting for this drafter."""
     _todo: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = field(default_factory=list)
-    """messages that come, and alarms"""
+    """Heap of incoming messages and timers."""
     _order: int = 0
     _sessions: tuple[Draft, ...] = ()
     _job: Sequence[Draft] = ()
-    """whose next tokens are being computed"""
+    """The sessions in the running job."""
     _began: float = 0.0
     _ends: float = inf
     _forward: float = 0.0
-    """seconds of the job that its forward takes"""
+    """Seconds of the running job that are spent in the forward pass."""
     _turn: int = 0
 
-    # ------------------------------------------------------------ its own time
+    # ------------------------------------------------------------ the drafter's clock
 
     def at(self, time: float, action: Callable[..., None], *args: Any) -> None:
-        """Something will happen here."""
+        """Schedule an action on the drafter's clock."""
         self._order = order = self._order + 1
         heappush(self._todo, (time, order, action, args))
         if self.watched:
             self.world.at(time, self.catch_up, time)
 
     def catch_up(self, until: float) -> None:
-        """Go through all that has happened here by then."""
+        """Process all of the drafter's events up to time `until`."""
         todo = self._todo
         while True:
             ends, comes = self._ends, todo[0][0] if todo else inf
@@ -145,17 +145,17 @@ class Drafter:
                 return
 
     def watch(self) -> None:
-        """From now on all happens in its time, as a leader waits for it."""
+        """Process events eagerly from now on, because a leader is waiting for drafts."""
         self.catch_up(self.world.now)
         self.watched += 1
         for time in [self._ends, *[each[0] for each in self._todo]]:
             if time < inf:
                 self.world.at(time, self.catch_up, time)
 
-    # ------------------------------------------------------------ what a leader says
+    # ------------------------------------------------------------ messages from the leader
 
     def attach(self, draft: Draft) -> None:
-        """A session to draft for."""
+        """Start drafting for a session."""
         if len(self.drafts) >= self.max_sessions:
             raise Interferes(f"a drafter has {len(self.drafts)} sessions, which is its limit")
         draft.flush = FlushPolicy(self.now)
@@ -166,13 +166,13 @@ class Drafter:
             self._start()
 
     def detach(self, draft: Draft) -> None:
-        """The session is over, or goes on without."""
+        """Stop drafting for a session."""
         draft.there = False
         self.drafts.pop(draft.number, None)
         self._sessions = tuple(self.drafts.values())
 
     def advance(self, draft: Draft, position: int, limits: tuple[int, int]) -> None:
-        """The prefix has grown: what hangs below its end is kept."""
+        """Advance the prefix, keeping the drafts that extend it."""
         if not draft.there:
             return
         root, nodes = draft.position, len(draft.scores)
@@ -201,17 +201,17 @@ class Drafter:
         if draft.sent < len(draft.scores):
             self._propose(draft)
 
-    # ------------------------------------------------------------ growing
+    # ------------------------------------------------------------ drafting
 
     def _open(self, draft: Draft) -> bool:
-        """Whether the token behind the chain is worth computing."""
+        """Return whether the chain's next token is worth computing."""
         if draft.busy or draft.spare or draft.cost > self.floor:
             return False
         nodes = len(draft.scores)
         return nodes < draft.credit and draft.position + nodes < draft.end
 
     def _start(self) -> None:
-        """Begin the next job, if there is something to compute. None runs."""
+        """Start the next job, if there is work. Call this only when no job is running."""
         job: Sequence[Draft] = self._sessions
         if len(job) != 1:
             job = self._next()
@@ -237,7 +237,7 @@ class Drafter:
             self.world.at(ends, self.catch_up, ends)
 
     def _next(self) -> Sequence[Draft]:
-        """Of several sessions those whose next tokens are computed together, one after the other."""
+        """Choose the sessions for the next job, round-robin."""
         order = self._sessions
         if not order:
             return ()
@@ -247,7 +247,7 @@ class Drafter:
         return chosen
 
     def _done(self) -> None:
-        """The job is over, and the next one begins."""
+        """Finish the running job and start the next."""
         job, forward, self._ends = self._job, self._forward, inf
         for draft in job:
             if draft.void:
@@ -262,7 +262,7 @@ class Drafter:
                 self._propose(draft)
 
     def _grow(self, draft: Draft) -> None:
-        """The token behind the chain joins it, if it is likely enough and there is credit."""
+        """Append the computed token to the chain, if it is likely enough and within the credit."""
         own = draft.scores
         nodes = len(own)
         position = draft.position + nodes
@@ -282,7 +282,7 @@ class Drafter:
     # ------------------------------------------------------------ proposing
 
     def _propose(self, draft: Draft) -> None:
-        """Send what is there, or see to it that it is sent in time."""
+        """Send the unsent drafts now, or set a timer to send them."""
         now, nodes, sent = self.now, len(draft.scores), draft.sent
         waiting = nodes - sent
         if waiting < draft.window:

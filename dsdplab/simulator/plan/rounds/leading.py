@@ -1,6 +1,6 @@
-"""Leaders: what a session has verified next, and what the verdict brings.
+"""Simulated leaders, which choose each session's drafts to verify and apply the verdicts.
 
-As :mod:`dsdproto.roles.leader.rounds`, with a chain in place of a trie.
+This mirrors :mod:`dsdproto.roles.leader.rounds`, with a chain instead of a trie.
 """
 
 from __future__ import annotations
@@ -49,27 +49,27 @@ class Leader:
     name: str
     config: LeaderConfig
     most_nodes: int
-    """of one request"""
+    """Maximum draft tokens per verification request."""
     links: Links
     verifier: _Verifier = field(init=False)
     clients: _Clients = field(init=False)
     drafters: dict[str, Drafter] = field(default_factory=dict)
-    """those that it is linked with, by name of the node, in the order in which they were linked"""
+    """Linked drafters by node name, in the order in which they were linked."""
     drafts: Counter[str] = field(default_factory=Counter)
-    """sessions that each of them has of this leader"""
+    """Number of this leader's sessions on each drafter."""
     lags: dict[str, LagEstimator] = field(default_factory=dict)
-    """as the last session of each left it"""
+    """Each drafter's lag estimate at the end of its last session."""
     cost: CostModel = field(default_factory=CostModel)
     sessions: int = 0
     _forward: tuple[int, float] = (0, 0.0)
-    """rows and seconds of the one whose verdicts come"""
+    """Rows and seconds of the forward pass whose verdicts are being applied."""
     _said: int = 0
-    """verdicts of it that :attr:`cost` has not learned yet"""
+    """Number of verdicts from that pass that :attr:`cost` has not observed yet."""
 
     # ------------------------------------------------------------ opening
 
     def open(self, question: Question, attach_bytes: int) -> None:
-        """A client asks for a stream."""
+        """Open a session for a client's request."""
         request, now, config = question.request, self.world.now, self.config
         if self.sessions >= config.max_sessions:
             raise Interferes(f"{self.name} has {self.sessions} sessions, which is its limit")
@@ -88,7 +88,7 @@ class Leader:
             self.verifier.request(session)
 
     def _attach(self, session: Session, attach_bytes: int) -> None:
-        """Ask the client's own node to draft, as nobody is nearer to who reads, or else who has least to do."""
+        """Attach the drafter on the client's own node, which is the closest, or else the least loaded one."""
         own, drafts = session.question.node.name, self.drafts
         name = own if own in self.drafters else min(self.drafters, key=lambda each: drafts[each])
         drafts[name] += 1
@@ -112,7 +112,7 @@ class Leader:
     # ------------------------------------------------------------ proposals
 
     def _hear(self, session: Session) -> None:
-        """Take what drafters have sent by now."""
+        """Process the proposals that have arrived by now."""
         seat, now = session.seat, self.world.now
         if seat is None:
             return
@@ -122,19 +122,19 @@ class Leader:
             self._take(session, seat, *coming.popleft()[1:])
 
     def heard(self, session: Session) -> None:
-        """Drafts have come that a session waits for."""
+        """Handle the arrival of drafts that a session is waiting for."""
         self._hear(session)
         if session.waits and self.next_round(session):
             self.verifier.request(session)
 
     def _take(self, session: Session, seat: Seat, at: float, position: int, scores: list[int], wrong: int) -> None:
-        """A drafter sent a chain that begins at ``position`` and is not what the target says from ``wrong`` on."""
+        """Process a proposed chain that starts at ``position`` and differs from the target from ``wrong`` on."""
         count, root, waste = len(scores), session.position, session.waste
         session.drafted += count
         seat.sent += count
         seat.spoke = True
         seat.lag.proposed(at, position if position <= min(root, wrong) else None)
-        if wrong < root < position:  # the stream has left this chain, and what it hangs from is forgotten
+        if wrong < root < position:  # the stream has diverged from this chain, and its base was discarded
             waste[ORPHAN] += count
             return
         if root > position:
@@ -148,10 +148,10 @@ class Leader:
             session.wrong = wrong
             seat.lag.answered(at)
 
-    # ------------------------------------------------------------ asking
+    # ------------------------------------------------------------ verification requests
 
     def next_round(self, session: Session) -> bool:
-        """Choose what to verify next; returns whether it is time to ask the verifier."""
+        """Choose what to verify next, and return whether to send the request now."""
         now, window, seat, cost = self.world.now, session.window, session.seat, self.cost
         adaptive, arrivals = type(window) is Adaptive, []
         if seat is not None and seat.lag.since is not None and not (adaptive and cost.crowd > CROWDED):
@@ -197,7 +197,7 @@ class Leader:
         return True
 
     def _wait(self, session: Session) -> None:
-        """Until drafts come, or in vain."""
+        """Wait for drafts until they arrive or the timer expires."""
         if session.waits or session.seat is None:
             return
         session.seat.drafter.watch()
@@ -207,8 +207,9 @@ class Leader:
 
     @property
     def known_cost(self) -> CostModel:
-        """What is known of the verifier by now. Verdicts of one forward say the same of it, and so are learned
-        together, once somebody asks.
+        """The verifier's up-to-date cost model.
+
+        All verdicts of one forward pass carry the same timing, so they are observed together, on demand.
         """
         self._learn()
         return self.cost
@@ -219,7 +220,7 @@ class Leader:
             self._said = 0
 
     def _in_vain(self, session: Session, at: float) -> None:
-        """Drafts did not come in time."""
+        """Handle the timeout of a wait for drafts."""
         if session.alarm != at:
             return
         session.alarm = None
@@ -232,15 +233,15 @@ class Leader:
     # ------------------------------------------------------------ verdicts
 
     def computed(self, rows: int, seconds: float) -> None:
-        """A forward of so many rows took so long; its verdicts follow."""
+        """Record a forward pass's rows and duration, before its verdicts are applied."""
         if (rows, seconds) != self._forward:
             self._learn()
             self._forward = rows, seconds
 
     def verdict(self, session: Session, queue: float) -> bool:
-        """A round is over; returns whether the verifier is asked for the next one.
+        """Finish a round, and return whether to request the next one now.
 
-        :param queue: seconds that the request waited for the forward.
+        :param queue: seconds that the request waited for the forward pass.
         """
         self._hear(session)
         now, nodes, path, step = self.world.now, session.nodes, session.path, session.step
@@ -254,7 +255,7 @@ class Leader:
             extra = now - session.asked_at - seconds
             session.overhead += OVERHEAD_GAIN * ((extra if extra > 0.0 else 0.0) - session.overhead)
         seat = session.seat
-        if type(session.window) is not Adaptive:  # which learns nothing
+        if type(session.window) is not Adaptive:  # Adaptive does not learn from rounds
             pace, lag = now - session.verified_at, None if seat is None else seat.lag.last
             session.window.observe(Round(nodes, path, seconds, queue, pace, lag))
         session.verified_at = now
@@ -278,7 +279,7 @@ class Leader:
         return asks
 
     def _commit(self, session: Session, path: int, step: int, known: int) -> None:
-        """The prefix grows by ``step`` tokens, of which ``known`` were at hand as drafts."""
+        """Extend the prefix by ``step`` tokens, of which ``known`` had been received as drafts."""
         nodes = len(session.scores)
         session.position += step
         session.waste[LATE] += known - path
@@ -291,7 +292,7 @@ class Leader:
             session.wrong = NEVER
 
     def _advance(self, session: Session, seat: Seat, ref: int, tokens: int) -> None:
-        """Tell the drafter about the new prefix: its own node with the number ``ref``, and so many tokens more."""
+        """Send ADVANCE: the new prefix is the drafter's node number ``ref``, followed by ``tokens`` more tokens."""
         now, position, drafter, last = self.world.now, session.position, seat.drafter, seat.last_sent
         credit, window = limits = session.window.limits(self.config.credit, self.config.window)
         seat.lag.asked(None if session.scores or not credit else now, position)
@@ -321,7 +322,7 @@ class Leader:
         self.clients.end(session)
 
     def dismiss(self, session: Session) -> None:
-        """Let the drafter go."""
+        """Detach the session's drafter."""
         seat, session.seat = session.seat, None
         if seat is not None:
             self.drafts[seat.name] -= 1
@@ -330,8 +331,9 @@ class Leader:
 
 
 def _weigh(seat: Seat, session: Session) -> None:
-    """Drafts that came since the last time cost what the leader makes of their scores by now. It has to be asked before
-    it learns more, unless nobody will choose among them.
+    """Convert the scores of new drafts to calibrated costs.
+
+    Call this before the acceptance estimator is updated, unless the drafts will never be considered.
     """
     fresh = session.scores[len(session.costs) :]
     if fresh:
@@ -342,7 +344,7 @@ def _weigh(seat: Seat, session: Session) -> None:
 def _learn(seat: Seat, scores: list[int], right: int, nodes: int, path: int) -> None:
     """Record a verdict that accepted ``path`` of a drafter's first ``nodes`` drafts.
 
-    :param scores: of the drafts that the new tokens judge, verified or not. The first ``right`` of them are correct.
+    :param scores: scores of the drafts that the new tokens decide, verified or not. The first ``right`` are correct.
     """
     if not seat.session.counts:
         for index, score in enumerate(scores):

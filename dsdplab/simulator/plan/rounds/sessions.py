@@ -1,4 +1,4 @@
-"""A stream as its leader and its verifier know it, and the drafter that works for it."""
+"""Session state for round-level simulation, shared by the leader and its verifier."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from dsdproto.roles.leader.session import WASTE_CAUSES
 
 @dataclass(slots=True, eq=False)
 class Question(Ask):
-    """A request under way, and the way on which its tokens come."""
+    """An open request, and the lane on which its tokens return."""
 
     back: Lane | None = None
     late: int = 0
-    """blocks on the heap, which have to come before those behind them"""
+    """Number of blocks scheduled for delivery. Later blocks must queue after them."""
 
 
 class _Leader(Protocol):
@@ -34,33 +34,33 @@ class _Leader(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Seat:
-    """The drafter of a session, as its leader knows it."""
+    """The leader's state for a session's drafter."""
 
     leader: _Leader
     session: Session
     drafter: Drafter
     name: str
-    """of the drafter's node"""
+    """Name of the drafter's node."""
     to: Lane | None
     last_sent: tuple[int, int]
-    """credit and window, as it knows them"""
+    """The credit and window last sent to the drafter."""
     draft: Draft = field(init=False)
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
     lag: LagEstimator = field(default_factory=LagEstimator)
     sent: int = 0
-    """nodes that it proposed so far"""
+    """Number of draft tokens proposed so far."""
     rounds: int = 0
-    """in which it proposed, or in which nodes of its were verified"""
+    """Rounds in which the drafter proposed, or had drafts verified."""
     help: float = 1.0
-    """accepted nodes per such round, smoothed"""
+    """Moving average of accepted drafts per such round."""
     spoke: bool = False
-    """it proposed since the last ADVANCE"""
+    """Whether the drafter has proposed since the last ADVANCE."""
     coming: deque[tuple[int, float, int, list[int], int]] = field(default_factory=deque)
-    """proposals that the leader has yet to take: their turn, arrival, position, scores, where they are wrong"""
+    """Unprocessed proposals: (order, arrival time, position, scores, first wrong position)."""
 
     def hears(self, at: float, position: int, scores: list[int], wrong: int) -> None:
-        """A proposal will arrive. The leader takes it when it looks for drafts, or at once if it waits for them."""
-        turn = self.leader.world.turn()  # Two that arrive at the same moment are heard in the order of the wire.
+        """Queue a proposal. The leader processes it when it next looks for drafts, or on arrival if it is waiting."""
+        turn = self.leader.world.turn()  # Simultaneous arrivals are processed in the order they were sent.
         self.coming.append((turn, at, position, scores, wrong))
         if self.session.waits:
             self.leader.world.at_turn(at, turn, self.leader.heard, self.session)
@@ -68,71 +68,71 @@ class Seat:
 
 @dataclass(slots=True, eq=False)
 class Session:
-    """A stream, as its leader and its verifier know it. It is also what batchers and admission look at."""
+    """One stream's state at its leader and verifier. The batching and admission policies read it too."""
 
     question: Question
     key: Hashable
-    """number of the request"""
+    """The request's number."""
     prompt: int
     position: int
-    """length of the verified prefix"""
+    """Length of the verified prefix."""
     end: int
-    """at which the stream ends"""
+    """Position at which the stream ends."""
     since: float
     room: int
-    """positions that its next request may take behind the prefix"""
+    """Maximum positions that the next request may use after the prefix."""
     window: WindowPolicy
     seat: Seat | None = None
     scores: list[int] = field(default_factory=list)
-    """of the drafts at hand, a chain from the prefix on"""
+    """Scores of the received drafts, which form a chain after the prefix."""
     costs: list[int] = field(default_factory=list)
-    """what the leader makes of them, as far as it had to choose among them"""
+    """Calibrated costs of those drafts, computed on demand."""
     wrong: int = NEVER
-    """first position at which that chain is not what the target says"""
+    """First position at which the chain differs from the target."""
     rounds: int = 0
     verified: int = 0
     accepted: int = 0
     drafted: int = 0
     waste: list[int] = field(default_factory=lambda: [0] * len(WASTE_CAUSES))
     counts: bool = False
-    """its window only asks how many drafts there are, whatever they are worth"""
+    """Whether the window policy uses only the number of drafts, and ignores their scores."""
     overhead: float = 0.0
-    """seconds of a round besides the forward, smoothed"""
+    """Moving average of the seconds per round outside the forward pass."""
     verified_at: float = 0.0
     waited: bool = False
     alarm: float | None = None
-    """when waiting for drafts is in vain"""
+    """Deadline for waiting for drafts."""
     waits: bool = False
-    """for drafts, before it asks the verifier"""
+    """Whether the session is waiting for drafts before its next request."""
     nodes: int = 0
-    """that are being verified"""
+    """Number of drafts being verified."""
     path: int = 0
-    """how many of them are accepted"""
+    """Number of those drafts that are accepted."""
     step: int = 0
-    """tokens that the round brings"""
+    """Number of tokens that the round yields."""
     cached: int = 0
-    """positions that the verifier has computed"""
+    """Number of positions in the verifier's KV cache."""
     asked_at: float = 0.0
     answered: float | None = None
-    """when the verdict before came, until the next request"""
+    """Time of the previous verdict. Cleared by the next request."""
     returns: float | None = None
-    """seconds from a verdict to the next request, usually"""
+    """Moving average of the seconds from a verdict to the next request."""
     idle_since: float | None = None
     told: tuple[float, int] = (0.0, 0)
-    """when its client heard last that the verifier is at work, and how much of the prefix was read by then"""
+    """Time of the last WAIT sent to the client, and the positions cached by then."""
 
     def __post_init__(self) -> None:
         self.counts = type(self.window).choose is Sized.choose
 
     @property
     def missing(self) -> int:
-        """Prefix positions not computed yet; the last one always belongs to the next score."""
+        """Number of prefix positions still to prefill. The last position is left for the next verification."""
         missing = self.position - 1 - self.cached
         return missing if missing > 0 else 0
 
     @property
     def rows(self) -> int:
-        """Of its next request, in a forward: its drafts, the prefix end, and what is missing of the prefix."""
+        """Rows that the next request adds to a batch: its drafts, the last prefix token and any uncached ones."""
         beyond = self.position - self.cached
         return self.nodes + (beyond if beyond > 1 else 1)
 
@@ -142,7 +142,7 @@ class Session:
 
     @property
     def size(self) -> int:
-        """Positions that its next request may take."""
+        """Maximum KV cache positions that the next request needs."""
         return self.position + self.room
 
     @property

@@ -1,4 +1,4 @@
-"""Links that carry messages of which only the size counts."""
+"""Links for round-level simulation, where a message is only a size in bytes."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from dsdplab.simulator.plan.world import PlanWorld
 
 
 class Interferes(Exception):
-    """Something happened that needs messages to be told; the text says what."""
+    """The run needs message-level simulation. The message says why."""
 
 
 @dataclass(slots=True, eq=False)
 class Links:
-    """Between any two nodes whose groups are linked; made when they are needed."""
+    """Lanes between nodes whose groups are linked, created on demand."""
 
     seed: int
     between: dict[frozenset[str], Link]
-    """by names of the groups"""
+    """Link settings by pair of group names."""
     _ways: dict[tuple[str, str], tuple[Lane | None, Lane | None]] = field(default_factory=dict)
     _luck: dict[str, Callable[[], float]] = field(default_factory=dict)
-    """by sender"""
+    """Random number generators by sender."""
 
     def of(self, near: str, far: str) -> tuple[Lane | None, Lane | None]:
-        """The way there and the way back; None: it is one node."""
+        """Return the outbound and return lanes, which are None within a node."""
         ways = self._ways.get((near, far))
         if ways is None:
             ways = self._ways[near, far] = (
@@ -42,12 +42,12 @@ class Links:
 
 
 def group_of(name: str) -> str:
-    """The group of a node."""
+    """Return the name of a node's group."""
     return name.rpartition("-")[0]
 
 
 def send(world: PlanWorld, lane: Lane | None, size: int, now: float) -> float:
-    """When a message of ``size`` bytes arrives that is sent ``now``; None: within a node."""
+    """Send ``size`` bytes at time ``now``, and return the arrival time. ``lane`` is None within a node."""
     if lane is None:
         return now
     traffic = world.traffic

@@ -1,6 +1,6 @@
-"""Verifiers: which sessions share a forward, what it takes, and who waits for whom.
+"""Simulated verifiers, which batch sessions into forward passes and time them.
 
-As :mod:`dsdproto.roles.verifier`, for sessions of the leader on the same node that all have room.
+This mirrors :mod:`dsdproto.roles.verifier`, assuming that the leader is on the same node and all sessions fit.
 """
 
 from __future__ import annotations
@@ -34,22 +34,22 @@ class Verifier:
     admission: Admission[Session]
     batching: Batching
     requests: list[Session] = field(default_factory=list)
-    """the oldest first"""
+    """Sessions with a pending request, oldest first."""
     _behind: dict[Hashable, Session] = field(default_factory=dict)
-    """whose prefix is not read yet"""
+    """Sessions whose prefill is not finished."""
     _pieces: Pieces = field(default_factory=Pieces)
     _last_prefill: Hashable | None = None
     _gathering: Gathering = field(default_factory=Gathering)
     _busy: bool = False
     _forward: float = 0.0
-    """seconds that the last one took"""
+    """Duration of the last forward pass, in seconds."""
     _told: float = 0.0
-    """when those who wait heard last that it works"""
+    """Time of the last progress update to waiting sessions."""
 
-    # ------------------------------------------------------------ what the leader says
+    # ------------------------------------------------------------ messages from the leader
 
     def assign(self, session: Session) -> None:
-        """A new session."""
+        """Admit a new session."""
         if not self.admission.arrive(session):
             raise Interferes(f"{len(self.admission.inside)} sessions fill {self.leader.name}, and others wait for room")
         if session.missing:
@@ -57,7 +57,7 @@ class Verifier:
         self._start()
 
     def request(self, session: Session) -> None:
-        """The next round of a session."""
+        """Queue a session's next round."""
         now = self.world.now
         if session.answered is not None:
             took = now - session.answered
@@ -71,7 +71,7 @@ class Verifier:
             self._start()
 
     def release(self, session: Session) -> None:
-        """The stream is over."""
+        """Release a finished session."""
         self.admission.forecast.ended(session.grown)
         self.admission.leave(session)
         self._gathering.came(session.key)
@@ -114,7 +114,7 @@ class Verifier:
         self.world.at(self.world.now + took, self._done, batch, prefill, until, rows, scored, self.world.now)
 
     def _next(self) -> tuple[list[Session], Session | None, int]:
-        """(whose requests are scored, whose prefix is read on, positions that are read at once)."""
+        """Return the sessions to score, the session to prefill, and the prefill chunk size."""
         if not self._behind:
             batch = cast(list[Session], self.batching.form(self.requests))
             self._take(batch)
@@ -173,7 +173,7 @@ class Verifier:
                 self.release(session)
 
     def _news(self, now: float) -> list[Session]:
-        """Who waits for a verdict, and hears of it now and then."""
+        """Return the waiting sessions that are due for a progress update."""
         if now < self._told + SOONEST:
             return []
         self._told = now
@@ -188,6 +188,6 @@ class Verifier:
         return news
 
     def _begin(self) -> None:
-        """Whoever is not here by now is late."""
+        """Stop waiting for more requests, and start the batch."""
         self._gathering.end()
         self._start()
