@@ -156,7 +156,7 @@ def test_a_drafter_that_nearly_always_waits_shows_what_it_takes_when_it_waits_le
 
 def test_too_few_jobs_say_nothing():
     few = lined_up("verifier", LEAST - 1, 0.02, 0.001)
-    with pytest.raises(ProfileError, match=f"{LEAST - 2} verifications to look at, {LEAST} are needed"):
+    with pytest.raises(ProfileError, match=f"{LEAST - 2} verifications were measured, {LEAST} are needed"):
         verifier_costs(few, SERVED)
     with pytest.raises(ProfileError, match="0 expansions"):
         drafter_costs(few, SERVED)

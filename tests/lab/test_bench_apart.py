@@ -88,7 +88,7 @@ def test_another_text_is_said_loudly(monkeypatch: pytest.MonkeyPatch, capsys: py
 @pytest.mark.parametrize("option", [["--rtt", "3"], ["--layers-times", "5"], ["--measure-nodes"], ["--remember"]])
 def test_what_is_for_machines_apart_is_refused_without(option: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "speed", "--model", TARGET, *option]) != 0
-    assert f"{option[0]} is for machines apart" in capsys.readouterr().err
+    assert f"{option[0]} applies to simulated machines" in capsys.readouterr().err
 
 
 def test_the_headline_counts_each_class_alike_and_texts_are_sampled_and_remembered_too() -> None:
@@ -105,7 +105,7 @@ def test_the_headline_counts_each_class_alike_and_texts_are_sampled_and_remember
 
 
 def test_answers_of_one_piece_have_no_speed() -> None:
-    with pytest.raises(UsageError, match="each answer came in one piece"):
+    with pytest.raises(UsageError, match="every response arrived in one block"):
         bench_apart(plan(max_tokens=1), PROMPTS, quiet, clock=ticking())
 
 

@@ -43,7 +43,7 @@ def test_it_says_what_this_machine_lacks(
     (tmp_path / "unshare").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     assert main(["bench", "elastic"]) == 1
-    assert "namespaces of its own for its DNS server: unshare: Operation not permitted" in capsys.readouterr().err
+    assert "cannot create the namespaces for its DNS server: unshare: Operation not permitted" in capsys.readouterr().err
 
 
 @pytest.mark.slow

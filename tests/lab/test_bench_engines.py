@@ -58,7 +58,7 @@ def test_every_cell_is_measured(monkeypatch: pytest.MonkeyPatch, capsys: pytest.
         assert all(0 < cell["least"] <= cell["q1"] <= cell["median"] <= cell["q3"] for cell in by_rows.values())
     for ratio, rows in (("plain_over_llamacpp", "plain"), ("rows8_over_llamacpp", "rows8")):
         assert found[ratio] == {"tiny": model["ratios"][rows]["1"]["median"]} and found[ratio]["tiny"] > 0
-    assert all(name in engines_text(found) for name in (OWN4, LLAMA16, "8 rows: own engine"))
+    assert all(name in engines_text(found) for name in (OWN4, LLAMA16, "8 rows: the built-in engine"))
 
 
 @pytest.mark.slow
@@ -94,7 +94,7 @@ def test_qwen_is_compared_on_one_file(monkeypatch: pytest.MonkeyPatch, tmp_path:
     monkeypatch.setitem(_random_qwen.REAL, "tiny", _random_qwen.Widths(4, 256, 2, 1, 1, 2, 256, 1024, experts=4))
     found = bench_engines(["tiny"], 2, [1])
     assert all(ratio["1"]["median"] > 0 for ratio in found["models"]["tiny"]["ratios"].values())
-    assert "128 rows" in engines_text(found) and "a prompt: own" in engines_text(found) and not any(tmp_path.iterdir())
+    assert "128 rows" in engines_text(found) and "a prompt: the" in engines_text(found) and not any(tmp_path.iterdir())
 
 
 @pytest.mark.slow

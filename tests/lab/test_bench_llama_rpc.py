@@ -104,7 +104,7 @@ def test_the_benchmark_has_it_beside(programs: Path, tmp_path: Path, monkeypatch
 def test_what_is_wrong_is_said(programs: Path, tmp_path: Path) -> None:
     files = locate(str(write_folder(tmp_path / "model")))
     write_program(programs / "llama-server", "raise SystemExit('error: invalid argument: --rpc')")
-    with pytest.raises(BackendError, match="llama-server has ended: error: invalid argument: --rpc"):  # noqa: SIM117
+    with pytest.raises(BackendError, match="llama-server has exited: error: invalid argument: --rpc"):  # noqa: SIM117
         with open_parted(Programs.find(programs), files, [cuts(24, 2)]):
             pass
     (programs / "rpc-server").unlink()

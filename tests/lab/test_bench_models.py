@@ -34,7 +34,7 @@ def test_one_family_through_its_engines(capsys: pytest.CaptureFixture[str]) -> N
 
 def test_unknown_names_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "models", "--only", "qwen2,what"]) == 2
-    assert "there are smollm2, llama" in capsys.readouterr().err
+    assert "choose from smollm2, llama" in capsys.readouterr().err
 
 
 def test_the_check_finds_bits_that_depend_on_the_batch() -> None:

@@ -104,7 +104,7 @@ def test_a_real_tab_drafts_the_targets_own_text(tmp_path: Path, capsys: pytest.C
     assert all(found["texts"][name]["accepted"] > 0 for name in ("greedy", "sampled"))
     assert set(found["engines"]) == {"native", "relaxed", "plain"} and set(found["speedup_apart"]) == {"5"}
     assert found["draft_token_over_native"] == found["engines"]["relaxed"]["draft_token_over_native"]["median"]
-    assert "Speed-ups are simulated" in report.phone_text(found)
+    assert "Speedups are simulated" in report.phone_text(found)
 
 
 @pytest.mark.slow
@@ -128,6 +128,6 @@ def test_what_a_tab_cannot_draft_is_refused(tmp_path: Path, capsys: pytest.Captu
     words["vocab"]["x"] = words["vocab"].pop("!")
     write_tokenizer(Path(other), model=words)
     assert command(model, other) == 2
-    assert "another vocabulary" in capsys.readouterr().err
+    assert "different vocabularies" in capsys.readouterr().err
     assert command(model, model, "--max-tokens", "2000") == 2
     assert "a tab holds 1024 positions" in capsys.readouterr().err

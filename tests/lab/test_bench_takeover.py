@@ -155,5 +155,5 @@ def test_the_report_says_that_the_computing_is_pretended() -> None:
     found = {"model": "tm-1", "runs": 2, "jobs": 3, "cells": [cell]}
     for name, words in ((f"tm-1@{DEVICE}", True), ("tm-1", False)):
         text = takeover_text(found | {"computing": takeover._computing(locate(name))})
-        assert ("The computing is pretended: 14 ms a forward" in text) == words
+        assert ("Compute time is simulated: 14 ms per forward pass" in text) == words
         assert "3 clusters side by side" in text

@@ -392,7 +392,7 @@ def test_the_command_predicts_again(folder, capsys):
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        (["--rtt", "0,x"], "give milliseconds"),
+        (["--rtt", "0,x"], "expected milliseconds"),
         (["--rtt", "-1"], "milliseconds"),
         (["--sessions", "0"], "at least 1"),
         (["--keep", "/no/where"], "No such file or directory"),

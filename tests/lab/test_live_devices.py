@@ -190,8 +190,8 @@ def test_a_request_without_an_answer_is_an_error() -> None:
             "group.target.device",
             "is modelled, while group.edge.device is live",
         ),
-        ("verifying.kv_tokens=100", "verifying.kv_tokens", "leave it out"),
-        ("workload.output={kind='prompts', file='x'}", "workload.output", "is for the prompts of live devices"),
+        ("verifying.kv_tokens=100", "verifying.kv_tokens", "omit this key"),
+        ("workload.output={kind='prompts', file='x'}", "workload.output", "kind 'prompts' is for live devices"),
     ],
 )
 def test_a_scenario_that_makes_no_sense_is_refused(setting: str, path: str, text: str) -> None:
@@ -208,7 +208,7 @@ def test_a_scenario_that_makes_no_sense_is_refused(setting: str, path: str, text
         ("device.gpu.model=ngram", "device.gpu.model", "is a draft model only"),
         ("device.gpu.layers_times=2", "device.gpu.model", "has no layers"),
         ("device.cpu.layers_times=2", "device.cpu.layers_times", "is for verifiers"),
-        ("device.cpu.model='tm-1:v=64'", "device.cpu.model", "another vocabulary"),
+        ("device.cpu.model='tm-1:v=64'", "device.cpu.model", "a different vocabulary"),
         ("workload.prompt={kind='prompts', file='none.jsonl'}", "workload.prompt.file", "cannot read prompts"),
     ],
 )
@@ -220,7 +220,7 @@ def test_a_model_that_cannot_take_part_is_refused(setting: str, path: str, text:
 
 
 def test_modelled_devices_read_no_text() -> None:
-    with pytest.raises(ScenarioError, match=r"workload\.prompt: .*what is modelled reads no text"):
+    with pytest.raises(ScenarioError, match=r"workload\.prompt: .*modelled devices use no text"):
         parse(small(), ["workload.prompt={kind='prompts', file='x'}"])
 
 

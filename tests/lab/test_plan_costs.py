@@ -76,7 +76,7 @@ acceptance.default = {kind = "iid", rates = [0.8]}
         assert axis.get_xlabel() == "load, as a share of capacity"
         assert axis.get_ylabel() == "speed-up per token over the target alone"
         assert list(axis.lines[0].get_xdata()) == pytest.approx([load.mean for load in loads])
-        with pytest.raises(ScenarioError, match="was not swept, and is no figure"):
+        with pytest.raises(ScenarioError, match="was not swept, and is not a metric"):
             plots.over(results, ("speedup.tpot",), "verifiers.lod")
 
 

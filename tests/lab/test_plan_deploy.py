@@ -65,7 +65,7 @@ def test_the_command_says_what_is_wrong_with_a_file(tmp_path: Path, capsys: pyte
     path = tmp_path / "none.toml"
     path.write_text(ready()["home"].read_text(encoding="utf-8").replace("asks = true", ""), encoding="utf-8")
     assert main(["sim", "plan", str(path), "--json"]) == 1
-    assert "nobody asks" in capsys.readouterr().err
+    assert "no machine sends requests" in capsys.readouterr().err
 
 
 def test_the_command_prints_choice_and_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -323,7 +323,7 @@ def test_a_trace_with_dates_begins_with_its_first_request(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("arrival", "complaint"),
     [
-        ("NaN", "line 1.*arrival_ms is 'nan', which is no number"),
+        ("NaN", "line 1.*arrival_ms is 'nan', which is not a number"),
         ('"noon"', "line 1.*arrival_ms is 'noon'"),
         ("true", "line 1.*arrival_ms is 'True'"),
         ("null", "line 1.*arrival_ms is missing"),

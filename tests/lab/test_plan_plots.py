@@ -117,7 +117,7 @@ def test_wide_parameters_get_a_logarithmic_axis() -> None:
 
 
 def test_over_refuses_what_it_cannot_draw() -> None:
-    with pytest.raises(ScenarioError, match=r"window\.size was not swept, .*; swept was link\.rtt, window"):
+    with pytest.raises(ScenarioError, match=r"window\.size was not swept, .*; swept keys: link\.rtt, window"):
         over(swept(), x="window.size")
     with pytest.raises(ScenarioError, match=r"did you mean 'latency\.tpot\.p99'"):
         over(swept(), ["latency.tpot.p9"])
@@ -150,7 +150,7 @@ def test_waste_is_a_stack_of_shares_that_fills_the_bar() -> None:
     assert [bar.get_x() for bar in stacks["late"]] == pytest.approx([90.0, 70.0])
     assert [tick.get_text() for tick in axis.get_yticklabels()] == ["one", "two"]
     nothing = figures() | {"speculation": {"acceptance_of_drafted": None, "waste": {"late": None}}}
-    with pytest.raises(ScenarioError, match="no draft token"):
+    with pytest.raises(ScenarioError, match="no completed response had draft tokens"):
         waste({"none": nothing})
 
 
@@ -220,7 +220,7 @@ def test_courses_stand_in_the_middle_of_their_windows() -> None:
     assert (speed.get_xlabel(), tpot.get_xlabel()) == ("", "simulated time (s)")
     with pytest.raises(ScenarioError, match="run it with --set series=1"):
         courses({"run": figures()})
-    with pytest.raises(ScenarioError, match="speed is not known over time"):
+    with pytest.raises(ScenarioError, match="speed has no time series"):
         courses({"run": figures(series=[])}, ["speed"])
 
 
@@ -261,10 +261,10 @@ def test_sources_are_told_apart(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "text", "complaint"),
     [
-        ("a.json", "{", "is no JSON"),
+        ("a.json", "{", "is not valid JSON"),
         ("a.json", "[]", "neither a report"),
         ("a.json", '{"format": "dsdp-sweep", "v": 9}', "version 9 is not known"),
-        ("a.json", '{"latency": {"ttft": {}}, "speculation": {}}', "of an earlier version"),
+        ("a.json", '{"latency": {"ttft": {}}, "speculation": {}}', "from an earlier version"),
         ("a.csv", "x,y\n1,2\n", "has no columns status"),
         ("a.csv", "status,ttft,tpot,e2e\ndone,1\n", "line 2"),
         ("a.csv", "status,ttft,tpot,e2e\ndone,x,1,1\n", "could not convert"),
@@ -300,15 +300,15 @@ def test_command_refuses_what_makes_no_sense(tmp_path: Path, capsys: pytest.Capt
     (tmp_path / "rows.csv").write_text("status,ttft,tpot,e2e\ndone,1,1,1\n")
     sweep, rows = str(tmp_path / "s.json"), str(tmp_path / "rows.csv")
     for argv, status, complaint in (
-        ([sweep, "--show", "ttft"], 2, "--show belongs to one figure"),
-        ([sweep, "--figure", "waste", "--x", "window"], 2, "--x belongs to --figure over"),
+        ([sweep, "--show", "ttft"], 2, "--show applies to one figure"),
+        ([sweep, "--figure", "waste", "--x", "window"], 2, "--x applies to --figure over"),
         ([sweep, "--set", "seed=2"], 2, "holds results"),
-        ([sweep, "-o", "a.pdf", "--format", "png"], 2, "give one of them"),
+        ([sweep, "-o", "a.pdf", "--format", "png"], 2, "use only one"),
         ([sweep, "-o", "no/where"], 2, "there is no directory"),
-        ([sweep, rows], 1, "drawn by themselves"),
+        ([sweep, rows], 1, "cannot be plotted together"),
         ([sweep, "--figure", "course"], 1, "no figures over time"),
         ([rows, "--figure", "over"], 1, "it needs a sweep"),
-        ([rows, "--figure", "waste"], 1, "have latencies only"),
+        ([rows, "--figure", "waste"], 1, "contain only latencies"),
         ([str(tmp_path / "none.json")], 1, "cannot be read"),
         (["lan-laptop"], 1, "did you mean 'lan-laptops'"),
         (["lan-laptops", "--where", "a=b"], 2, "picks points of a sweep"),

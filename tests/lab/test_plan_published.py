@@ -37,7 +37,7 @@ def test_published_traces_are_read_as_they_come(name: str, tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("TIMESTAMP,ContextTokens,GeneratedTokens\nnever-ever,3,4\n", "line 2: TIMESTAMP is 'never-ever', .* no date"),
+        ("TIMESTAMP,ContextTokens,GeneratedTokens\nnever-ever,3,4\n", "line 2: TIMESTAMP is 'never-ever'.*not a date"),
         ("Timestamp,Request tokens,Response tokens\n1,3\n", "line 2: Response tokens is missing"),
         ('{"time": 3}\n', "line 1: arrival_ms is missing; .* Mooncake, Azure, BurstGPT"),
     ],
@@ -71,7 +71,7 @@ def test_accepted_lengths_become_a_drafter_that_is_right_where_they_say_so(tmp_p
     assert run(parse(table))["speculation.acceptance"] == pytest.approx(2 / 3, abs=0.05)
     line["acc_eagle"] = {"acc_len": [0]}
     path.write_text(json.dumps(line) + "\n", encoding="utf-8")
-    with pytest.raises(RecordError, match=r"line 1: acc_eagle\.acc_len is a list"):
+    with pytest.raises(RecordError, match=r"line 1: acc_eagle\.acc_len must be a list"):
         read_records(path)
 
 

@@ -21,11 +21,11 @@ from tests.lab.test_plan_run import small
         ("window={kind='statik'}", "window.kind", "there are adaptive, static, threshold"),
         ("window={kind='static', sise=4}", "window.sise", "did you mean 'size'"),
         ("window={kind='static', size=-1}", "window.size", "-1 is too small, at least 0"),
-        ("window={kind='static', size=2.5}", "window.size", "where a whole number belongs"),
+        ("window={kind='static', size=2.5}", "window.size", "where a whole number is expected"),
         ("window={size=4}", "window", "needs a kind"),
         ("duration=0", "duration", "more than 0"),
         ("duration=inf", "duration", "finite"),
-        ("duration=true", "duration", "where a number belongs"),
+        ("duration=true", "duration", "where a number is expected"),
         ("warmup=30", "warmup", "leave nothing"),
         ("workload.rate=4", "workload.rate", "no such key; there are clients"),
         ("workload.prompt={kind='trace'}", "workload.prompt.file", "is missing"),
@@ -37,7 +37,7 @@ from tests.lab.test_plan_run import small
         ("group.edge.count=0", "group.edge.count", "at least 1"),
         ("group.edge.roles=['client', 'drafte']", "group.edge.roles.1", "did you mean 'drafter'"),
         ("link.between=['edge', 'cloud']", "link.0.between", "no group 'cloud'"),
-        ("link.between=['edge']", "link.0.between", "1 items where 2 belong"),
+        ("link.between=['edge']", "link.0.between", "1 items where 2 are expected"),
         ("link.loss=1.5", "link.0.loss", "at most 1"),
         ("link.bandwith=1e6", "link.0.bandwith", "did you mean 'bandwidth'"),
         ("acceptance.default.rates=[0.9, 0.2]", "acceptance.default.rates", "adds up to 1.1"),
@@ -56,17 +56,17 @@ def test_what_is_wrong_is_said_with_its_key(setting: str, path: str, text: str) 
 
 
 def test_the_folder_is_not_the_files_to_say() -> None:
-    with pytest.raises(ScenarioError, match="folder: is no key of a scenario file"):
+    with pytest.raises(ScenarioError, match="folder: is not a scenario key"):
         parse(small(folder="x"))
 
 
 def test_error_names_the_file(tmp_path: Path) -> None:
     file = tmp_path / "mine.toml"
     file.write_text(gallery()["edge-cloud"].read_text().replace("duration = 120.0", "duration = 'long'"))
-    with pytest.raises(ScenarioError, match=r"mine\.toml: duration: 'long' where a number belongs"):
+    with pytest.raises(ScenarioError, match=r"mine\.toml: duration: 'long' where a number is expected"):
         load(file)
     file.write_text("duration = = 3\n")
-    with pytest.raises(ScenarioError, match=r"mine\.toml: is no TOML"):
+    with pytest.raises(ScenarioError, match=r"mine\.toml: is not valid TOML"):
         load(file)
     with pytest.raises(ScenarioError, match="did you mean 'edge-cloud'"):
         load("edge-clowd")
@@ -81,7 +81,7 @@ def test_settings_reach_lists_by_name_number_or_all() -> None:
     assert table["group"] == [{"name": "a"}, {"name": "b", "count": 3}]
     assert table["link"] == [{"rtt": 0.03, "loss": 0.5}, {"rtt": 0.03}]
     assert table["deep"] == {"er": {"key": "word"}}
-    with pytest.raises(ScenarioError, match="no setting"):
+    with pytest.raises(ScenarioError, match="not a setting"):
         apply(table, "word")
 
 

@@ -60,9 +60,9 @@ def test_axis(text: str, values: tuple[str, ...]) -> None:
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("link.rtt", "is no axis"),
-        ("link.rtt=", "is no axis"),
-        ("=1,2", "is no axis"),
+        ("link.rtt", "is not an axis"),
+        ("link.rtt=", "is not an axis"),
+        ("=1,2", "is not an axis"),
         ("a=1,,2", "empty value"),
         ("a=1,1", "takes the value 1 twice"),
         ("a=5:1", "upwards"),
@@ -190,7 +190,7 @@ def test_results_survive_the_way_to_disk_and_back(tmp_path: Path) -> None:
     results.write(tmp_path / "r.csv")
     lines = list(csv.DictReader((tmp_path / "r.csv").open()))
     assert lines[1] == {"k": "v", "seed": "2", "digest": "d", "a.b": "4.0", "a.none": ""}
-    for text, complaint in (("{}", "no result of a sweep"), ("{", "is no JSON"), ('{"format": "dsdp-sweep"}', "None")):
+    for text, complaint in (("{}", "not the result"), ("{", "is not valid JSON"), ('{"format": "dsdp-sweep"}', "None")):
         (tmp_path / "r.json").write_text(text)
         with pytest.raises(ScenarioError, match=complaint):
             read_results(tmp_path / "r.json")
@@ -212,7 +212,7 @@ def test_command_prints_a_table_and_writes_files(file: str, tmp_path: Path, caps
 def test_command_refuses_what_makes_no_sense(file: str, capsys: pytest.CaptureFixture[str]) -> None:
     for rest, complaint in (
         ([], "nothing to sweep over"),
-        (["--over", "link.rtt=1", "--out", "x.txt"], "ends in .csv or .json"),
+        (["--over", "link.rtt=1", "--out", "x.txt"], "must end in .csv or .json"),
         (["--over", "link.rtt=1", "--out", "no/where.csv"], "there is no directory"),
     ):
         assert main(["sim", "sweep", file, *rest]) == 2

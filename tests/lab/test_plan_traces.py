@@ -52,11 +52,11 @@ def test_the_same_requests(text: str, tmp_path: Path) -> None:
         (azure("11/16/2023 18:15", "11/16/2023 18:15"), "line 2: .* which has lost its seconds"),
         (azure("45246,7609", "45246,7610"), "line 2: TIMESTAMP counts days"),
         (azure("05/10/2024 10:00:00", "05/11/2024 10:00:00"), "line 3: .* day and month cannot be told apart"),
-        (f"{OWN}500;700;50\n2.500;1200;7\n", "line 3: arrival_ms is '2.500', whose mark may begin a fraction or"),
-        (f"{OWN}0,5;700;50\n1,5;700;50\nx;1200;7\n", "line 4: arrival_ms is 'x', which is no number"),
+        (f"{OWN}500;700;50\n2.500;1200;7\n", "line 3: arrival_ms is '2.500', which may have a decimal or"),
+        (f"{OWN}0,5;700;50\n1,5;700;50\nx;1200;7\n", "line 4: arrival_ms is 'x', which is not a number"),
         (OWN.replace(";", ",") + "12,5,700,50\n", "line 2: 4 columns, but the header has 3"),
         ("TIMESTAMP;ContextTokens\n2023-11-16;700\n", "line 2: GeneratedTokens is missing"),
-        ("when;in;out\n1;2;3\n", "line 1: it is no JSON object, nor a row that names the columns"),
+        ("when;in;out\n1;2;3\n", "line 1: it is neither a JSON object nor a header row"),
     ],
 )
 def test_what_was_lost_or_has_two_meanings_is_refused(text: str, said: str, tmp_path: Path) -> None:

@@ -154,10 +154,10 @@ def test_a_grid_has_no_step_with_less_rows_than_sessions():
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        ({"rows": (2, 1)}, "rows 2, 1: give ascending"),
-        ({"rows": (0, 1)}, "from 1 on"),
-        ({"contexts": (1,)}, "less than two tokens"),
-        ({"rows": (1,), "sessions": (2,)}, "no cell is left"),
+        ({"rows": (2, 1)}, "rows 2, 1: expected distinct ascending"),
+        ({"rows": (0, 1)}, "numbers above 0"),
+        ({"contexts": (1,)}, "at least two tokens"),
+        ({"rows": (1,), "sessions": (2,)}, "the grid is empty"),
     ],
 )
 def test_a_grid_that_makes_no_sense_is_refused(change, text):
@@ -333,7 +333,7 @@ def test_the_command_measures_beside_another_process(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        (["--rows", "1,1"], "rows 1, 1: give ascending"),
+        (["--rows", "1,1"], "rows 1, 1: expected distinct ascending"),
         (["-o", "/nowhere/at/all.json"], "/nowhere/at does not exist"),
         (["--temperature", "-1"], "temperature"),
     ],

@@ -132,7 +132,7 @@ def test_a_line_that_cannot_be_used_is_refused(change, text):
 def test_a_file_that_cannot_be_used_is_refused_with_the_line(tmp_path):
     path = tmp_path / "r.jsonl"
     path.write_text(json.dumps(LINE) + "\n{\n")
-    with pytest.raises(RecordError, match="line 2: is no JSON"):
+    with pytest.raises(RecordError, match="line 2: invalid JSON"):
         read_records(path)
     path.write_text("\n")
     with pytest.raises(RecordError, match="holds no streams"):

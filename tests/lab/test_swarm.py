@@ -301,5 +301,5 @@ def test_mutants_as_json(capsys: pytest.CaptureFixture[str]) -> None:
 def test_ranges_of_seeds() -> None:
     assert seed_range("3-5") == range(3, 6) and seed_range("7") == range(7, 8)
     for text in ("", "5-3", "-1", "a-b"):
-        with pytest.raises(Exception, match="is no range of seeds"):
+        with pytest.raises(Exception, match="is not a range of seeds"):
             seed_range(text)
