@@ -13,12 +13,12 @@ from conformance.stalls import NOTABLE
 from conformance.trial import Trial
 from conformance.verdict import DOOR, Finding, Wrong, leaves
 
-PATIENCE = 3.0
+RETRY_TIMEOUT_FACTOR = 3.0
 """Multiplier for every timeout during a retry."""
-ENOUGH = 5
+MAX_FAILED_RETRIES = 5
 """Consecutive failed retries after which the implementation counts as unresponsive rather than slow. Retrying each of
 its remaining failures alone could take hours."""
-BUSY = 2.0
+BUSY_SLOWDOWN = 2.0
 """Slowdown factor at or above which the machine counts as busy."""
 EXACT = (DOOR, "S-10", "S-17", "K-4")
 """Clauses on tokens and digests, and the rules of the `--exec` adapter. Delays never justify violating them."""
@@ -39,6 +39,6 @@ def excuse(trial: Trial, error: BaseException | None, findings: Sequence[Finding
         return f"the suite itself stalled for {stall:.1f} s during the case"
     if not untimed:
         return "a time limit was missed"
-    if trial.delays and (trial.stood_still >= NOTABLE or trial.slowness >= BUSY):
+    if trial.delays and (trial.stood_still >= NOTABLE or trial.slowness >= BUSY_SLOWDOWN):
         return f"the machine was busy, and {trial.delays[0]}"
     return ""

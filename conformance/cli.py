@@ -17,7 +17,7 @@ from conformance.report.make import Keep, version
 from conformance.versions.frozen import NOW, names
 from dsdproto.errors import DsdpError
 from dsdproto.registry import Role
-from dsdpsystem._console import show_anything
+from dsdpsystem._console import configure_stream
 from dsdpsystem._processes import quoted
 
 ABOUT = """\
@@ -298,7 +298,7 @@ def _factor(text: str) -> float:
 def main(argv: Sequence[str] | None = None) -> int:
     words = list(sys.argv[1:] if argv is None else argv)
     for stream in (sys.stdout, sys.stderr):
-        show_anything(stream)
+        configure_stream(stream)
     options = parser().parse_args(words)
     options.command_line = quoted(PROG, *words)
     if options.command == "run" and not any(getattr(options, name) is not None for name in TESTEES):

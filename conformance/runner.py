@@ -180,7 +180,7 @@ class Runner:
 
     def _due(self, case: Case) -> bool:
         """Whether a case is to be asked now, for the first or the second time."""
-        if self._confirmed >= _second_try.ENOUGH and case.id in self._unconfirmed:
+        if self._confirmed >= _second_try.MAX_FAILED_RETRIES and case.id in self._unconfirmed:
             result = self._unconfirmed.pop(case.id)
             result.outcome.notes.append(f"not retried: the last {self._confirmed} retries all failed")
             self._settle(result)
@@ -289,7 +289,8 @@ class Runner:
             seed=self.options.seed,
             again=again,
             repeat=self.options.repeat,
-            patience=self.options.patience * (_second_try.PATIENCE if again and self.options.confirm else 1.0),
+            patience=self.options.patience
+            * (_second_try.RETRY_TIMEOUT_FACTOR if again and self.options.confirm else 1.0),
             clock=self._clock,
             stalled=lambda: self._stalls.total,
             slowness=self._slowness.factor,

@@ -13,9 +13,9 @@ from .engines import LLAMA_CPP
 from .files.models_store import ModelFiles
 from .files.safetensors_files import bf16_bits, write_safetensors
 
-ENOUGH = 64_000_000
+MIN_WEIGHTS = 64_000_000
 """A number of weights that is too large for any CPU cache."""
-HEAD = 64
+HEAD_DIM = 64
 """Width of an attention head."""
 STEP = 256
 """Every engine accepts matrix dimensions that are multiples of this."""
@@ -40,15 +40,16 @@ def write_dummy(folder: Path, hidden: int, each: int, most: int) -> int:
     """
     hidden = max(STEP, round(hidden / STEP) * STEP)
     attention = min(4 * hidden * hidden, each // 2)
-    groups = max(1, round((attention / (2 * hidden) - hidden) / HEAD))
-    heads = hidden // HEAD
+    groups = max(1, round((attention / (2 * hidden) - hidden) / HEAD_DIM))
+    heads = hidden // HEAD_DIM
     kv_heads = max(count for count in range(1, heads + 1) if heads % count == 0 and count <= groups)
-    wide = max(STEP, round((each - 2 * hidden * (hidden + HEAD * kv_heads)) / (3 * hidden) / STEP) * STEP)
-    weights = hidden * (2 * (hidden + HEAD * kv_heads) + 3 * wide)
-    layers = max(1, min(most, -(-ENOUGH // weights)))
+    wide = max(STEP, round((each - 2 * hidden * (hidden + HEAD_DIM * kv_heads)) / (3 * hidden) / STEP) * STEP)
+    weights = hidden * (2 * (hidden + HEAD_DIM * kv_heads) + 3 * wide)
+    layers = max(1, min(most, -(-MIN_WEIGHTS // weights)))
     config: dict[str, Any] = {
         "architectures": ["LlamaForCausalLM"], "model_type": "llama", "vocab_size": VOCABULARY, "hidden_size": hidden,
-        "num_hidden_layers": layers, "num_attention_heads": heads, "num_key_value_heads": kv_heads, "head_dim": HEAD,
+        "num_hidden_layers": layers, "num_attention_heads": heads, "num_key_value_heads": kv_heads,
+        "head_dim": HEAD_DIM,
         "intermediate_size": wide, "rms_norm_eps": 1e-5, "max_position_embeddings": 512, "rope_theta": 10000.0,
         "tie_word_embeddings": True, "hidden_act": "silu", "dtype": "bfloat16",
     }  # fmt: skip
@@ -56,7 +57,7 @@ def write_dummy(folder: Path, hidden: int, each: int, most: int) -> int:
     words = {"version": "1.0", "model": {"type": "WordLevel", "vocab": {"a": 0}, "unk_token": "a"}}
     (folder / "tokenizer.json").write_text(json.dumps(words), "utf-8")
     some = bf16_bits(np.random.default_rng(0).normal(0, 0.02, 1 << 16).astype(np.float32))
-    key = HEAD * kv_heads
+    key = HEAD_DIM * kv_heads
     shapes = {
         "self_attn.q_proj": (hidden, hidden), "self_attn.k_proj": (key, hidden), "self_attn.v_proj": (key, hidden),
         "self_attn.o_proj": (hidden, hidden), "mlp.gate_proj": (wide, hidden), "mlp.up_proj": (wide, hidden),

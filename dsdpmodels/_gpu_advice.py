@@ -23,11 +23,11 @@ def gpu_text(files: ModelFiles, compute: Compute) -> str:
     names = ", ".join(map(str, gpus))
     if not gpus or compute.device == "cpu" or compute.engine == OWN:
         return names
-    advice = what_to_type(gpus[0], gpu_engines(files))
+    advice = gpu_setup_advice(gpus[0], gpu_engines(files))
     return f"{names}: idle, because no installed engine can run this model on it; {advice}" if advice else names
 
 
-def what_to_type(gpu: Gpu, engines: Sequence[str] = (LLAMA_CPP, TORCH)) -> str:
+def gpu_setup_advice(gpu: Gpu, engines: Sequence[str] = (LLAMA_CPP, TORCH)) -> str:
     """Return instructions that let one of `engines` use the GPU, or "" if one already can."""
     if any(FINDS_GPU[engine]() for engine in engines):
         return ""
@@ -35,7 +35,7 @@ def what_to_type(gpu: Gpu, engines: Sequence[str] = (LLAMA_CPP, TORCH)) -> str:
         return _for_llama_cpp(gpu)
     if not is_installed(TORCH) and (sys.platform == "darwin" or (sys.platform == "linux" and gpu.cuda)):
         return f"run {install_command('torch')}"  # on other platforms, the default build has no GPU support
-    more = what_to_type(gpu, [LLAMA_CPP])
+    more = gpu_setup_advice(gpu, [LLAMA_CPP])
     return "use its GGUF repository, such as ORG/NAME-GGUF" + (f", and {more}" if more else "")
 
 

@@ -20,7 +20,7 @@ from .files.scratch import size_text
 from .gpus import Card, llama_cpp_card, torch_card
 
 CARDS = {LLAMA_CPP: llama_cpp_card, TORCH: torch_card}
-LEAST = 2048
+MIN_TORCH_POSITIONS = 2048
 """KV cache positions to reserve for PyTorch on a GPU. PyTorch cannot offload only part of a model, and a short context
 is better than falling back to the CPU."""
 FEW_BITS = 6.5
@@ -28,7 +28,7 @@ FEW_BITS = 6.5
 
 
 @dataclass(frozen=True, slots=True)
-class Placed:
+class GpuPlacement:
     """How much of a model goes to a GPU, and why."""
 
     share: float
@@ -37,31 +37,33 @@ class Placed:
     card: Card | None = None
 
 
-def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str, int], own: bool) -> Placed:
+def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str, int], own: bool) -> GpuPlacement:
     """Decide the placement for an engine that has a GPU. If its size is unknown, assume the model fits and is faster.
 
     :param weights: the number of weights by type, used if the files do not provide it.
     :param own: whether the built-in engine would run the model on the CPU.
     """
-    from .llamacpp._offload import BUFFERS
+    from .llamacpp._offload import COMPUTE_BUFFER_BYTES
 
     try:
         config = read_json(files.path / "config.json") if files.path and (files.path / "config.json").is_file() else {}
         here = config and (files.gguf is None or files.gguf.is_file())
         if here and own and (why := engine_for(files, engine).refusal(files)):
-            return Placed(0.0, f"{engine} can't run it on the GPU: {why}")
+            return GpuPlacement(0.0, f"{engine} can't run it on the GPU: {why}")
         if config and files.path is not None:
             weights = mark_of(files.path).get("contents") or contents(files.path) or weights
         size, cache = _bytes(files, engine, compute, config, weights)
     except (BackendError, ModelError) as error:
-        return Placed(0.0, f"{engine} can't run it on the GPU: {error}")
+        return GpuPlacement(0.0, f"{engine} can't run it on the GPU: {error}")
     if not size or (card := CARDS[engine](compute.device)) is None:
-        return Placed(1.0, "the model goes to this machine's GPU, if it fits there")
-    share = min(1.0, max(0, card.free - BUFFERS) / (size + cache))
-    room = f"it needs {size_text(size + cache + BUFFERS)} on the GPU, where {size_text(card.free)} are free"
+        return GpuPlacement(1.0, "the model goes to this machine's GPU, if it fits there")
+    share = min(1.0, max(0, card.free - COMPUTE_BUFFER_BYTES) / (size + cache))
+    room = (
+        f"it needs {size_text(size + cache + COMPUTE_BUFFER_BYTES)} on the GPU, where {size_text(card.free)} are free"
+    )
     # The built-in engine can split a model across machines, which is better than paging it from disk.
     if not share or (share < 1 and (engine == TORCH or (own and (1 - share) * size > memory.free_bytes()))):
-        return Placed(0.0, room)
+        return GpuPlacement(0.0, room)
     hidden = (config.get("text_config") or config).get("hidden_size")
     if compute.device == "auto" and isinstance(hidden, int):
         four_bits = engine == LLAMA_CPP and 8 * size < FEW_BITS * sum(weights.values())
@@ -71,10 +73,10 @@ def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str
             how = "failed a trial" if math.isinf(slower) else f"was measured to take {slower:.1f} times as long"
             part = "" if share == 1 else f" with {share:.0%} of the model on it"
             flag = "mps" if card.name.startswith(("Metal", "MTL", "mps")) else "cuda"
-            return Placed(0.0, f"the GPU {card.name} {how}{part} (`--device {flag}` uses it anyway)")
+            return GpuPlacement(0.0, f"the GPU {card.name} {how}{part} (`--device {flag}` uses it anyway)")
     if share == 1:
-        return Placed(1.0, f"the model fits on the GPU {card.name}", card)
-    return Placed(share, f"the GPU {card.name} takes about {share:.0%} of the model: {room}", card)
+        return GpuPlacement(1.0, f"the model fits on the GPU {card.name}", card)
+    return GpuPlacement(share, f"the GPU {card.name} takes about {share:.0%} of the model: {room}", card)
 
 
 def llama_cpp_bytes(files: ModelFiles, weights: Mapping[str, int]) -> int:
@@ -99,7 +101,7 @@ def _bytes(
 
         if not config:
             return 0, 0
-        return weight_bytes(config, compute), cache_bytes(*state_bytes(config, compute), compute, LEAST)
+        return weight_bytes(config, compute), cache_bytes(*state_bytes(config, compute), compute, MIN_TORCH_POSITIONS)
     state = 0, 0
     if files.gguf is not None and files.gguf.is_file():
         state = engine_for(files, engine).state_bytes(files)

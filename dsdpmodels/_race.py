@@ -31,9 +31,9 @@ WIDTHS = (512, 1024, 2048)
 """Hidden sizes that are timed. The narrower a layer, the more of its GPU time goes to launching kernels."""
 ROWS = 4
 """Rows per timed forward pass: one token and three drafts."""
-LOOKS, ENOUGH = 7, 1.0
+TIMED_RUNS, TIME_BUDGET_S = 7, 1.0
 """The number of forward passes to time, and the seconds after which no more are started."""
-PATIENCE = 180.0
+BENCHMARK_TIMEOUT_S = 180.0
 """Seconds to wait for the benchmark. Most of the time goes to importing PyTorch or compiling GPU kernels."""
 log = logging.getLogger("dsdp.models")
 
@@ -54,18 +54,18 @@ FAILED = Times(math.inf, 1.0, 1.0)
 
 def race(engine: str, card: str, hidden: int, four_bits: bool) -> Times:
     """Time a model of width near `hidden` on the engine's first GPU. `card` identifies the GPU and engine version."""
-    return _remembered(engine, card, min(WIDTHS, key=lambda width: abs(width - hidden)), four_bits)
+    return _cached_times(engine, card, min(WIDTHS, key=lambda width: abs(width - hidden)), four_bits)
 
 
 @cache
-def _remembered(engine: str, card: str, width: int, four_bits: bool) -> Times:
+def _cached_times(engine: str, card: str, width: int, four_bits: bool) -> Times:
     file, name = None, f"{engine} {card} {width} {four_bits} {usual_threads()}"
     with contextlib.suppress(NoHome, OSError, ValueError, TypeError, AttributeError):
         file = home() / "probes" / f"gpu-{hashlib.sha256(name.encode()).hexdigest()[:32]}"
         return Times(**{key: float(value) for key, value in json.loads(file.read_bytes()).items()})
     log.warning("timing %s on this machine's GPU and CPU (first use only)", engine)
     try:
-        times = _apart(engine, width, four_bits)
+        times = _time_in_subprocess(engine, width, four_bits)
     except subprocess.TimeoutExpired:
         times = FAILED
     except (subprocess.CalledProcessError, OSError, ValueError) as error:  # not cached: the GPU may have been full
@@ -79,12 +79,17 @@ def _remembered(engine: str, card: str, width: int, four_bits: bool) -> Times:
     return times
 
 
-def _apart(engine: str, width: int, four_bits: bool) -> Times:
+def _time_in_subprocess(engine: str, width: int, four_bits: bool) -> Times:
     with tempfile.TemporaryDirectory(prefix="dsdp-") as folder:
         write_dummy(Path(folder), width, 12 * width * width, 32)
         command = [sys.executable, "-P", "-m", __name__, engine, folder, "4" if four_bits else "16"]
         subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=PATIENCE, check=True
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            errors="replace",
+            timeout=BENCHMARK_TIMEOUT_S,
+            check=True,
         )
         return Times(*json.loads(Path(folder, "times").read_bytes()))
 
@@ -94,7 +99,7 @@ def _seconds(files: ModelFiles, compute: Compute) -> float:
     backend = engine_for(files, compute.engine).load_draft(LoadRequest(files, compute, 1024, 256))
     request = ExpandRequest("s", (0,), (0,) * (ROWS - 1), range(ROWS - 1), range(ROWS))
     times: list[float] = []
-    while len(times) <= LOOKS and sum(times[1:]) < ENOUGH:  # the first run includes kernel compilation
+    while len(times) <= TIMED_RUNS and sum(times[1:]) < TIME_BUDGET_S:  # the first run includes kernel compilation
         begin = time.perf_counter()
         backend.expand([request])
         times.append(time.perf_counter() - begin)

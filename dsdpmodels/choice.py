@@ -29,7 +29,7 @@ PROCESSOR = ("auto", "cpu")
 LLAMA = FAMILIES["llama"].architecture
 """Pipeline stages of this architecture use a GPU only if the user asks for one."""
 FINDS_GPU = {LLAMA_CPP: llama_cpp_finds_gpu, TORCH: torch_finds_gpu}
-_UNREAD = {
+_WRONG_FORMAT_MESSAGES = {
     (LLAMA_CPP, "hf"): "llama.cpp reads .gguf files; use one, or choose --engine torch",
     (TORCH, "gguf"): "torch reads Hugging Face directories; choose --engine llama.cpp",
 }
@@ -68,7 +68,7 @@ def choose(
     """
     if files.kind not in ("llama", "gguf", "hf"):
         return Choice(OWN, "the model is of a kind that only the built-in engine runs")
-    choice = _by_need(files, compute) if compute.engine == "auto" else _as_told(files, compute)
+    choice = _automatic_choice(files, compute) if compute.engine == "auto" else _requested_choice(files, compute)
     if not is_installed(choice.engine):
         windows = choice.engine == LLAMA_CPP and sys.platform == "win32"
         how = ON_WINDOWS if windows else f"run {install_command(EXTRAS[choice.engine][0])}"
@@ -106,7 +106,7 @@ def served_by(files: ModelFiles, compute: Compute) -> Engine:
     return engine
 
 
-def _by_need(files: ModelFiles, compute: Compute) -> Choice:
+def _automatic_choice(files: ModelFiles, compute: Compute) -> Choice:
     if files.options and files.refusal:
         raise UnsupportedModel(f"{files.name}: omit :q4, which only the built-in engine can make: {files.refusal}")
     if files.kind == "llama" and compute.device in PROCESSOR:
@@ -145,7 +145,7 @@ def _for_stage(choice: Choice, files: ModelFiles) -> Choice:
     return choice
 
 
-def _as_told(files: ModelFiles, compute: Compute) -> Choice:
+def _requested_choice(files: ModelFiles, compute: Compute) -> Choice:
     """Return the engine that the user requested. Raises UnsupportedModel if it cannot run the model."""
     if compute.engine == OWN:
         if files.refusal:
@@ -153,7 +153,7 @@ def _as_told(files: ModelFiles, compute: Compute) -> Choice:
         _refuse_device(files, compute)
     elif files.options:
         raise UnsupportedModel(f"{files.name}: the engine for a four-bit model is chosen automatically; omit --engine")
-    elif why := _UNREAD.get((compute.engine, files.kind)):
+    elif why := _WRONG_FORMAT_MESSAGES.get((compute.engine, files.kind)):
         raise UnsupportedModel(f"{files.name}: {why}")
     return Choice(compute.engine, "you chose it")
 

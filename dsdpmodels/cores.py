@@ -24,7 +24,7 @@ def usual_threads() -> int:
 
 @cache
 def _performance_cores() -> int:
-    return min(_processors.performance_cores(usable_processors()), _granted())
+    return min(_processors.performance_cores(usable_processors()), _cgroup_cpu_limit())
 
 
 @cache
@@ -33,15 +33,15 @@ def physical_cores() -> int:
 
     Respects CPU affinity and container quotas where available; otherwise counts all of the machine's CPUs.
     """
-    return min(_processors.physical_cores(usable_processors()), _granted())
+    return min(_processors.physical_cores(usable_processors()), _cgroup_cpu_limit())
 
 
 def worth_starting() -> int:
     """Return how many CPU-bound processes to run in parallel, given CPU affinity and container quotas."""
-    return min(len(usable_processors()), _granted())
+    return min(len(usable_processors()), _cgroup_cpu_limit())
 
 
-def _granted() -> int:
+def _cgroup_cpu_limit() -> int:
     """Return the CPU quota of the most restrictive cgroup, in CPUs."""
     found = [_quota(group / "cpu.max") for group in folders("cpu")]
     found += [_quota(group / "cpu.cfs_quota_us", group / "cpu.cfs_period_us") for group in folders("cpu")]

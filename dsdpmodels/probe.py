@@ -51,7 +51,7 @@ def probe(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> Probed
         asked = rng.permutation(asked).tolist()
         return all(row.tobytes() == known[token] for token, row in zip(asked, compute(asked), strict=True))
 
-    return Probed(_floor(agrees, sizes(most)), _named(first))
+    return Probed(_floor(agrees, sizes(most)), _digest(first))
 
 
 def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int = 1) -> int | None:
@@ -89,7 +89,7 @@ def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int 
 
 def answers(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> str:
     """Compute only `Probed.answers`, with one forward pass."""
-    return _named(compute(_tokens(np.random.default_rng(seed), vocab_size, most)))
+    return _digest(compute(_tokens(np.random.default_rng(seed), vocab_size, most)))
 
 
 def _tokens(rng: np.random.Generator, vocab_size: int, most: int) -> list[int]:
@@ -107,7 +107,7 @@ def _floor(agrees: Callable[[int], bool], tried: Sequence[int]) -> int | None:
     return floor
 
 
-def _named(rows: np.ndarray) -> str:
+def _digest(rows: np.ndarray) -> str:
     return hashlib.sha256(rows.tobytes()).hexdigest()[:16]
 
 

@@ -13,7 +13,7 @@ from .choice import LLAMA_CPP, OWN, TORCH, Choice, choose
 from .compute import Compute
 from .engines import engine_for
 from .files._stacks import STACK_ARCHITECTURES
-from .files._weight_types import FLOATS, FOUR_BITS, held_bits
+from .files._weight_types import FLOATS, FOUR_BITS, bits_per_weight
 from .files.converted import mark_of
 from .files.dense import ARCHITECTURES
 from .files.hf_weights import contents
@@ -69,7 +69,7 @@ class Wanted:
             if self.files.gguf is None or four_bits:
                 return state + own_bytes(self.weights, four_bits, beside=not self.in_part)
             # The embedding stays in the file, which offsets the remaining overhead.
-            return state + int(sum(count * held_bits(kind) for kind, count in self.weights.items())) // 8
+            return state + int(sum(count * bits_per_weight(kind) for kind, count in self.weights.items())) // 8
         held = _torch_bytes(self) if engine == TORCH else 0
         if self.files.path is None or not (held or self.mapped()):  # a hub listing does not give the state size
             return held
@@ -130,7 +130,7 @@ def own_bytes(weights: Mapping[str, int], four_bits: bool = False, beside: bool 
         elif kind in FLOATS:
             each, more = SIXTEEN, BESIDE
         else:
-            each, more = held_bits(kind) / 8 if mixed else EIGHT, BESIDE_FOUR
+            each, more = bits_per_weight(kind) / 8 if mixed else EIGHT, BESIDE_FOUR
         total += count * each * (more if beside else 1.0)
     return int(total)
 

@@ -12,7 +12,7 @@ from typing import Any
 from .base import BackendError, ModelError
 from .choice import choose, served_by
 from .compute import Compute
-from .files._context import own_context
+from .files._context import max_context_of
 from .files.converted import MARK, mark_of
 from .files.gguf_reader import parts_of
 from .files.hf_weights import contents
@@ -102,7 +102,7 @@ def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
         "architecture": next(iter(config.get("architectures") or ()), config.get("model_type")),
         "parameters": weights.total(),
         "precision": dict(weights.most_common()),
-        "context": own_context(files.path),
+        "context": max_context_of(files.path),
     }
     if files.kind != "draft":
         size, digest = vocabulary_of(files)

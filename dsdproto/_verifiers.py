@@ -38,7 +38,7 @@ from dsdproto.wire.messages import Assign, Capacity, ModelOffer, Seat, Vacate
 
 
 @dataclass(frozen=True, slots=True)
-class Of:
+class MemberTag:
     """Wrapper that tags a timer key, job id or work item with the number of the member that owns it."""
 
     member: int
@@ -57,7 +57,7 @@ class Verifiers:
 
     links: dict[int, LinkUp]
     members: dict[int, Verifier] = field(default_factory=dict)
-    """verifiers by member number. Member 0's keys are not wrapped in :class:`Of`, so it may have run alone before"""
+    """verifiers by member number. Member 0's keys have no :class:`MemberTag`, so it may have run alone before"""
     offers: dict[int, tuple[ModelOffer, ...]] = field(default_factory=dict)
     _owners: dict[Key, int] = field(default_factory=dict)
     _count: int = 0
@@ -79,7 +79,7 @@ class Verifiers:
         member = self.members.pop(number)
         del self.offers[number]
         self._owners = {key: owner for key, owner in self._owners.items() if owner != number}
-        error = _gone(member.config.offer.name)
+        error = _unloaded_error(member.config.offer.name)
         effects: list[Effect] = [Refuse(*key, error) for key in member.sessions]
         effects += [Send(*key, Vacate()) for key in (member.group.seats if isinstance(member, Head) else ())]
         effects += [Send(*key, Vacate()) for key in (*member.pipeline.seats, *member.assistant.seats)]
@@ -88,16 +88,16 @@ class Verifiers:
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Process one event and return its effects. ``now`` is in seconds."""
         match event:
-            case TimerFired(key=Of(member, inner)):
+            case TimerFired(key=MemberTag(member, inner)):
                 return self._ask(member, TimerFired(inner), now)
-            case Computed(job=Of(member, inner)):
+            case Computed(job=MemberTag(member, inner)):
                 return self._ask(member, replace(event, job=inner), now)
             case TimerFired() | Computed():
                 return self._ask(0, event, now)
             case Received(link, channel, Assign() as assign) if not self.members:
-                return [Refuse(link, channel, _gone(assign.contract.model))]
+                return [Refuse(link, channel, _unloaded_error(assign.contract.model))]
             case Received(link, channel, Seat() as seat) if not self.members:
-                return [Refuse(link, channel, _gone(seat.model))]
+                return [Refuse(link, channel, _unloaded_error(seat.model))]
             case Received():
                 return self._ask(self._receiver(event), event, now)
             case LinkUp(state=True) | Unreached():
@@ -147,7 +147,7 @@ class Verifiers:
         """Translate a member's effects into effects of the whole role, and track which member owns each channel."""
 
         def marked(inner: Hashable) -> Any:
-            return Of(number, inner) if number else inner
+            return MemberTag(number, inner) if number else inner
 
         out: list[Effect] = []
         for effect in effects:
@@ -174,5 +174,5 @@ class Verifiers:
         return out
 
 
-def _gone(model: str) -> PeerError:
+def _unloaded_error(model: str) -> PeerError:
     return PeerError(ErrorCode.MODEL_UNAVAILABLE, "S-5", f"this node has unloaded {model!r}")

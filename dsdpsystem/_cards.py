@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-MAKERS = {"10de": "NVIDIA", "1002": "AMD", "8086": "Intel"}
+PCI_VENDORS = {"10de": "NVIDIA", "1002": "AMD", "8086": "Intel"}
 """GPU vendors by PCI id. Other vendors make display adapters for servers and VMs, which cannot compute."""
 DRM = Path("/sys/class/drm")
 PCI_NAMES = ("/usr/share/misc/pci.ids", "/usr/share/hwdata/pci.ids")
 ADAPTERS = r"SYSTEM\CurrentControlSet\Control\Class\{4d36e968-e325-11ce-bfc1-08002be10318}"
 """Windows registry key of the display adapters."""
-SECONDS = 3.0
+COMMAND_TIMEOUT_S = 3.0
 """Timeout in seconds for a system command. nvidia-smi takes about one second if it has to wake the GPU."""
 
 
@@ -40,43 +40,45 @@ class Gpu:
 def found_gpus() -> tuple[Gpu, ...]:
     """Return the detected GPUs, largest memory first. GPUs that cannot be queried are omitted."""
     if sys.platform == "darwin":
-        return tuple(_of_apple())
-    found = list(_of_nvidia())
+        return tuple(_apple_gpus())
+    found = list(_nvidia_gpus())
     others = *_in_registry(), *_in_sysfs()
     found += [gpu for gpu in others if not (found and gpu.name.startswith("NVIDIA"))]
     return tuple(sorted(found, key=lambda gpu: -(gpu.memory or 0)))
 
 
-def _said_by(*command: str) -> list[str]:
+def _output_lines(*command: str) -> list[str]:
     """Run a command and return its output lines, or an empty list if it is missing or fails."""
     try:
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=SECONDS, check=True)
+        done = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=COMMAND_TIMEOUT_S, check=True
+        )
     except (OSError, subprocess.SubprocessError):
         return []
     return done.stdout.decode(errors="replace").splitlines()
 
 
-def _of_nvidia() -> Iterator[Gpu]:
+def _nvidia_gpus() -> Iterator[Gpu]:
     """Yield the GPUs that nvidia-smi lists. It also works in containers and under WSL."""
-    for line in _said_by("nvidia-smi", "--query-gpu=name,memory.total", "--format=csv,noheader,nounits"):
+    for line in _output_lines("nvidia-smi", "--query-gpu=name,memory.total", "--format=csv,noheader,nounits"):
         name, _, mebibytes = line.rpartition(", ")
         if name:
             yield Gpu(name, int(mebibytes) << 20 if mebibytes.isdecimal() else None, cuda=True)
 
 
-def _of_apple() -> Iterator[Gpu]:
+def _apple_gpus() -> Iterator[Gpu]:
     """Yield the integrated GPU of an Apple silicon machine, which shares the system memory."""
     if platform.machine() == "arm64":
-        name, memory, *_ = *_said_by("/usr/sbin/sysctl", "-n", "machdep.cpu.brand_string", "hw.memsize"), "", ""
+        name, memory, *_ = *_output_lines("/usr/sbin/sysctl", "-n", "machdep.cpu.brand_string", "hw.memsize"), "", ""
         yield Gpu(name or "Apple silicon", int(memory) if memory.isdecimal() else None)
 
 
 def _in_sysfs() -> Iterator[Gpu]:
     for device in sorted(DRM.glob("renderD*/device")):
         vendor, number = (_text(device / name).removeprefix("0x") for name in ("vendor", "device"))
-        if vendor in MAKERS:
+        if vendor in PCI_VENDORS:
             memory = _text(device / "mem_info_vram_total")
-            yield Gpu(f"{MAKERS[vendor]} {_pci_name(vendor, number)}", int(memory) if memory.isdecimal() else None)
+            yield Gpu(f"{PCI_VENDORS[vendor]} {_pci_name(vendor, number)}", int(memory) if memory.isdecimal() else None)
 
 
 def _pci_name(vendor: str, number: str) -> str:
@@ -100,6 +102,6 @@ def _in_registry() -> Iterator[Gpu]:
     for number in range(32):  # Removed adapters leave gaps in the numbering.
         with contextlib.suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, rf"{ADAPTERS}\{number:04}") as key:
             told = dict(winreg.EnumValue(key, at)[:2] for at in range(winreg.QueryInfoKey(key)[1]))
-            if any(f"ven_{vendor}" in str(told.get("MatchingDeviceId")).lower() for vendor in MAKERS):
+            if any(f"ven_{vendor}" in str(told.get("MatchingDeviceId")).lower() for vendor in PCI_VENDORS):
                 memory = told.get("HardwareInformation.qwMemorySize")
                 yield Gpu(str(told.get("DriverDesc", "GPU")), memory if isinstance(memory, int) else None)

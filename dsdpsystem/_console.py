@@ -9,7 +9,7 @@ from typing import TextIO
 from . import _windows
 
 
-def show_anything(stream: TextIO) -> None:
+def configure_stream(stream: TextIO) -> None:
     """Make a stream print ``?`` for characters that it cannot encode instead of raising, and enable ANSI colors.
 
     Files and pipes use UTF-8 unless PYTHONIOENCODING is set, so that they lose no characters.

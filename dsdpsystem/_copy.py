@@ -56,8 +56,10 @@ def source() -> Source | None:
         url, git = record["url"], record.get("vcs_info")
         whole = not urlsplit(url).query and "subdirectory" not in record
         if git:
-            return Source(f"git+{_public(url)}", False, git.get("requested_revision", ""), git["commit_id"], whole)
-        return Source(str(_path_of(url)) if url.startswith("file:") else _public(url), whole=whole)
+            return Source(
+                f"git+{_without_credentials(url)}", False, git.get("requested_revision", ""), git["commit_id"], whole
+            )
+        return Source(str(_path_of(url)) if url.startswith("file:") else _without_credentials(url), whole=whole)
     except (importlib.metadata.PackageNotFoundError, ValueError, LookupError, TypeError, AttributeError):
         return None
 
@@ -74,7 +76,7 @@ def published() -> Source | None:
     url = re.sub(r"^git@([\w.-]+):/?", r"ssh://git@\1/", _git("config", "remote.origin.url"))
     if not re.fullmatch(r"(https?|ssh|git)://[^?]+", url):
         return None
-    return Source(f"git+{_public(url)}", commit=_git("rev-parse", "HEAD"))
+    return Source(f"git+{_without_credentials(url)}", commit=_git("rev-parse", "HEAD"))
 
 
 def origin() -> str:
@@ -104,7 +106,7 @@ def requirements() -> dict[str, list[str]]:
     return found
 
 
-def _public(url: str) -> str:
+def _without_credentials(url: str) -> str:
     """Strip user, password and query from a URL. Keep the ssh user `git`, which is required and not secret."""
     parts = urlsplit(url)
     user = "git@" if parts.scheme == "ssh" and parts.username == "git" else ""

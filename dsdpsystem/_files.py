@@ -16,9 +16,9 @@ from . import _windows
 
 LOCKED_BYTES = 1 if sys.platform == "win32" else 0
 """Number of bytes at the start of a locked file that other processes cannot read."""
-HELD = (errno.EACCES, errno.EAGAIN)
+LOCK_HELD_ERRNOS = (errno.EACCES, errno.EAGAIN)
 CANNOT_SYNC = (errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EBADF)
-PAUSES = (0.01, 0.05, 0.2, 0.5, 1.0, 2.0)
+RETRY_DELAYS_S = (0.01, 0.05, 0.2, 0.5, 1.0, 2.0)
 """Seconds between retries on Windows, where a reader, virus scanner or search indexer may briefly hold a file open."""
 
 
@@ -36,7 +36,7 @@ def try_lock(descriptor: int, shared: bool) -> bool:
     try:
         fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except OSError as error:
-        if error.errno not in HELD:
+        if error.errno not in LOCK_HELD_ERRNOS:
             raise
         return False
     return True
@@ -46,16 +46,16 @@ def replace(source: Path, target: Path) -> None:
     """Rename ``source`` to ``target``, replacing any file or empty directory there. Raises OSError."""
     if sys.platform == "win32" and source.is_dir() and target.is_dir():
         target.rmdir()
-    _when_closed(lambda: os.replace(source, target))
+    _retry_while_open(lambda: os.replace(source, target))
 
 
 def remove(path: Path) -> None:
     """Delete a file if it exists. Raises OSError."""
-    _when_closed(lambda: path.unlink(missing_ok=True))
+    _retry_while_open(lambda: path.unlink(missing_ok=True))
 
 
-def _when_closed(change: Callable[[], None]) -> None:
-    for pause in PAUSES if sys.platform == "win32" else ():
+def _retry_while_open(change: Callable[[], None]) -> None:
+    for pause in RETRY_DELAYS_S if sys.platform == "win32" else ():
         with contextlib.suppress(PermissionError):
             return change()
         gc.collect()  # An array in an uncollected reference cycle keeps its file mapped.

@@ -36,16 +36,16 @@ def install_command(extra: str = "") -> str:
     """
     installer, source = _installer(), _copy.source()
     if source is None or not source.usable:
-        return _typed(*installer.pip, *_packages_of(extra))
+        return _shell_command(*installer.pip, *_packages_of(extra))
     extras = ",".join(sorted({*installer.extras, extra} - {""}))
     # Pinning pipx or uv to a commit would prevent later upgrades.
     revision = source.revision if installer.tool else source.commit
-    return _typed(*(installer.tool or installer.pip), *_naming(source, extras, revision))
+    return _shell_command(*(installer.tool or installer.pip), *_source_arguments(source, extras, revision))
 
 
 def pip_command(*arguments: str) -> str:
     """Return the equivalent of ``pip install ARGUMENTS`` for this environment, for packages outside any extra."""
-    return _typed(*_installer().pip, *arguments)
+    return _shell_command(*_installer().pip, *arguments)
 
 
 def install_elsewhere() -> str:
@@ -56,14 +56,15 @@ def install_elsewhere() -> str:
     tool = ("uv", "tool", "install") if _installer().pip[0] == "uv" else ("pipx", "install")
     source = _copy.published() or _copy.source()
     if source is None or not source.usable:
-        return f"run {_typed(*tool)} with the wheel or URL that this machine was installed from"
+        return f"run {_shell_command(*tool)} with the wheel or URL that this machine was installed from"
     named = source.place + (f"@{source.commit}" if source.commit else "")
     if source.path is None:
-        return f"run {_typed(*tool, named)}"
+        return f"run {_shell_command(*tool, named)}"
     if source.path.is_file():
-        return f"copy {source.path} there, and run {_typed(*tool, f'./{source.path.name}')}"
+        return f"copy {source.path} there, and run {_shell_command(*tool, f'./{source.path.name}')}"
     build = ("pip", "wheel") if tool[0] == "pipx" else ("uvx", "pip", "wheel")
-    return f"make a wheel here with {_typed(*build, '--no-deps', named)}, copy it there, and run {_typed(*tool)} WHEEL"
+    wheel = _shell_command(*build, "--no-deps", named)
+    return f"make a wheel here with {wheel}, copy it there, and run {_shell_command(*tool)} WHEEL"
 
 
 def _installer() -> _Installer:
@@ -89,7 +90,7 @@ def _installer() -> _Installer:
     return _Installer((sys.executable, "-m", "pip", "install") if find_spec("pip") else uv_pip)
 
 
-def _naming(source: Source, extras: str, revision: str) -> tuple[str, ...]:
+def _source_arguments(source: Source, extras: str, revision: str) -> tuple[str, ...]:
     """Return the arguments that specify a source with extras, in a form that pip, pipx and uv all accept."""
     extras = extras and f"[{extras}]"
     if "://" in source.place:
@@ -106,7 +107,7 @@ def _packages_of(extra: str) -> list[str]:
     return found
 
 
-def _typed(*words: str) -> str:
+def _shell_command(*words: str) -> str:
     """Join words into a quoted shell command. Windows shells treat ``<``, ``>``, ``,`` and ``;`` specially."""
     if sys.platform != "win32":
         return shlex.join(words)

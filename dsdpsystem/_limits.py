@@ -13,7 +13,7 @@ from . import _windows
 if sys.platform != "win32":
     import resource
 
-DESCRIPTORS = (1 << 16, 10240)
+DESCRIPTOR_LIMITS = (1 << 16, 10240)
 """File descriptor limits to try, in order. macOS rejects more than 10240, whatever its hard limit says."""
 
 
@@ -22,7 +22,7 @@ def raise_descriptors() -> None:
     if sys.platform == "win32":
         return
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for wanted in DESCRIPTORS:
+    for wanted in DESCRIPTOR_LIMITS:
         most = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
         if soft == resource.RLIM_INFINITY or soft >= most:
             return
@@ -45,7 +45,7 @@ def cap_memory(most: int) -> None:
             resource.setrlimit(resource.RLIMIT_DATA, (most, most))
 
 
-def end_after(seconds: float, patience: float) -> None:
+def limit_cpu_time(seconds: float, patience: float) -> None:
     """Kill this process after ``seconds`` of CPU time, even inside native code. 0 cancels the limit.
 
     :param patience: multiplier for ``seconds`` on Windows, which can only limit wall-clock time.
@@ -59,5 +59,5 @@ def end_after(seconds: float, patience: float) -> None:
 
 
 def seconds_left() -> float:
-    """Return the CPU seconds left before the :func:`end_after` limit, or infinity if CPU time is not limited."""
+    """Return the CPU seconds left before the :func:`limit_cpu_time` limit, or infinity if CPU time is not limited."""
     return (0 if sys.platform == "win32" else signal.getitimer(signal.ITIMER_PROF)[0]) or math.inf

@@ -50,7 +50,7 @@ def taken() -> int:
     return min(mine.rss, mine.vms) if sys.platform == "win32" else mine.rss - mine.shared
 
 
-def give_back() -> None:
+def trim_heap() -> None:
     """Return freed memory to the system. Otherwise glibc retains much of it, and it still counts as used."""
     if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(0)

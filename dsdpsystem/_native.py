@@ -11,7 +11,7 @@ _BY_ADDRESS = 6  # GET_MODULE_HANDLE_EX_FLAG_FROM_ADDRESS | GET_MODULE_HANDLE_EX
 _ARM = (("dotprod", 16, 20), ("i8mm", 26, 13))  # bits of AT_HWCAP and AT_HWCAP2
 
 
-class _Found(ctypes.Structure):
+class _DlInfo(ctypes.Structure):
     """Dl_info."""
 
     _fields_ = [("file", ctypes.c_char_p), ("others", ctypes.c_void_p * 3)]
@@ -24,7 +24,7 @@ def file_at(address: int | None) -> str:
         if system.GetModuleHandleExW(_BY_ADDRESS, ctypes.c_void_p(address), ctypes.byref(module)):
             system.GetModuleFileNameW(module, name, len(name))
         return name.value
-    found = _Found()
+    found = _DlInfo()
     return os.fsdecode(found.file) if ctypes.CDLL(None).dladdr(ctypes.c_void_p(address), ctypes.byref(found)) else ""
 
 

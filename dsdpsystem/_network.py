@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import ifaddr
 
-NEEDED = "UDP port 5353 in and out, and the node's TCP port in"
+REQUIRED_PORTS = "UDP port 5353 in and out, and the node's TCP port in"
 
 
 def adapter_names(adapter: ifaddr.Adapter) -> tuple[str, str]:
@@ -67,16 +67,18 @@ def permission_hint() -> str:
 def firewall_hint(root: Path = Path("/")) -> str:
     """Return instructions for configuring this machine's firewall, specific to the firewall if one is detected."""
     if sys.platform == "darwin":
-        return f"Firewall: System Settings, Network, Firewall: allow incoming connections for Python ({NEEDED})."
+        return (
+            f"Firewall: System Settings, Network, Firewall: allow incoming connections for Python ({REQUIRED_PORTS})."
+        )
     if sys.platform == "win32":
-        return f"Firewall: make this network a private one, and allow Python on private networks ({NEEDED})."
+        return f"Firewall: make this network a private one, and allow Python on private networks ({REQUIRED_PORTS})."
     try:
         enabled = b"ENABLED=yes" in (root / "etc/ufw/ufw.conf").read_bytes()
     except OSError:
         enabled = False
     if enabled:
-        return f"Firewall: ufw is on; it must let through {NEEDED} (ufw allow 5353/udp; ufw allow PORT/tcp)."
+        return f"Firewall: ufw is on; it must let through {REQUIRED_PORTS} (ufw allow 5353/udp; ufw allow PORT/tcp)."
     if (root / "run/firewalld").exists():
         how = "firewall-cmd --add-service=mdns --add-port=PORT/tcp"
-        return f"Firewall: firewalld is on; it must let through {NEEDED} ({how})."
-    return f"Firewall, on both machines: it must let through {NEEDED}."
+        return f"Firewall: firewalld is on; it must let through {REQUIRED_PORTS} ({how})."
+    return f"Firewall, on both machines: it must let through {REQUIRED_PORTS}."

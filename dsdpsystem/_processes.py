@@ -16,20 +16,20 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import trio
 
-FORKS = sys.platform == "linux"
+CAN_FORK = sys.platform == "linux"
 """Whether fork without exec is safe. It breaks macOS system libraries, and Windows has no fork."""
-KILL_SECONDS = 5.0
+KILL_TIMEOUT_S = 5.0
 
-APART: Mapping[str, Any]
+NEW_PROCESS_GROUP: Mapping[str, Any]
 """Options that start a subprocess in its own group, so that it gets no Ctrl-C and :func:`kill_all` can kill it."""
-ENDING: tuple[int, ...]
+SHUTDOWN_SIGNALS: tuple[int, ...]
 """Signals that request a graceful shutdown."""
 if sys.platform == "win32":
-    APART = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
-    ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGBREAK)
+    NEW_PROCESS_GROUP = {"creationflags": subprocess.CREATE_NEW_PROCESS_GROUP}
+    SHUTDOWN_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGBREAK)
 else:
-    APART = {"start_new_session": True}
-    ENDING = (signal.SIGINT, signal.SIGTERM)
+    NEW_PROCESS_GROUP = {"start_new_session": True}
+    SHUTDOWN_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 def split(command: str) -> list[str]:
@@ -50,7 +50,7 @@ def quoted(*words: str) -> str:
 
 
 def terminate_all(process: int) -> None:
-    """Send SIGTERM to a process started with :data:`APART` and its descendants. On Windows, kill them."""
+    """Send SIGTERM to a process started with :data:`NEW_PROCESS_GROUP` and its descendants. On Windows, kill them."""
     if sys.platform == "win32":
         kill_all(process)
     else:
@@ -58,7 +58,7 @@ def terminate_all(process: int) -> None:
 
 
 def kill_all(process: int) -> None:
-    """Kill a process started with :data:`APART` and its descendants. The caller must still wait for the process."""
+    """Kill a process started with :data:`NEW_PROCESS_GROUP` and its descendants. The caller must still reap it."""
     if sys.platform != "win32":
         _signal_group(process, signal.SIGKILL)
         return
@@ -70,11 +70,11 @@ def kill_all(process: int) -> None:
         for member in family:
             with contextlib.suppress(psutil.Error):
                 member.kill()
-        psutil.wait_procs(family, KILL_SECONDS)  # They hold their files and ports until they have exited.
+        psutil.wait_procs(family, KILL_TIMEOUT_S)  # They hold their files and ports until they have exited.
 
 
 def freeze_all(process: int, frozen: bool) -> bool:
-    """Suspend or resume a process started with :data:`APART` and its descendants.
+    """Suspend or resume a process started with :data:`NEW_PROCESS_GROUP` and its descendants.
 
     Return whether this system supports it.
     """

@@ -11,9 +11,9 @@ from pathlib import Path
 from . import _windows
 
 DEVICES = Path("/sys/devices")
-LEAST_CAPACITY = 2 / 3
+MIN_RELATIVE_CAPACITY = 2 / 3
 """Minimum capacity of a performance core, relative to the fastest. ARM little cores have up to 1/2, mid ones 3/4+."""
-GROUP = 64
+WINDOWS_GROUP_SIZE = 64
 """Maximum number of logical CPUs in a Windows affinity mask."""
 
 
@@ -22,7 +22,7 @@ def usable() -> frozenset[int]:
     if hasattr(os, "sched_getaffinity"):
         return frozenset(os.sched_getaffinity(0))
     count = os.cpu_count() or 1
-    if sys.platform == "win32" and count <= GROUP:
+    if sys.platform == "win32" and count <= WINDOWS_GROUP_SIZE:
         import psutil
 
         return frozenset(psutil.Process().cpu_affinity())
@@ -33,7 +33,7 @@ def physical_cores(processors: frozenset[int]) -> int:
     """Count the physical cores of these CPUs. Outside Linux, count the machine's, capped at ``len(processors)``."""
     if sys.platform == "linux":
         # psutil counts the whole machine's cores. A CPU without topology information counts as a separate core.
-        return len({_of_processor(number, "topology/thread_siblings_list") or number for number in processors})
+        return len({_read_cpu_attribute(number, "topology/thread_siblings_list") or number for number in processors})
     import psutil
 
     return min(psutil.cpu_count(logical=False) or len(processors), len(processors))
@@ -53,19 +53,19 @@ def performance_cores(processors: frozenset[int]) -> int:
 
 def _fast_on_linux(processors: frozenset[int]) -> frozenset[int]:
     """Return the CPUs of performance cores. Linux lists Intel's efficiency cores, and reports a capacity on ARM."""
-    left = processors.difference(_listed(_read(DEVICES / "cpu_atom/cpus"))) or processors
-    capacities = {number: int(_of_processor(number, "cpu_capacity") or 0) for number in left}
-    least = LEAST_CAPACITY * max(capacities.values())
+    left = processors.difference(_parse_cpu_list(_read(DEVICES / "cpu_atom/cpus"))) or processors
+    capacities = {number: int(_read_cpu_attribute(number, "cpu_capacity") or 0) for number in left}
+    least = MIN_RELATIVE_CAPACITY * max(capacities.values())
     return frozenset(number for number, capacity in capacities.items() if capacity >= least)
 
 
-def _listed(text: str) -> Iterable[int]:
+def _parse_cpu_list(text: str) -> Iterable[int]:
     """Parse a CPU list such as "0-3,8"."""
     spans = [part.split("-") for part in text.split(",") if part]
     return (number for span in spans for number in range(int(span[0]), int(span[-1]) + 1))
 
 
-def _of_processor(number: int, name: str) -> str:
+def _read_cpu_attribute(number: int, name: str) -> str:
     return _read(DEVICES / f"system/cpu/cpu{number}" / name)
 
 

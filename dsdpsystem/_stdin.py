@@ -11,7 +11,7 @@ import trio
 def open_stdin() -> trio.abc.ReceiveStream:
     """Return standard input as a Trio stream. Nothing else may read it afterward."""
     descriptor = os.dup(sys.stdin.fileno())
-    return _InThread(descriptor) if sys.platform == "win32" else trio.lowlevel.FdStream(descriptor)
+    return _ThreadedPipeStream(descriptor) if sys.platform == "win32" else trio.lowlevel.FdStream(descriptor)
 
 
 async def stdin_ended() -> None:
@@ -21,7 +21,7 @@ async def stdin_ended() -> None:
             continue
 
 
-class _InThread(trio.abc.ReceiveStream):
+class _ThreadedPipeStream(trio.abc.ReceiveStream):
     """Thread-based reader, as Windows cannot poll an inherited pipe. Data from a canceled read is lost."""
 
     def __init__(self, descriptor: int) -> None:

@@ -23,7 +23,7 @@ PACKAGES = {
     "reference_nodes.votes": "journal journal_file journal_mark journal_sqlite journal_wal",
 }
 """Each package, with the old names of the modules that moved into it."""
-WORKSHOP = (
+MOVED_TO_LAB = (
     "bench distill profile simulator cli.bench_command cli.engines_command cli.fidelity_command cli.http_command "
     "cli.models_bench_command cli.profile_command cli.record_command cli.sim cli.sim_explore cli.sim_paper "
     "cli.sim_plan cli.sim_plot cli.sim_sweep cli.speed_command cli.state_command cli.takeover_command cli.vllm_command"
@@ -44,7 +44,7 @@ MOVED = {
     for package, names in PACKAGES.items()
     for name in names.split()
 }
-MOVED |= {f"{HERE}.{name}": f"dsdplab.{name}" for name in WORKSHOP.split()}
+MOVED |= {f"{HERE}.{name}": f"dsdplab.{name}" for name in MOVED_TO_LAB.split()}
 MOVED |= {f"{HERE}.{name}": now for name, now in RENAMED.items()}
 """Maps old import paths to new ones, for modules and whole packages."""
 

@@ -10,7 +10,7 @@ import trio
 from dsdproto.effects import LOCAL_FAR
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
-from dsdpsystem._processes import ENDING
+from dsdpsystem._processes import SHUTDOWN_SIGNALS
 from reference_nodes.running import Node
 
 LEAVE_SECONDS = 60.0
@@ -18,7 +18,7 @@ LEAVE_SECONDS = 60.0
 LOOK_EVERY = 0.05
 DRAIN = getattr(signal, "SIGUSR1", None)
 """Signal to drain all sessions, including those that no other node can take over. None if the OS lacks it."""
-SIGNALS = tuple(number for number in (*ENDING, DRAIN) if number is not None)
+SIGNALS = tuple(number for number in (*SHUTDOWN_SIGNALS, DRAIN) if number is not None)
 REQUESTED = -1
 """Pseudo signal number for a `dsdp drain` request, which has the same effect as :data:`DRAIN`."""
 

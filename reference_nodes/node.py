@@ -34,7 +34,7 @@ from dsdproto.wire.messages import Hello, PeerReport
 from reference_nodes.assembly import hello_of, load_models, machine_of, restore_votes, sink_of, wake_voter
 from reference_nodes.config import ConfigError, NodeConfig, config_of, parse_address
 from reference_nodes.errors import NodeError, leaves
-from reference_nodes.joining._reception import Reception
+from reference_nodes.joining._reception import JoinHandler
 from reference_nodes.leaving import SIGNALS, farewell
 from reference_nodes.network._gate import Arrival, Gate
 from reference_nodes.network._guests import GuestLinks
@@ -205,7 +205,7 @@ def _entrance(transport: TlsTransport, node: Node) -> Accept:
     config = node.config
     gate = Gate(MAX_HANDSHAKES, logging.getLogger("dsdp.peers"), (NoGuest,), lambda *come: node.guests.receive(*come))
     cluster = authority_of(transport.identity) if config.host is not None or config.follow is not None else None
-    reception = None if cluster is None else Reception(cluster)
+    reception = None if cluster is None else JoinHandler(cluster)
 
     async def meet(arrival: Arrival) -> Opened | None:
         if arrival.joins and reception is not None:

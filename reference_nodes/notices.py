@@ -49,7 +49,14 @@ class Notice:
 
 def notices(node: Node) -> list[Notice]:
     """Return the node's current notices."""
-    found = [_certificate, _doubles, _passed_drafters, _passing_leaders, _missing_layers, _short_texts]
+    found = [
+        _certificate,
+        _duplicate_identities,
+        _unusable_drafters,
+        _incompatible_leaders,
+        _missing_layers,
+        _reduced_context,
+    ]
     found += [_mixed_weights, _unchecked, _wrong_verifiers, _logged_secrets]
     return [notice for find in found for notice in find(node)]
 
@@ -80,7 +87,7 @@ def _certificate(node: Node) -> Iterable[Notice]:
 
 
 def _logged_secrets(node: Node) -> Iterable[Notice]:
-    if node.identity is not None and (path := _key_log.asked_for()):
+    if node.identity is not None and (path := _key_log.configured_path()):
         yield Notice(
             "tls-secrets-logged",
             f"this node ({_own(node)}) writes its TLS secrets to {path}: anyone with that file can decrypt all "
@@ -89,7 +96,7 @@ def _logged_secrets(node: Node) -> Iterable[Notice]:
         )
 
 
-def _doubles(node: Node) -> Iterable[Notice]:
+def _duplicate_identities(node: Node) -> Iterable[Notice]:
     """Report nodes that share an identity, as after cloning a disk. A restarted node briefly has two links."""
     old = trio.current_time() - DOUBLE_SECONDS
     places: dict[bytes, dict[bytes, str]] = {}
@@ -107,7 +114,7 @@ def _doubles(node: Node) -> Iterable[Notice]:
             )
 
 
-def _passed_drafters(node: Node) -> Iterable[Notice]:
+def _unusable_drafters(node: Node) -> Iterable[Notice]:
     """Report drafters that this leader cannot use because their vocabulary is not the target's (clauses S-3, L-12)."""
     if Role.LEADER not in node.host.machine.roles:
         return
@@ -126,7 +133,7 @@ def _passed_drafters(node: Node) -> Iterable[Notice]:
             )
 
 
-def _passing_leaders(node: Node) -> Iterable[Notice]:
+def _incompatible_leaders(node: Node) -> Iterable[Notice]:
     """Report leaders that cannot use this drafter, judging by the target models that they announce."""
     drafts = _offers(node.hello.models, Role.DRAFTER)
     if not drafts or node.config.upkept:
@@ -160,7 +167,7 @@ def _missing_layers(node: Node) -> Iterable[Notice]:
         yield Notice("missing-layers", f"{with_names(node, missing)}.", advice)
 
 
-def _short_texts(node: Node) -> Iterable[Notice]:
+def _reduced_context(node: Node) -> Iterable[Notice]:
     """Report a split model whose context length was reduced so that its layers fit in memory."""
     head = _head(node)
     if head is None or head.group.layout is None:

@@ -37,7 +37,7 @@ from reference_nodes.trust import (
     renew_identity,
 )
 from reference_nodes.trust._limits import certified_roles, fleet_of, parent_node
-from reference_nodes.trust._tokens import NoSeat, kept_token
+from reference_nodes.trust._tokens import TokenExhausted, load_token
 from reference_nodes.trust.certificates import certificate_name, load_public_key, utc_now
 from reference_nodes.trust.members import DENIED, denied
 
@@ -127,7 +127,7 @@ class Renewal:
             if (link := self._node.peers.any_link(peer_id)) is None or link.certificate is None:
                 certificate = issue(cluster, request.public_key, request.name)  # A direct call, not a linked peer.
             else:
-                certificate = _anew(cluster, link.certificate, request.name, link.address)
+                certificate = _reissue(cluster, link.certificate, request.name, link.address)
         except (NodeError, DsdpError, OSError) as error:
             log.warning("not renewing the certificate of %s: %s", who, error)
             return None
@@ -159,16 +159,16 @@ def renew_here(cluster: Cluster, identity: NodeIdentity) -> NodeIdentity:
     """Renew the certificate of an identity on the CA's own machine, unless it was issued recently."""
     if utc_now() - identity.certificate.not_valid_before_utc < NOT_ANEW:
         return identity
-    return renew_identity(identity, _anew(cluster, identity.certificate, identity.name, ""))
+    return renew_identity(identity, _reissue(cluster, identity.certificate, identity.name, ""))
 
 
-def _anew(cluster: Cluster, old: x509.Certificate, name: str, address: str) -> x509.Certificate:
+def _reissue(cluster: Cluster, old: x509.Certificate, name: str, address: str) -> x509.Certificate:
     """Reissue a certificate with the same key and restrictions (clauses RC-3, FL-4). Raises NodeError, OSError."""
     key, fleet = old.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo), fleet_of(old)
     if fleet is None:
         return issue(cluster, key, name, roles=certified_roles(old), client_of=parent_node(old))
-    if (kept := kept_token(cluster, fleet)) is None:
-        raise NoSeat(f"the token of its fleet {fleet} no longer exists.")
+    if (kept := load_token(cluster, fleet)) is None:
+        raise TokenExhausted(f"the token of its fleet {fleet} no longer exists.")
     return kept.seat(key, name, address, time.time())
 
 

@@ -27,14 +27,14 @@ from reference_nodes.errors import NodeError
 Item = Started | Committed | Interrupted | Resumed | Completed
 
 
-def _fell_silent(reason: str) -> bool:
+def _timed_out(reason: str) -> bool:
     """Return whether a link timed out. Its peer may still be running, behind a temporary network outage."""
     return "H-3" in reason or "this machine slept" in reason
 
 
 def _is_cut(reason: str) -> bool:
     """Return whether a link ended without GOODBYE: it timed out, or was reset by a proxy restart or a crash."""
-    return _fell_silent(reason) or "connection lost" in reason
+    return _timed_out(reason) or "connection lost" in reason
 
 
 def rest_of(contract: Contract, started: Started, tokens: tuple[int, ...], signed: bool) -> Contract:
@@ -174,7 +174,7 @@ class Session:
         self.waiting = item if isinstance(item, Waiting) else None
         if isinstance(item, Committed):
             self.silent_since = None
-        elif isinstance(item, Interrupted) and _fell_silent(item.reason):
+        elif isinstance(item, Interrupted) and _timed_out(item.reason):
             self.silent_since = self.silent_since or trio.current_time()
         match item:
             case Started() if self.opened is not None:
@@ -185,7 +185,7 @@ class Session:
                 item = self._spliced(item)
             case Failed(code=None, clause="E-4") if self.reopened and _is_cut(item.text):
                 self.cut = item
-                if _fell_silent(item.text):
+                if _timed_out(item.text):
                     self.silent_since = self.silent_since or trio.current_time()
                 item = Interrupted(item.text) if self.opened is not None else None
             case Committed() if self._begun is not None:

@@ -58,7 +58,7 @@ def counts_strangers() -> None:
 @fault
 def gives_the_client_all_roles() -> None:
     welcome = join_service.welcome
-    join_service.welcome = lambda *given: welcome(*given[:-1], _tokens.Terms())
+    join_service.welcome = lambda *given: welcome(*given[:-1], _tokens.TokenPolicy())
 
 
 @fault
@@ -135,19 +135,19 @@ def prints_no_token() -> None:
 
 @fault
 def takes_a_machine_too_many() -> None:
-    has_room = _tokens.Kept._has_room
-    _tokens.Kept._has_room = lambda self, key, limit, now: has_room(self, key, limit + 1, now)
+    has_room = _tokens.StoredToken._has_room
+    _tokens.StoredToken._has_room = lambda self, key, limit, now: has_room(self, key, limit + 1, now)
 
 
 @fault
 def counts_a_key_again() -> None:
-    _tokens.Kept._seat_path = lambda self, node: self.directory / f"{x509.random_serial_number()}.seat"
+    _tokens.StoredToken._seat_path = lambda self, node: self.directory / f"{x509.random_serial_number()}.seat"
 
 
 @fault
 def closes_a_fleet_to_guesses() -> None:
-    count = _reception.Reception._count_wrong
-    _reception.Reception._count_wrong = lambda self, token: count(self, replace(token, terms=_tokens.Terms()))
+    count = _reception.JoinHandler._count_wrong
+    _reception.JoinHandler._count_wrong = lambda self, token: count(self, replace(token, terms=_tokens.TokenPolicy()))
 
 
 @fault
@@ -166,13 +166,13 @@ def takes_all_for_newcomers() -> None:
 
 
 def renews(**terms: Any) -> None:
-    anew = renewal._anew
+    anew = renewal._reissue
 
     def otherwise(*given: Any) -> Any:
         changed(_tokens, "issue", **terms)
         return anew(*given)
 
-    renewal._anew = otherwise
+    renewal._reissue = otherwise
 
 
 @fault

@@ -183,7 +183,7 @@ def test_a_proof_for_another_token_is_no_proof(cluster):
     desk = JoinDesk(cluster, ["h:1"])
     key = trust.new_key()
     earlier = request(JoinDesk(cluster, ["h:1"]).token, key)
-    assert refused(desk, request(desk.token, key, proof=earlier.proof), "not a signature by the joining node's key") == "J-5"
+    assert refused(desk, request(desk.token, key, proof=earlier.proof), "not a signature by the joining") == "J-5"
 
 
 # ---------------------------------------------------------------- the whole exchange

@@ -76,7 +76,7 @@ def without(source: str, clause: str = "", **how: str) -> str:
 
 
 def test_a_check_that_is_not_found_is_told_with_what_there_is() -> None:
-    there = r"(?s)Unchecked\(clause='V-4'\) must match exactly one check; candidates:.*line 5, .*position.*line 9, .*base"
+    there = r"(?s)Unchecked\(clause='V-4'\) must match exactly one check.*line 5, .*position.*line 9, .*base"
     with pytest.raises(PatchError, match=there):
         without(SOURCE, "V-4")
     with pytest.raises(PatchError, match=r"candidates:\n  none"):

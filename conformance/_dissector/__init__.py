@@ -16,7 +16,7 @@ from conformance.pages import message_table
 from conformance.report.make import version
 from dsdproto import registry
 
-NAMED_BY = {
+ENUM_FIELDS = {
     "HELLO.roles": "roles",
     "HELLO.features": "features",
     "ERROR.code": "errors",
@@ -34,7 +34,7 @@ NAMED_BY = {
     "Parameters.kind": "grammar_kinds",
 }
 """Enum-valued fields, each mapped to the list in the message table that names its values."""
-HOLDS = {"Contract.parameters": "Parameters"}
+EMBEDDED_RECORDS = {"Contract.parameters": "Parameters"}
 """Byte string fields that contain an encoded record, mapped to the record's name."""
 PORTS = [7171, 7172, 7173]
 """Default ports of the reference nodes, for links and for joining."""
@@ -74,7 +74,7 @@ def dissector() -> str:
 def _table() -> dict[str, Any]:
     table = message_table()
     types = {message["type"]: message["name"] for message in table["messages"]}
-    lists = sorted({*NAMED_BY.values()} - {"types"})
+    lists = sorted({*ENUM_FIELDS.values()} - {"types"})
     names = {each: {number: name for name, number in table[each].items()} for each in lists}
     names["types"] = types | dict.fromkeys(registry.GREASE_TYPES, "GREASE")
     names["features"] |= dict.fromkeys(registry.GREASE_FEATURES, "GREASE")
@@ -82,13 +82,13 @@ def _table() -> dict[str, Any]:
     for record, fields in records.items():
         for field in fields:
             path = f"{record}.{field['name']}"
-            field |= {key: of[path] for key, of in (("names", NAMED_BY), ("record", HOLDS)) if path in of}
+            field |= {key: of[path] for key, of in (("names", ENUM_FIELDS), ("record", EMBEDDED_RECORDS)) if path in of}
     return {
         "alpn": [registry.ALPN, registry.ALPN_JOIN, registry.ALPN_STATE],
         "ports": PORTS,
         "max_depth": registry.MAX_DEPTH,
         "grease_keys": dict.fromkeys(registry.GREASE_KEYS, True),
-        "closed": dict.fromkeys([*table["rules"]["closed_records"], *HOLDS.values()], True),
+        "closed": dict.fromkeys([*table["rules"]["closed_records"], *EMBEDDED_RECORDS.values()], True),
         "messages": types,
         "names": names,
         "records": records,

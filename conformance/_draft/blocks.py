@@ -14,7 +14,7 @@ WIDTH = 69
 """Columns available inside a section of the plain-text output."""
 NESTED = {"bullet_list": ("ul", 6), "ordered_list": ("ol", 8), "list_item": ("li", 0), "blockquote": ("aside", 9)}
 """Markdown container types, each with its RFCXML tag and its indentation in columns."""
-READABLE = 20
+MIN_PROSE_WIDTH = 20
 """Minimum width in columns of a table's prose column."""
 Row = list[SyntaxTreeNode]
 
@@ -49,11 +49,11 @@ def _paragraph(made: Element, text: SyntaxTreeNode, inline: Inline) -> None:
 
 
 def _fits(rows: list[Row], width: int) -> bool:
-    """Return whether the table fits: each column needs its longest word, the wordiest up to :data:`READABLE`."""
+    """Return whether the table fits: each column needs its longest word, the wordiest up to :data:`MIN_PROSE_WIDTH`."""
     columns = [[plain(cell) for cell in column] for column in zip(*rows)]
     needed = [max((len(word) for cell in column for word in cell.split()), default=0) for column in columns]
     most, place = max((max(map(len, column)), place) for place, column in enumerate(columns))
-    needed[place] = max(needed[place], min(most, READABLE))
+    needed[place] = max(needed[place], min(most, MIN_PROSE_WIDTH))
     return sum(needed) + 3 * len(columns) + 1 <= width
 
 

@@ -34,7 +34,7 @@ FOLDING = (
     '[RFC8792] Watsen, K., Auerswald, E., Farrel, A., Wu, Q., "Handling Long Lines in Content of Internet-Drafts and '
     'RFCs", RFC 8792, June 2020. <https://www.rfc-editor.org/info/rfc8792>'
 )
-WRITTEN_OUT = ("spec/schema.md", "spec/session.md", "spec/identities.md")
+INLINED_FILES = ("spec/schema.md", "spec/session.md", "spec/identities.md")
 """Separate files that belong to the core. Their text replaces the pointers to them in SPEC.md."""
 HEADING = re.compile(r"(?:Appendix (?P<letter>[A-Z]): |(?P<number>(?:\d+|[A-Z](?=\.))(?:\.\d+)*) )?(?P<name>.+)")
 
@@ -58,7 +58,7 @@ class Section:
 
 def draft(spec: Path = SPEC) -> bytes:
     """Return the Internet-Draft as RFCXML. Raise ValueError, naming the content, if some cannot be represented."""
-    text = POINTER.sub(lambda pointer: _written_out(spec, pointer), spec.read_text("utf-8"))
+    text = POINTER.sub(lambda pointer: _inline_file(spec, pointer), spec.read_text("utf-8"))
     top = _outline(SyntaxTreeNode(MarkdownIt("commonmark").enable("table").parse(text)))
     chapters = [each for each in top.sections if each.number.isdigit()]
     appendices = [each for each in top.sections if not each.number.isdigit()]
@@ -85,8 +85,8 @@ def draft(spec: Path = SPEC) -> bytes:
     return tostring(rfc, "utf-8", xml_declaration=True) + b"\n"
 
 
-def _written_out(spec: Path, pointer: re.Match[str]) -> str:
-    if pointer["file"] not in WRITTEN_OUT:
+def _inline_file(spec: Path, pointer: re.Match[str]) -> str:
+    if pointer["file"] not in INLINED_FILES:
         return pointer[0]
     _, found, text = (spec.parent / pointer["file"]).read_text("utf-8").partition(f"# {pointer['title']}\n")
     if not found:

@@ -23,11 +23,11 @@ from conformance.verdict import Inconclusive, Silence
 from dsdproto.registry import Role
 
 CORE, QUORUM = "core", "quorum"
-PACE = 0.03
+VERDICT_DELAY_S = 0.03
 """Seconds per verdict: slow enough that drafts are worth waiting for and that faults happen mid-stream."""
 TOKENS, DRAFTED = 20, 48
 """Stream length in tokens without and with drafts. Both take at most about twenty rounds."""
-BEFORE = 3
+TOKENS_BEFORE_FAULT = 3
 """Tokens delivered before a fault is injected."""
 LEADS = (Role.LEADER, Role.VOTER)
 
@@ -43,7 +43,7 @@ class Part:
 
 
 @dataclass(frozen=True)
-class Meeting:
+class PairingRun:
     """One run of a scenario. Implementation ``first`` has the pairing's first role, and ``second`` the other."""
 
     t: Town
@@ -80,7 +80,9 @@ class Meeting:
     async def verifiers(self, nodes: Iterable[Node]) -> list[players.Player]:
         """Connect a mock verifier to each leader among ``nodes``."""
         leaders = [node for node in nodes if Role.LEADER in node.roles]
-        return [await players.verifier(self.t, f"v-{node.name}", node, self.t.model, PACE) for node in leaders]
+        return [
+            await players.verifier(self.t, f"v-{node.name}", node, self.t.model, VERDICT_DELAY_S) for node in leaders
+        ]
 
     async def read(self, at: Node, **changes: Any) -> Reader:
         return await self.t.read(self.t.session(quorum=self.quorum, **changes), at)
@@ -88,7 +90,7 @@ class Meeting:
     async def through_a_fault(self, leader: Node, other: Node) -> None:
         """Check that a stream completes exactly when the link is cut or, under `quorum`, the leader is killed."""
         reader = await self.read(leader, max_tokens=DRAFTED)
-        await reader.reached(BEFORE)
+        await reader.reached(TOKENS_BEFORE_FAULT)
         if reader.over:
             await reader.finished()
             raise Inconclusive("the stream completed before the fault was injected")
@@ -102,12 +104,12 @@ class Meeting:
     async def until(self, what: Callable[[], bool], clause: str, said: str) -> None:
         with trio.move_on_after(self.t.trial.seconds(FORMING_SECONDS)):
             while not what():
-                await trio.sleep(PACE)
+                await trio.sleep(VERDICT_DELAY_S)
             return
         raise Silence(clause, said)
 
 
-async def _client(meeting: Meeting, *, loses_leader: bool) -> None:
+async def _client(meeting: PairingRun, *, loses_leader: bool) -> None:
     t = meeting.t
     session = t.session(quorum=meeting.quorum, max_tokens=TOKENS)
     part = Part("k", (Role.CLIENT,), config={"session": asked_by(session)})
@@ -118,7 +120,7 @@ async def _client(meeting: Meeting, *, loses_leader: bool) -> None:
         await (await meeting.read(node, max_tokens=1)).finished()
     client.rejoin()
     said = "the client did not start a stream at every leader"
-    await meeting.until(lambda: all(len(each.hand.requests) > BEFORE for each in verifiers), "S-1", said)
+    await meeting.until(lambda: all(len(each.hand.requests) > TOKENS_BEFORE_FAULT for each in verifiers), "S-1", said)
     if loses_leader:
         await nodes["a"].crash()
         if len(verifiers[0].hand.requests) >= TOKENS:
@@ -128,15 +130,15 @@ async def _client(meeting: Meeting, *, loses_leader: bool) -> None:
             raise Silence("Q-53" if loses_leader else "S-10", "a client's stream did not complete", "END", outcome)
 
 
-async def client_leader(meeting: Meeting) -> None:
+async def client_leader(meeting: PairingRun) -> None:
     await _client(meeting, loses_leader=False)
 
 
-async def client_voter(meeting: Meeting) -> None:
+async def client_voter(meeting: PairingRun) -> None:
     await _client(meeting, loses_leader=True)
 
 
-async def leader_drafter(meeting: Meeting) -> None:
+async def leader_drafter(meeting: PairingRun) -> None:
     nodes = await meeting.nodes(meeting.leaders(crashes=True), [Part("d", (Role.DRAFTER,))])
     verifier, *_ = await meeting.verifiers(nodes.values())
     # A leader does not wait for the drafter's link, so the first streams may go without it.
@@ -148,23 +150,23 @@ async def leader_drafter(meeting: Meeting) -> None:
     await meeting.through_a_fault(nodes["a"], nodes["d"])
 
 
-async def leader_verifier(meeting: Meeting) -> None:
+async def leader_verifier(meeting: PairingRun) -> None:
     nodes = await meeting.nodes(meeting.leaders(crashes=True), [Part("v", (Role.VERIFIER,))])
     for wire in nodes["v"].around():
-        wire.slow(PACE / 2)
+        wire.slow(VERDICT_DELAY_S / 2)
     for style in (hands.honest, hands.lying):  # together they make trees
         await players.drafter(meeting.t, style.__name__, nodes["a"], style)
     await meeting.through_a_fault(nodes["a"], nodes["v"])
 
 
-async def leader_voter(meeting: Meeting) -> None:
+async def leader_voter(meeting: PairingRun) -> None:
     """Make every majority depend on the voter: the third member is cut off from the leader, then takes over."""
     nodes = await meeting.nodes([Part("a", LEADS, crashes=True), Part("c", LEADS)], [Part("b", (Role.VOTER,))])
     a, b, c = (nodes[name] for name in "abc")
     await meeting.verifiers((a, c))
     reader = await meeting.read(a, max_tokens=TOKENS)
     c.wires["a"].part()
-    await reader.reached(reader.count + BEFORE)
+    await reader.reached(reader.count + TOKENS_BEFORE_FAULT)
     await a.crash()
     await reader.finished()
     changed_hands(reader)
@@ -177,7 +179,7 @@ class Pairing:
 
     first: Role
     second: Role
-    play: Callable[[Meeting], Awaitable[None]]
+    play: Callable[[PairingRun], Awaitable[None]]
     documents: tuple[str, ...]
     clauses: tuple[str, ...]
 

@@ -8,7 +8,7 @@ from functools import partial
 from itertools import product
 from string import ascii_uppercase
 
-from conformance._matrix.pairings import CORE, PAIRINGS, QUORUM, Meeting, Pairing
+from conformance._matrix.pairings import CORE, PAIRINGS, QUORUM, Pairing, PairingRun
 from conformance.case import Case, Rung
 from conformance.chaos.pool import Stock
 from conformance.chaos.town import Town
@@ -103,4 +103,4 @@ def _case(cell: Cell, pairing: Pairing, stocks: Mapping[str, Stock], first_dials
 
 
 async def _meet(pairing: Pairing, first: Stock, second: Stock, first_dials: bool, quorum: bool, t: Town) -> None:
-    await pairing.play(Meeting(t, first, second, first_dials, quorum))
+    await pairing.play(PairingRun(t, first, second, first_dials, quorum))

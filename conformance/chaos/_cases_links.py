@@ -17,7 +17,7 @@ from conformance.verdict import Failed, Inconclusive
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Error, Goodbye, Ping, Pong
 
-BEAT = 0.4
+HEARTBEAT_S = 0.4
 """Heartbeat interval in seconds."""
 
 
@@ -56,7 +56,7 @@ async def stands_still(t: Town) -> None:
     """Suspend a node with two peers. One answers a PING meanwhile; the other has not been pinged and never answers."""
     node = await t.node("v", Role.VERIFIER, crashes=True)
     assert node.process is not None
-    beat = BEAT * min(t.trial.slowness, 4.0)
+    beat = HEARTBEAT_S * min(t.trial.slowness, 4.0)
     unasked, asked = [await _leader_at(t, node, name, heartbeat_ms=round(1000 * beat)) for name in ("unasked", "asked")]
     asked.manual = True
     heard = t.trial.elapsed
@@ -94,7 +94,7 @@ async def cut_short(t: Town) -> None:
     session = t.session(max_tokens=12)
     client = await t.node("k", Role.CLIENT, session=asked_by(session))
     for how in ("error", "goodbye", "loss", "silence"):
-        peer = await _leader_at(t, client, how, heartbeat_ms=round(1000 * BEAT))
+        peer = await _leader_at(t, client, how, heartbeat_ms=round(1000 * HEARTBEAT_S))
         serving = await serve_over(cast(Any, t), peer)
         await serving.start()
         await serving.send(1)

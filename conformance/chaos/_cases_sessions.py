@@ -8,7 +8,7 @@ from typing import Any
 from conformance.chaos.cases_client import asked_by
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node, Town
-from conformance.live._scenes import last_bit
+from conformance.live._scenes import flip_last_bit
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.reach._answers import outcomes_of
@@ -28,11 +28,11 @@ ENDINGS = (
 )  # fmt: skip
 
 
-def _last_word(session: Session, how: str) -> End | Error:
+def _final_message(session: Session, how: str) -> End | Error:
     finish = Finish.STOP_TOKEN if session.tokens[-1] in STOPS else Finish.LENGTH
     end = End(finish=int(finish), position=session.position, digest=session.digest)
     wrong = (
-        replace(end, digest=last_bit(end.digest)),
+        replace(end, digest=flip_last_bit(end.digest)),
         replace(end, position=end.position + 1),
         replace(end, position=end.position - 1, digest=session.digest_of(session.tokens[:-1])),
     )
@@ -44,7 +44,7 @@ async def _client(t: Town) -> Node:
     return await t.node("k", Role.CLIENT, session=wish)
 
 
-async def _begun(t: Town, client: Node, tokens: tuple[int, ...]) -> tuple[Peer, int, Session]:
+async def _start_stream(t: Town, client: Node, tokens: tuple[int, ...]) -> tuple[Peer, int, Session]:
     """Connect a new mock leader, send OPENED and a BLOCK of ``tokens``, and return (peer, channel, session)."""
     name, model = f"leader{len(t.peers) + 1}", t.model
     peer = await t.link(await t.wire(f"{name}->k", client), Role.LEADER, identity=t.pool.authority.identity(name))
@@ -66,7 +66,7 @@ async def client_minds_stop_tokens(t: Town) -> None:
     client = await _client(t)
     for stop in STOPS:
         for first, second in (((5,), (stop, 6)), ((5, stop), (6,))):
-            peer, channel, session = await _begun(t, client, first)
+            peer, channel, session = await _start_stream(t, client, first)
             await peer.alive("S-8")
             t.trial.expect("S-8", "the client refused a valid BLOCK", [], peer.waiting(channel))
             await peer.send(Block(position=session.position, tokens=second), channel, "wrong by S-8", wild=True)
@@ -81,10 +81,10 @@ async def client_tells_the_end(t: Town) -> None:
     """Deliver all tokens of each stream, so that only the final message determines the outcome."""
     client, told = await _client(t), {}
     for tokens, how in ENDINGS:
-        peer, channel, session = await _begun(t, client, tokens)
+        peer, channel, session = await _start_stream(t, client, tokens)
         told[session.id.hex()] = how
         if how != HANG_UP:
-            await peer.send(_last_word(session, how), channel, how, wild=how in WRONG_ENDS)
+            await peer.send(_final_message(session, how), channel, how, wild=how in WRONG_ENDS)
         await peer.alive("S-10")
         t.trial.expect("S-10", f"the client replied on a stream that ended with {how}", [], peer.waiting(channel))
         await peer.hang_up()

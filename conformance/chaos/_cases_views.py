@@ -5,7 +5,7 @@ from __future__ import annotations
 from conformance.chaos.cases_voter import Road, lone, some_blocks
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Town
-from conformance.live._by_hand import A_WHILE, ANOTHER_PROFILE
+from conformance.live._by_hand import ANOTHER_PROFILE, QUIET_S
 from conformance.live.hands import VerifierHand
 from conformance.live.members import MemberHand
 from conformance.live.peer import Peer
@@ -85,4 +85,4 @@ async def voter_alone_restarts(t: Town) -> None:
     opened = await reader.started(3)
     got = (opened.profile, opened.profile_text)
     t.trial.expect("Q-45", "the profile in OPENED is not that of its view", (ANOTHER_PROFILE, "text"), got)
-    await client.silent(reader.channel, "Q-51", A_WHILE)
+    await client.silent(reader.channel, "Q-51", QUIET_S)

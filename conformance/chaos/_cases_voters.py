@@ -16,7 +16,7 @@ from dsdproto.wire.messages import Enlisted, Error
 
 LENGTH = int(Finish.LENGTH)
 MISMATCH, UNKNOWN = ErrorCode.LEDGER_MISMATCH, ErrorCode.SESSION_UNKNOWN
-MANY, AT_ONCE = 1056, 32
+MAX_SESSIONS, AT_ONCE = 1056, 32
 """Sessions to try before concluding that a voter has no limit, and the batch size for opening them."""
 
 
@@ -110,12 +110,12 @@ def _last_record(name: str, title: str, spoil: Callable[[bytes], bytes]) -> None
     chaos_case(f"last-record-{name}", title, "Q-61", role=Role.VOTER)(check)
 
 
-def _rotten(record: bytes) -> bytes:
+def _flip_bit(record: bytes) -> bytes:
     middle = len(record) // 2
     return record[:middle] + bytes([record[middle] ^ 1]) + record[middle + 1 :]
 
 
-_last_record("damaged", "A voter whose last acknowledged record is corrupt does not vote without it", _rotten)
+_last_record("damaged", "A voter whose last acknowledged record is corrupt does not vote without it", _flip_bit)
 _last_record("missing", "A voter whose last acknowledged record is missing does not vote without it", lambda _: b"")
 
 
@@ -130,7 +130,7 @@ async def voter_full(t: Town) -> None:
     await left.prepare(prompt, (5,))
     await _resign(left)
     refusals: list[Error] = []
-    for _ in range(MANY // AT_ONCE):
+    for _ in range(MAX_SESSIONS // AT_ONCE):
         groups = [_another(t, led) for _ in range(AT_ONCE)]
         for group, channel in [(group, await peer.open(group.enlist_of(0))) for group in groups]:
             answer = (await peer.anything(channel, "Q-63", "ENLISTED or OVERLOADED")).message

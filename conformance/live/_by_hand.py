@@ -23,11 +23,11 @@ M = TypeVar("M")
 
 BOTH = (Role.LEADER, Role.VOTER)
 ANOTHER_PROFILE = bytes(31) + b"\7"
-A_WHILE = 0.15
+QUIET_S = 0.15
 """Seconds to watch for something that the node must not do yet."""
-KEPT_WAITING = 1.5
+VOTER_TIMEOUT_S = 1.5
 """Seconds after ENLIST beyond which a leader may time a voter out. The default timeout is 2 s (clause Q-44)."""
-OWN_DELAY = 1.0
+MAX_SUITE_DELAY_S = 1.0
 """Seconds of measured delay in the suite itself from which a leader's timeout is blamed on the suite."""
 
 
@@ -67,14 +67,14 @@ class AnyGroup(Group):
 
 
 @dataclass
-class Rounds:
+class SteppedVerifier:
     """A mock verifier that answers only as many rounds as the case allows."""
 
     allowed: int = 0
     hand: hands.VerifierHand = field(init=False)
 
     @classmethod
-    async def connect(cls, t: LiveTestee, **options: Any) -> Rounds:
+    async def connect(cls, t: LiveTestee, **options: Any) -> SteppedVerifier:
         made = cls()
         made.hand = await hands.verifier(t, t.own_model(), twist=made._held, **options)
         return made
@@ -106,7 +106,7 @@ class Log:
 
 
 @dataclass
-class Asked:
+class SteppedVoter:
     """A mock voter that has received ENLIST from the node under test."""
 
     peer: Peer
@@ -139,7 +139,7 @@ class Asked:
         if self.channel in self.peer.channels.open:
             await self.peer.send(message, self.channel)
             await self.peer.alive("H-2")
-        elif self.waited > KEPT_WAITING:
+        elif self.waited > VOTER_TIMEOUT_S:
             self._check_own_pace()
             raise Inconclusive(f"the leader dropped {self.peer.name} after {self.waited:.1f} s, before it could answer")
 
@@ -157,7 +157,7 @@ class Asked:
                 self.committed = message.height
             tired = isinstance(message, Error) and message.code == ErrorCode.COMPUTE_FAILED
             # A leader that has had no majority for its resignation time may resign (clause Q-43).
-            tired |= isinstance(message, Dismiss) and kind is not Dismiss and self.waited > KEPT_WAITING
+            tired |= isinstance(message, Dismiss) and kind is not Dismiss and self.waited > VOTER_TIMEOUT_S
             if tired:
                 self._check_own_pace()
             if isinstance(message, kind):
@@ -188,14 +188,14 @@ class Asked:
         return self.peer.trial.elapsed - self.since
 
     def _check_own_pace(self) -> None:
-        if self.waited > KEPT_WAITING and (lost := self._own_delay()) > OWN_DELAY:
+        if self.waited > VOTER_TIMEOUT_S and (lost := self._own_delay()) > MAX_SUITE_DELAY_S:
             raise Inconclusive(f"the suite itself was delayed by {lost:.1f} s, and the leader dropped {self.peer.name}")
 
 
-async def asked(peer: Peer, session: Session, clause: str, *, within: float | None = None) -> Asked:
+async def asked(peer: Peer, session: Session, clause: str, *, within: float | None = None) -> SteppedVoter:
     """Wait for this session's ENLIST."""
     channel, enlist = await peer.opening(Enlist, clause, lambda each: each.session == session.id, within=within)
-    return Asked(peer, channel, enlist, session, peer.trial.elapsed)
+    return SteppedVoter(peer, channel, enlist, session, peer.trial.elapsed)
 
 
 async def voters_only_here(t: LiveTestee) -> None:
@@ -210,7 +210,9 @@ async def followers(t: LiveTestee, count: int) -> int | None:
     return count if Feature.FOLLOWERS in (await t.hello()).features else None
 
 
-async def founding(t: LiveTestee, session: Session, *peers: Peer, **opening: Any) -> tuple[Stream, Asked, Asked]:
+async def founding(
+    t: LiveTestee, session: Session, *peers: Peer, **opening: Any
+) -> tuple[Stream, SteppedVoter, SteppedVoter]:
     """Send OPEN and wait until both other voters have ENLIST. Pass them as ``peers`` if they are already connected."""
     peers = peers or (await t.connect(Role.VOTER), await t.connect(Role.VOTER))
     for peer in peers:
@@ -219,7 +221,9 @@ async def founding(t: LiveTestee, session: Session, *peers: Peer, **opening: Any
     return stream, await asked(peers[0], session, "Q-30"), await asked(peers[1], session, "Q-30")
 
 
-async def founded(t: LiveTestee, session: Session, *peers: Peer, **opening: Any) -> tuple[Stream, Asked, Asked]:
+async def founded(
+    t: LiveTestee, session: Session, *peers: Peer, **opening: Any
+) -> tuple[Stream, SteppedVoter, SteppedVoter]:
     """Like :func:`founding`, but also answer ENLIST and wait for OPENED."""
     stream, one, other = await founding(t, session, *peers, **opening)
     await one.report()

@@ -12,9 +12,9 @@ from conformance.verdict import Skipped
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Advance, Attached, Error
 
-LONGEST = 1 << 17
+MAX_FILLED_CONTEXT = 1 << 17
 """Longest context that the suite fills, in tokens."""
-ROUND = 1.0
+ROUND_S = 1.0
 """Seconds between two ADVANCE messages: long enough for a drafter to collect nodes for the next one (clause D-17)."""
 
 
@@ -23,8 +23,8 @@ ROUND = 1.0
 )
 async def context_at_its_end(t: LiveTestee) -> None:
     limit, peer = await t.max_context(), await t.connect(Role.LEADER)
-    if limit > LONGEST:
-        raise Skipped(f"max_context is {limit}; the suite fills contexts of at most {LONGEST} tokens")
+    if limit > MAX_FILLED_CONTEXT:
+        raise Skipped(f"max_context is {limit}; the suite fills contexts of at most {MAX_FILLED_CONTEXT} tokens")
     session = await t.session(prompt=(4,) * (limit - 3), max_tokens=40)
     session.extend((5, 6, 7))
     await peer.refused(await peer.open(attach_of(session, credit=0)), "D-2", ErrorCode.CONTEXT_TOO_LONG)
@@ -106,7 +106,7 @@ async def credit_lowered_for_long(t: LiveTestee) -> None:
 
 @drafter_case(
     "credit-lowered-in-a-round", "A drafter does not send buffered nodes once its credit drops to 0", "D-6",
-    since="draft-4", waits=2 * ROUND,
+    since="draft-4", waits=2 * ROUND_S,
 )  # fmt: skip
 async def credit_lowered_in_a_round(t: LiveTestee) -> None:
     """The referee does the check, because it knows when the drafter has read the ADVANCE."""
@@ -115,7 +115,7 @@ async def credit_lowered_in_a_round(t: LiveTestee) -> None:
         await attach(peer, await t.session(max_tokens=80, temperature=0), model, credit=11, window=window, width=3)
         for window in (3, 4, 6, 7)
     ]
-    round_ = max(ROUND, t.trial.seconds(ROUND))
+    round_ = max(ROUND_S, t.trial.seconds(ROUND_S))
     for pause in (0.0, round_):
         await trio.sleep(pause)
         for work in works:

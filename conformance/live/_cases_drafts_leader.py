@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from conformance.live._stepping import CAUSES, Prefix, Puppet, Stepping, stepping
+from conformance.live._stepping import CAUSES, Prefix, ScriptedDrafter, SteppedSession, stepping
 from conformance.live.cases_leader import leader_case
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed, Skipped
@@ -13,16 +13,16 @@ from dsdproto.wire import cbor
 from dsdproto.wire.codec import encode_message, encode_payload
 from dsdproto.wire.messages import Advance, Attach, Detach, Error, Propose
 
-MOST_CREDIT = 255
+MAX_CREDIT_USED = 255
 """Maximum number of draft nodes that a case sends to exhaust a credit."""
 FLOOD = 400
 """Number of PROPOSE messages without a new node: six times what the specification advises a leader to tolerate."""
-PATIENT = 100
+MAX_WAIT_ROUNDS = 100
 """Rounds within which a leader should send ADVANCE, or release a drafter that is always wrong."""
 INVALID, PROPOSAL = ErrorCode.MESSAGE_INVALID, ErrorCode.PROPOSAL_INVALID
 
 
-def _trees(one: Puppet) -> None:
+def _trees(one: ScriptedDrafter) -> None:
     if Feature.TREES not in one.peer.features:
         raise Skipped("the leader does not support TREES")
 
@@ -117,21 +117,21 @@ async def all_told(t: LiveTestee) -> None:
     await at.drafter()
     await at.step()
     reached = len(at.root)
-    for _ in range(PATIENT):
+    for _ in range(MAX_WAIT_ROUNDS):
         working = [each.seat for each in at.puppets if each.seat.credit and each.seat.detached is None]
         told = min((seat.session.position for seat in working), default=reached)
         if told >= reached:
             return
         await at.step()
-    raise Failed("D-18", f"a drafter gets no ADVANCE for a verdict within {PATIENT} more rounds", reached, told)
+    raise Failed("D-18", f"a drafter gets no ADVANCE for a verdict within {MAX_WAIT_ROUNDS} more rounds", reached, told)
 
 
 # ---------------------------------------------------------------- credit
 
 
-async def _fill(one: Puppet, base: Prefix, first: Prefix) -> None:
+async def _fill(one: ScriptedDrafter, base: Prefix, first: Prefix) -> None:
     """Exhaust the credit with a chain below ``base`` that begins with ``first``."""
-    if one.room > MOST_CREDIT:
+    if one.room > MAX_CREDIT_USED:
         raise Skipped(f"a credit of {one.greatest} is more than the suite can exhaust")
     if one.room > 0:
         await one.propose(base, (*first, *(4,) * one.room)[: one.room])
@@ -178,7 +178,7 @@ async def credit_over_rounds(t: LiveTestee) -> None:
 
 # ---------------------------------------------------------------- refused proposals
 
-Act = Callable[[Stepping, Puppet], Awaitable[None]]
+Act = Callable[[SteppedSession, ScriptedDrafter], Awaitable[None]]
 
 
 def _refused(name: str, title: str, clause: str, act: Act, *codes: ErrorCode) -> None:
@@ -197,7 +197,7 @@ def _refused(name: str, title: str, clause: str, act: Act, *codes: ErrorCode) ->
 def _bytes(key: int, feature: Feature, *values: int) -> Act:
     """Return an action that proposes two tokens, with the bytes ``values`` in field ``key``."""
 
-    async def act(at: Stepping, one: Puppet) -> None:
+    async def act(at: SteppedSession, one: ScriptedDrafter) -> None:
         if feature not in one.peer.features:
             raise Skipped(f"the leader does not support {feature.name}")
         message = Propose(position=len(at.root), base=at.verified.short, tokens=(4, 5))
@@ -207,25 +207,25 @@ def _bytes(key: int, feature: Feature, *values: int) -> Act:
     return act
 
 
-async def _twins(at: Stepping, one: Puppet) -> None:
+async def _twins(at: SteppedSession, one: ScriptedDrafter) -> None:
     _trees(one)
     await one.propose(at.root, (4, 5, 5), (0, 1, 1))
 
 
-async def _outside_later(at: Stepping, one: Puppet) -> None:
+async def _outside_later(at: SteppedSession, one: ScriptedDrafter) -> None:
     await one.propose(at.root, (4, at.verified.model.v, 5))
 
 
-async def _outside_behind(at: Stepping, one: Puppet) -> None:
+async def _outside_behind(at: SteppedSession, one: ScriptedDrafter) -> None:
     await one.propose(at.root[:-1], (at.verified.model.v,))
 
 
-async def _advances(at: Stepping, one: Puppet) -> None:
+async def _advances(at: SteppedSession, one: ScriptedDrafter) -> None:
     await one.say(Advance(position=len(at.root), ref=0, tokens=()), wild=True)
 
 
-def _flood(make: Callable[[Stepping], tuple[Prefix, Prefix]]) -> Act:
-    async def act(at: Stepping, one: Puppet) -> None:
+def _flood(make: Callable[[SteppedSession], tuple[Prefix, Prefix]]) -> Act:
+    async def act(at: SteppedSession, one: ScriptedDrafter) -> None:
         frame = encode_message(one.seat.channel, one.proposal(*make(at)))
         await one.peer.raw(frame * FLOOD, f"{FLOOD} PROPOSE messages without a new node")
 
@@ -252,7 +252,7 @@ _refused("orphan-flood", "A flood of proposals below an unknown base is refused"
 # ---------------------------------------------------------------- drafters that must not be attached again
 
 
-async def _stay_out(at: Stepping) -> None:
+async def _stay_out(at: SteppedSession) -> None:
     """Check that no drafter is attached twice. Connecting a new one makes the leader reconsider all of them."""
     await at.drafter()
     await at.step()
@@ -279,10 +279,10 @@ async def stay_out(t: LiveTestee) -> None:
 async def released_stays_out(t: LiveTestee) -> None:
     at = await stepping(t)
     one = await at.drafter()
-    for _ in range(PATIENT):
+    for _ in range(MAX_WAIT_ROUNDS):
         if one.seat.detached is not None:
             return await _stay_out(at)
         if one.seat.credit > one.seat.outstanding:
             await one.propose(at.root, at.verified.other(at.root))
         await at.step()
-    raise Skipped(f"the leader still keeps an always-wrong drafter after {PATIENT} rounds")
+    raise Skipped(f"the leader still keeps an always-wrong drafter after {MAX_WAIT_ROUNDS} rounds")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from conformance.live._stepping import CAUSES, Stepping, stepping
+from conformance.live._stepping import CAUSES, SteppedSession, stepping
 from conformance.live.cases_leader import leader_case
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed, Skipped
@@ -11,11 +11,11 @@ from dsdproto.wire.messages import Detach
 
 FARTHEST = (1 << 32) - 9
 LEAVES = Detach(reason=int(DetachReason.LEAVING))
-CROWD, MOST_EACH = 7, 64
+DRAFTER_COUNT, MAX_NODES_EACH = 7, 64
 """Number of drafters that fill a trie, and maximum draft nodes from each."""
 
 
-async def _ends_with(at: Stepping, clause: str, *right: dict[str, int]) -> None:
+async def _ends_with(at: SteppedSession, clause: str, *right: dict[str, int]) -> None:
     """Close the session and check that its counts equal one of ``right``. Skip if the leader hit a trie size limit."""
     stats = await at.books()
     got = {cause: count for cause, count in zip(("accepted", *CAUSES), (stats.accepted, *stats.waste)) if count}
@@ -170,9 +170,9 @@ async def full_trie(t: LiveTestee) -> None:
     await one.propose(at.root, at.verified.ahead(4), score=8)
     await at.step()
     tokens = iter(token for token in range(4, at.verified.model.v) if token != at.verified.say(at.root))
-    for _ in range(CROWD):
+    for _ in range(DRAFTER_COUNT):
         other = await at.drafter()
-        for _, token in zip(range(min(other.room, MOST_EACH)), tokens):
+        for _, token in zip(range(min(other.room, MAX_NODES_EACH)), tokens):
             await other.peer.send(other.proposal(at.root, (token,), score=0), other.seat.channel)
         await other.hear()
     await at.step()

@@ -24,7 +24,7 @@ from dsdproto.registry import ALPN, Feature
 from dsdproto.wire.messages import Join, Joined, Renew, Renewed
 
 FLEET, ROLE = "dsdp:fleet:", "dsdp:role:"
-COOLED = 2.0
+RATE_LIMIT_WAIT_S = 2.0
 """Seconds within which a rate limit on failed attempts should allow the next attempt."""
 
 
@@ -79,7 +79,7 @@ async def guesses(t: AuthorityTestee) -> None:
         await line.send(wrong_secret(t, token), "a wrong secret")
         await t.refused(line, "J-4", "a wrong secret is not refused")
         await line.close()
-    if not await t.let_in_soon(token, COOLED):
+    if not await t.let_in_soon(token, RATE_LIMIT_WAIT_S):
         raise Failed("FL-2", "the right secret is refused after wrong ones", "JOINED", "none")
 
 

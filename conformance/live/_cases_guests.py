@@ -9,7 +9,7 @@ import trio
 
 from conformance.case import WELCOME, CheckFunction, Rung, case
 from conformance.live import hands
-from conformance.live._guests import FORBIDDEN, SUBPROTOCOL, SWITCHING, Guest, GuestPeer, request, welcomed
+from conformance.live._guests import FORBIDDEN, SUBPROTOCOL, SWITCHING, Guest, GuestPeer, registered_guests, request
 from conformance.live._tunnel import PATH
 from conformance.live.cases_leader import pace, solo, whole
 from conformance.live.cases_takeover import TURN, other_member, read_all, scene
@@ -35,7 +35,7 @@ from dsdproto.wire.messages import (
     Verify,
 )
 
-MANY = 64
+MAX_GUESTS_TRIED = 64
 """Maximum number of guests that the suite connects: twice the reference implementation's limit."""
 
 
@@ -58,7 +58,7 @@ async def _saw_no_other(guest: Guest, *own: Stream) -> None:
 
 @guest_case("drafts", "A guest is attached to the session that names it, and its drafts are used", "G-4", "G-1", "G-2")
 async def drafts(t: LiveTestee) -> None:
-    async with welcomed(t, 1) as (guest,):
+    async with registered_guests(t, 1) as (guest,):
         await hands.verifier(t, t.own_model(), twist=pace(0.03))
         await guest.drafts()
         stream = await whole(t, solo(t, max_tokens=40), guest=guest.node_id, origins=True)
@@ -71,7 +71,7 @@ async def drafts(t: LiveTestee) -> None:
 
 @guest_case("and-others", "A guest gets no session that names no guest, or another guest", "G-4", "ROLE-1")
 async def and_others(t: LiveTestee) -> None:
-    async with welcomed(t, 3) as (guest, other, absent):
+    async with registered_guests(t, 3) as (guest, other, absent):
         await hands.verifier(t, t.own_model())
         await guest.drafts()
         await other.drafts()
@@ -93,7 +93,7 @@ async def late(t: LiveTestee) -> None:
         await go_on.wait()
         return right
 
-    async with welcomed(t, 2) as (guest, other):
+    async with registered_guests(t, 2) as (guest, other):
         await hands.verifier(t, t.own_model(), twist=held)
         member = await hands.drafter(t, t.own_model().drafter())
         streams = [await open_stream(t, solo(t), guest=named) for named in (guest.node_id, None, other.node_id)]
@@ -119,7 +119,7 @@ async def late(t: LiveTestee) -> None:
 
 @guest_case("after-takeover", "A guest gets no session that was taken over", "G-4", "Q-41", role=Role.VOTER)
 async def after_takeover(t: LiveTestee) -> None:
-    async with welcomed(t, 2) as (early, later):
+    async with registered_guests(t, 2) as (early, later):
         at = await scene(t, max_drafters=8, max_tokens=30)
         await hands.verifier(t, at.group.session.model, twist=pace(0.02))
         await early.drafts()
@@ -134,7 +134,7 @@ async def after_takeover(t: LiveTestee) -> None:
 
 @guest_case("counts", "A guest counts towards `max_drafters`", "G-4", "ROLE-1")
 async def counts(t: LiveTestee) -> None:
-    async with welcomed(t, 1) as (guest,):
+    async with registered_guests(t, 1) as (guest,):
         await hands.verifier(t, t.own_model())
         drafters = [await guest.drafts(), await hands.drafter(t, t.own_model().drafter())]
         for allowed in (0, 1):
@@ -157,7 +157,7 @@ async def _forbidden(t: LiveTestee, what: str, subprotocols: list[str], **how: A
 
 @guest_case("without-a-key", "Without a known key among the subprotocols there is no link", "G-1", bracket=True)
 async def without_a_key(t: LiveTestee) -> None:
-    async with welcomed(t, 1) as (guest,):
+    async with registered_guests(t, 1) as (guest,):
         await _forbidden(t, "an unknown key", Guest.new(t).subprotocols)
         await _forbidden(t, "no key", [SUBPROTOCOL])
         await _forbidden(t, "the node id as its key", [SUBPROTOCOL, f"key.{guest.node_id.hex()}"])
@@ -169,7 +169,7 @@ async def without_a_key(t: LiveTestee) -> None:
 
 @guest_case("put-out", "A removed guest loses its link and cannot reconnect", "G-1", bracket=True)
 async def put_out(t: LiveTestee) -> None:
-    async with welcomed(t, 2) as (guest, other):
+    async with registered_guests(t, 2) as (guest, other):
         link, stays = await guest.dial(), await other.dial()
         await guest.put_out()
         await link.over("G-1")
@@ -179,7 +179,7 @@ async def put_out(t: LiveTestee) -> None:
 
 @guest_case("of-another-id", "A guest cannot claim the node id of another guest or node", "G-2", bracket=True)
 async def another_id(t: LiveTestee) -> None:
-    async with welcomed(t, 2) as (guest, other):
+    async with registered_guests(t, 2) as (guest, other):
         for node_id in (other.node_id, t.identity().node_id):
             peer = await guest.dial(greet=False, node_id=node_id)
             await _refused(peer, "G-2", ErrorCode.IDENTITY_MISMATCH)
@@ -205,7 +205,7 @@ async def _refused(peer: GuestPeer, clause: str, code: ErrorCode, behind: bytes 
 
 @guest_case("of-another-role", "A guest gets no link with another role, or with an offer of one", "G-3", bracket=True)
 async def another_role(t: LiveTestee) -> None:
-    async with welcomed(t, 1) as (guest,):
+    async with registered_guests(t, 1) as (guest,):
         claims: list[dict[str, Any]] = [{"models": (t.own_model().drafter().offer(), t.own_model().offer())}]
         for role in (role for role in Role if role is not Role.DRAFTER):
             claims += [{"roles": (role,), "models": ()}, {"roles": (Role.DRAFTER, role)}]
@@ -215,7 +215,7 @@ async def another_role(t: LiveTestee) -> None:
 
 @guest_case("asks", "A guest that claims the client role cannot pipeline OPEN after READY", "G-3", bracket=True)
 async def asks(t: LiveTestee) -> None:
-    async with welcomed(t, 1) as (guest,):
+    async with registered_guests(t, 1) as (guest,):
         verifier = await hands.verifier(t, t.own_model())
         peer, session = await guest.dial(greet=False, roles=(Role.CLIENT, Role.DRAFTER)), solo(t)
         opening = Open(session=session.id, contract=session.contract, max_drafters=0, origins=0)
@@ -227,7 +227,7 @@ async def asks(t: LiveTestee) -> None:
 
 @guest_case("offers-a-target", "A guest cannot offer a target later", "G-3", needs=("LAYERS",), bracket=True)
 async def offers_a_target(t: LiveTestee) -> None:
-    async with welcomed(t, 1) as (guest,):
+    async with registered_guests(t, 1) as (guest,):
         peer = await guest.dial(features=(int(Feature.LAYERS),))
         if Feature.LAYERS not in peer.features:
             return  # Without the feature, OFFERS is ignored (clause C-17).
@@ -239,7 +239,7 @@ async def offers_a_target(t: LiveTestee) -> None:
 
 @guest_case("is-told-nothing", "A guest learns of no role, model, status, load or certificate", "G-3")
 async def is_told_nothing(t: LiveTestee) -> None:
-    async with welcomed(t, 1) as (guest,):
+    async with registered_guests(t, 1) as (guest,):
         peer = await guest.dial(features=(int(Feature.RENEWAL), int(Feature.LAYERS)))
         assert peer.their is not None
         t.trial.expect("G-3", "HELLO to a guest has the wrong roles", (int(Role.LEADER),), peer.their.roles)
@@ -263,7 +263,7 @@ async def is_told_nothing(t: LiveTestee) -> None:
 
 @guest_case("twice", "A guest's newer link ends its older one, whatever their instances", "G-5")
 async def twice(t: LiveTestee) -> None:
-    async with welcomed(t, 1) as (guest,):
+    async with registered_guests(t, 1) as (guest,):
         older = await guest.dial()
         for instance in (older.hello.instance, t.rng.randbytes(8)):
             newer = await guest.dial(instance=instance)
@@ -274,16 +274,16 @@ async def twice(t: LiveTestee) -> None:
 
 @guest_case("crowd", "Nodes can still connect when the leader's guest limit is reached", "G-5")
 async def crowd(t: LiveTestee) -> None:
-    async with welcomed(t, 1) as guests:
+    async with registered_guests(t, 1) as guests:
         verifier = await hands.verifier(t, t.own_model())
         await guests[0].dial()
-        while len(guests) < MANY and await (guest := Guest.new(t)).welcome():
+        while len(guests) < MAX_GUESTS_TRIED and await (guest := Guest.new(t)).welcome():
             guests.append(guest)
             tunnel, status = await request(t, guest.subprotocols)
             if status != SWITCHING:
                 break
             await guest.link(tunnel)
-        t.trial.note(f"{sum(bool(guest.links) for guest in guests)} guests have a link, of {MANY} at most")
+        t.trial.note(f"{sum(bool(guest.links) for guest in guests)} guests have a link, of {MAX_GUESTS_TRIED} at most")
         await verifier.peer.alive("G-5")
         try:
             client = await t.connect(Role.CLIENT)

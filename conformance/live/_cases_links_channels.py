@@ -43,11 +43,11 @@ from dsdproto.wire.messages import (
 
 INVALID = ErrorCode.MESSAGE_INVALID
 WORKERS = (Role.VERIFIER, Role.DRAFTER)
-WITH_NEWS = (*FEATURES, int(Feature.PROGRESS))
+WITH_PROGRESS = (*FEATURES, int(Feature.PROGRESS))
 UNKNOWN_EVEN_TYPE, UNKNOWN_EVEN_KEY = 0xDE, 64
 FAILED = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="E-7", text="made up by the suite")
 SOME_VERDICT = Verdict(round=1, accepted=0, token=4, digest=bytes(16), margin=0)
-A_MOMENT = 0.15
+QUIET_S = 0.15
 """Seconds to wait for a message that a node would send immediately."""
 
 worker_case = partial(link_case, roles=WORKERS)
@@ -59,14 +59,14 @@ def _closing(t: LiveTestee) -> Release | Detach:
     return Release() if t.role is Role.VERIFIER else Detach(reason=0)
 
 
-async def _spoilt(peer: Peer, message: Any, channel: int) -> None:
+async def _send_invalid(peer: Peer, message: Any, channel: int) -> None:
     await peer.frame(type_of(message), channel, encode_payload(message, {UNKNOWN_EVEN_KEY: 0}), "with an even key")
 
 
 async def _unanswered(peer: Peer, channel: int, clause: str) -> None:
     """Check that the link is still up and that the node sends nothing on ``channel``."""
     await peer.alive(clause)
-    await peer.silent(channel, clause, A_MOMENT)
+    await peer.silent(channel, clause, QUIET_S)
 
 
 # ---------------------------------------------------------------- verifier and drafter
@@ -101,7 +101,7 @@ async def used_up(t: LiveTestee) -> None:
     used = [(peer, channel)]
     for role, code in ((Role.DRAFTER, ErrorCode.ROLE_UNSUPPORTED), (Role.LEADER, INVALID)):
         peer = await t.connect(role)
-        await (_spoilt(peer, message, 3) if code is INVALID else peer.send(message, 3))
+        await (_send_invalid(peer, message, 3) if code is INVALID else peer.send(message, 3))
         await peer.refused(3, "R-1" if code is INVALID else "C-9", code)
         used.append((peer, 3))
     for peer, channel in used:
@@ -164,7 +164,7 @@ async def faulty_closing(t: LiveTestee) -> None:
     else:
         peer = await opener(t)
         channel = await _open_channel(t, peer)
-    await _spoilt(peer, closing, channel)
+    await _send_invalid(peer, closing, channel)
     await _refuses(peer, channel, "CH-8", INVALID)
     await peer.alive("E-3")
 
@@ -239,7 +239,7 @@ async def detach_for_an_answer(t: LiveTestee) -> None:
     peer, channel, _ = await _asked_to_draft(t)
     await peer.send(Detach(reason=0), channel)
     await peer.alive("CH-7")
-    await peer.silent(channel, "CH-7", A_MOMENT, but=(Advance,))
+    await peer.silent(channel, "CH-7", QUIET_S, but=(Advance,))
 
 
 @leader_case("verdict-for-an-answer", "VERDICT in place of ASSIGNED is refused", "CH-7")
@@ -254,7 +254,7 @@ async def verdict_for_an_answer(t: LiveTestee) -> None:
     "CH-7", "C-17", needs=("PROGRESS",), since="draft-2",
 )  # fmt: skip
 async def progress_first(t: LiveTestee) -> None:
-    peer, channel, client = await _asked_to_verify(t, features=WITH_NEWS)
+    peer, channel, client = await _asked_to_verify(t, features=WITH_PROGRESS)
     await peer.send(Progress(place=0, computed=1), channel)
     await peer.send(hands.VerifierHand(t, peer, t.own_model()).assigned(), channel)
     await peer.expect(Verify, channel, "CH-7")
@@ -292,7 +292,7 @@ async def end_for_an_answer(t: LiveTestee) -> None:
 
 @client_case("news-before-the-answer", "WAIT before OPENED is legal", "CH-7", needs=("PROGRESS",), since="draft-2")
 async def wait_first(t: LiveTestee) -> None:
-    serving = await serve(t, features=WITH_NEWS)
+    serving = await serve(t, features=WITH_PROGRESS)
     await serving.say(Wait(place=1, computed=0))
     await serving.start()
     await serving.send_all()

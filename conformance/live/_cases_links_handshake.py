@@ -8,7 +8,7 @@ from functools import partial
 
 import trio
 
-from conformance.live._scenes import last_bit
+from conformance.live._scenes import flip_last_bit
 from conformance.live.cases_dialer import PEERS
 from conformance.live.cases_handshake import refused_hello
 from conformance.live.every_role import link_case
@@ -21,15 +21,15 @@ from dsdproto.wire.codec import encode_message
 from dsdproto.wire.frames import encode_frame
 from dsdproto.wire.messages import Error, Goodbye, Ping, Pong, Ready, StatusRequest
 
-OPEN_SECONDS, GRACE = 10.0, 3.0
+OPEN_SECONDS, GRACE_S = 10.0, 3.0
 """The handshake timeout of clause C-5, which the suite's timeout factor does not scale, and the allowed lateness."""
-DRIP = 0.5
+DRIP_INTERVAL_S = 0.5
 """Seconds between the bytes of a peer that never finishes its message."""
 LONG_RECORD = bytes.fromhex("1603033000")
 """Header of a TLS handshake record of 12288 bytes."""
-BEAT_MS, UNREADY = 200, 0.35
+BEAT_MS, UNREADY_WAIT_S = 200, 0.35
 """A heartbeat interval in milliseconds, and a wait in seconds that is long enough for a PING to be due."""
-DIALS_AGAIN = 1.5
+REDIAL_WAIT_S = 1.5
 """Seconds within which a node that considers its link lost is likely to redial."""
 
 
@@ -38,12 +38,12 @@ DIALS_AGAIN = 1.5
 
 async def _hangs_up(t: LiveTestee, stream: trio.SocketStream, drips: bool) -> None:
     """Check that the node closes a connection whose TLS handshake never completes. No ERROR can be sent on it."""
-    seconds = OPEN_SECONDS + t.trial.seconds(GRACE)
+    seconds = OPEN_SECONDS + t.trial.seconds(GRACE_S)
     async with stream:
         with trio.move_on_after(seconds) as waiting, suppress(trio.BrokenResourceError):
             await stream.send_all(LONG_RECORD if drips else b"")
             while True:
-                with trio.move_on_after(DRIP):
+                with trio.move_on_after(DRIP_INTERVAL_S):
                     while await stream.receive_some(CHUNK):
                         pass
                     return
@@ -55,13 +55,13 @@ async def _hangs_up(t: LiveTestee, stream: trio.SocketStream, drips: bool) -> No
 
 
 async def _times_out(peer: Peer) -> None:
-    within = GRACE + OPEN_SECONDS / peer.trial.seconds(1.0)  # Only the grace period is scaled.
+    within = GRACE_S + OPEN_SECONDS / peer.trial.seconds(1.0)  # Only the grace period is scaled.
     await peer.refused(0, "C-5", ErrorCode.HANDSHAKE_TIMEOUT, within=within)
 
 
 async def _drip(peer: Peer) -> None:
     for byte in encode_frame(int(MessageType.HELLO), 0, peer.greased(peer.hello)):
-        await trio.sleep(DRIP)
+        await trio.sleep(DRIP_INTERVAL_S)
         if peer.judge.left:
             return
         await peer.raw(bytes((byte,)), "one byte of HELLO")
@@ -116,7 +116,7 @@ async def _all_but_ready(t: LiveTestee, dials: bool, heartbeat_ms: int = 600_000
 async def _waits_for_ready(t: LiveTestee, dials: bool) -> None:
     peer = await _all_but_ready(t, dials, BEAT_MS)
     heard = 2 if dials else 1
-    await trio.sleep(UNREADY)
+    await trio.sleep(UNREADY_WAIT_S)
     for arrival in peer.arrivals[heard:]:
         if not isinstance(arrival.message, Error):
             got = described(arrival.message) if arrival.message else f"type {arrival.frame.type:#04x}"
@@ -128,7 +128,7 @@ async def _waits_for_ready(t: LiveTestee, dials: bool) -> None:
 async def _takes_error_for_ready(t: LiveTestee, dials: bool) -> None:
     peer = await _all_but_ready(t, dials)
     await peer.send(Error(code=int(ErrorCode.INTERNAL), clause="E-7", text="made up by the suite"))
-    await peer.over("E-6", within=GRACE)
+    await peer.over("E-6", within=GRACE_S)
     t.trial.expect("E-6", "ERROR in place of READY is answered", [], peer.waiting(0))
 
 
@@ -151,11 +151,11 @@ _either_side("is-refused", "closes silently after an early ERROR", "E-6", _takes
 )
 async def nearly_right(t: LiveTestee) -> None:
     me, beyond = t.identity(), (await t.hello()).version_max + 1
-    await refused_hello(t, "C-5", ErrorCode.IDENTITY_MISMATCH, identity=me, node_id=last_bit(me.node_id))
-    await refused_hello(t, "C-5", ErrorCode.CLUSTER_MISMATCH, cluster=last_bit(me.cluster))
+    await refused_hello(t, "C-5", ErrorCode.IDENTITY_MISMATCH, identity=me, node_id=flip_last_bit(me.node_id))
+    await refused_hello(t, "C-5", ErrorCode.CLUSTER_MISMATCH, cluster=flip_last_bit(me.cluster))
     await refused_hello(t, "C-7", ErrorCode.VERSION_UNSUPPORTED, version_min=beyond, version_max=beyond)
     peer = await _all_but_ready(t, dials=False)
-    await peer.say_ready(last_bit(peer.negotiated()))
+    await peer.say_ready(flip_last_bit(peer.negotiated()))
     await peer.refused(0, "C-6", ErrorCode.NEGOTIATION_MISMATCH)
 
 
@@ -249,7 +249,7 @@ async def dials_no_twin_again(t: LiveTestee) -> None:
     await dialed.alive("H-2")
     mine = await t.connect(identity=identity, instance=instance, name="dialed-by-suite")
     await dialed.expect(Goodbye, 0, "C-14")
-    with trio.move_on_after(DIALS_AGAIN):
+    with trio.move_on_after(REDIAL_WAIT_S):
         await trio.aclose_forcefully(await t.knock())
         await mine.alive("C-14")
         raise Failed("C-14", "the node redials a peer to which it already has a link", "no connection", "one")

@@ -15,11 +15,11 @@ from dsdproto.registry import ErrorCode, MessageType, Role
 from dsdproto.wire.codec import encode_message, encode_payload, type_of
 from dsdproto.wire.messages import Error, Ping, Pong, Progress, Status, StatusRequest, Wait
 
-AT_ONCE, A_SECOND, FAR_MORE = 64, 8, 1000
+BURST_FRAMES, FRAMES_PER_S, FLOOD_FRAMES = 64, 8, 1000
 """Frames that cause work without progress (clause C-11): the allowed burst, the allowed rate, and a clear flood."""
-STEADY = 10.5
+STEADY_S = 10.5
 """Test duration in seconds: beyond the handshake timeout, and enough to drain a doubled allowance with no refill."""
-TOO_LATE = 5.5
+MAX_SILENT_INTERVALS = 5.5
 """Maximum silence in heartbeat intervals: four (clause H-3), one for a node that polls each interval, plus latency."""
 
 
@@ -30,22 +30,24 @@ def _pings(count: int) -> bytes:
     return b"".join(encode_message(0, Ping(sequence=number)) for number in range(count))
 
 
-@link_case("flood-steady", "A burst of 64 frames, then a steady 8 per second, is accepted", "C-11", "H-3", waits=STEADY)
+@link_case(
+    "flood-steady", "A burst of 64 frames, then a steady 8 per second, is accepted", "C-11", "H-3", waits=STEADY_S
+)
 async def flood_steady(t: LiveTestee) -> None:
     peer = await t.connect()  # Its grease frame is the first of the burst.
-    await peer.raw(_pings(AT_ONCE - 1), f"{AT_ONCE - 1} PINGs")
-    for _ in range(AT_ONCE - 1):
+    await peer.raw(_pings(BURST_FRAMES - 1), f"{BURST_FRAMES - 1} PINGs")
+    for _ in range(BURST_FRAMES - 1):
         await peer.expect(Pong, 0, "C-11")
-    for _ in range(round(STEADY * A_SECOND)):
-        await trio.sleep(1 / A_SECOND)
+    for _ in range(round(STEADY_S * FRAMES_PER_S)):
+        await trio.sleep(1 / FRAMES_PER_S)
         await peer.alive("C-11")
 
 
 @link_case("flood-of-a-thousand", "A burst of 1000 frames is refused with FLOODED", "C-11", "E-2", since="draft-2")
 async def flood_of_a_thousand(t: LiveTestee) -> None:
     peer = await t.connect()
-    await peer.raw(_pings(FAR_MORE), f"{FAR_MORE} PINGs at once")
-    for _ in range(FAR_MORE):
+    await peer.raw(_pings(FLOOD_FRAMES), f"{FLOOD_FRAMES} PINGs at once")
+    for _ in range(FLOOD_FRAMES):
         arrival = await peer.anything(0, "C-11", "ERROR FLOODED")
         if isinstance(arrival.message, Error):
             return t.trial.expect("C-11", "the ERROR code is not FLOODED", int(ErrorCode.FLOODED), arrival.message.code)
@@ -120,7 +122,7 @@ async def silence_no_longer(t: LiveTestee) -> None:
         await peer.expect(Ping, 0, "H-1", within=8 * beat)
         await peer.refused(0, "H-3", ErrorCode.HEARTBEAT_TIMEOUT, within=30 * beat)
         took.append((peer.arrivals[-1].at - began) / beat)
-        if took[-1] <= TOO_LATE:
+        if took[-1] <= MAX_SILENT_INTERVALS:
             return
     if t.trial.slowness > MOST_SLOW:
         raise Inconclusive(f"this machine is {t.trial.slowness:.0f} times slower than when idle")

@@ -16,9 +16,9 @@ from dsdproto.registry import Feature, Role
 
 NEEDS = ("REMEMBERING",)
 FEATURES = (int(Feature.SCORES), int(Feature.REMEMBERING))
-SECRET, HINT, TELLING = 24, 16, 4
+SECRET, HINT, LEAK_TOKENS = 24, 16, 4
 """Token counts: a random answer, the prefix that a probe supplies, and the continuation that proves a leak."""
-TIMES = 16
+REPETITIONS = 16
 """Repetitions of each answer, because a drafter may trust its model more than a single answer."""
 _until: Callable[..., Awaitable[None]] = hands.DrafterHand.until
 
@@ -30,7 +30,7 @@ async def apart(t: LiveTestee) -> None:
     model, domain, another = await t.model(), t.rng.randbytes(32), t.rng.randbytes(32)
     size = (await t.session()).contract.vocabulary_size
     kept, forgotten = (tuple(t.rng.randrange(4, size) for _ in range(SECRET)) for _ in range(2))
-    for secret, named in ((kept, domain), (forgotten, None)) * TIMES:
+    for secret, named in ((kept, domain), (forgotten, None)) * REPETITIONS:
         work = await attach(leader, await t.session(max_tokens=2 * SECRET), model, credit=0, domain=named)
         await work.advance(secret)
         await work.detach()
@@ -42,8 +42,8 @@ async def apart(t: LiveTestee) -> None:
         await work.advance(secret[:HINT], credit=16)
         await work.chance()
         await settle(work)
-        if any(node[-HINT - TELLING :] == secret[: HINT + TELLING] for node in work.nodes):
-            raise Failed("RM-2", f"the drafter proposes {who}", "its own guesses", secret[HINT : HINT + TELLING])
+        if any(node[-HINT - LEAK_TOKENS :] == secret[: HINT + LEAK_TOKENS] for node in work.nodes):
+            raise Failed("RM-2", f"the drafter proposes {who}", "its own guesses", secret[HINT : HINT + LEAK_TOKENS])
         await work.detach()
 
     await probe("one domain's answer to another domain", leader, another, kept)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import trio
 
 from conformance.live import hands
-from conformance.live._scenes import MOMENT, Brake, asked, last_bit, live_case, shun, under_way
+from conformance.live._scenes import WATCH_S, VerdictGate, asked, flip_last_bit, forbid_sessions, live_case, under_way
 from conformance.live.cases_leader import pace, solo, whole
 from conformance.live.hands import DrafterHand, DraftSession
 from conformance.live.peer import Peer
@@ -18,7 +18,7 @@ from dsdproto.registry import DetachReason, Role
 from dsdproto.wire.messages import Attach, Attached, Block, Close, Detach, Propose
 
 LEAVING = Detach(reason=int(DetachReason.LEAVING))
-NUMBERS = 255
+MAX_DRAFTER_NUMBER = 255
 """Maximum number of drafters that one session can number (clause S-18)."""
 TRIES = 40
 """Rounds within which a drafter that is always right is expected to contribute a token."""
@@ -26,16 +26,16 @@ TRIES = 40
 
 @live_case("leader/drafters-nearly-fit", "Vocabulary size and full digest must match, also for late drafters", "S-3")
 async def drafters_nearly_fit(t: LiveTestee) -> None:
-    model, brake = t.own_model(), Brake(1)
+    model, brake = t.own_model(), VerdictGate(1)
     offer = model.drafter().offer()
 
     async def decoys() -> None:
         for each in (
             replace(offer, vocabulary_size=model.v + 1),
-            replace(offer, vocabulary_digest=last_bit(model.digest)),
+            replace(offer, vocabulary_digest=flip_last_bit(model.digest)),
         ):
             peer = await t.connect(Role.DRAFTER, models=(each,))
-            shun(t, peer, "S-3", "it has another vocabulary")
+            forbid_sessions(t, peer, "S-3", "it has another vocabulary")
             await peer.alive("H-2")
 
     await decoys()
@@ -47,7 +47,7 @@ async def drafters_nearly_fit(t: LiveTestee) -> None:
 
 @live_case("leader/drafters-at-most-later", "`max_drafters` holds when drafters join late or leave", "ROLE-1", "S-12")
 async def drafters_at_most_later(t: LiveTestee) -> None:
-    model, brake = t.own_model(), Brake(1)
+    model, brake = t.own_model(), VerdictGate(1)
     verifier = await hands.verifier(t, model, twist=brake)
     stream = await open_stream(t, solo(t, profile=model.profile, max_tokens=4), max_drafters=1)
     await stream.start()
@@ -56,7 +56,7 @@ async def drafters_at_most_later(t: LiveTestee) -> None:
 
     async def seated() -> list[DrafterHand]:
         """Return the attached drafters. A PING on each link first flushes any DETACH that preceded a later ATTACH."""
-        await trio.sleep(MOMENT)
+        await trio.sleep(WATCH_S)
         found = [each for each in drafters if each.peer.channels.open and not each.peer.ended]
         for each in found:
             await each.peer.alive("H-2")
@@ -97,7 +97,7 @@ async def origins_alone(t: LiveTestee) -> None:
         await whole(t, solo(t, max_tokens=3), origins=True, max_drafters=allowed)
 
 
-async def _heard(stream: Stream, brake: Brake, hand: DrafterHand) -> None:
+async def _heard(stream: Stream, brake: VerdictGate, hand: DrafterHand) -> None:
     """Run rounds until a token comes from this drafter. The stream and the referee check its drafter number."""
     for _ in range(TRIES):
         await hand.peer.alive("H-2")
@@ -116,7 +116,7 @@ async def _heard(stream: Stream, brake: Brake, hand: DrafterHand) -> None:
 )  # fmt: skip
 async def drafters_in_turn(t: LiveTestee) -> None:
     """One drafts at a time. The first sends DETACH while the second is attached; the second drops its link."""
-    model, brake = t.own_model(), Brake(0)
+    model, brake = t.own_model(), VerdictGate(0)
     await hands.verifier(t, model, twist=brake)
     stream = await open_stream(t, solo(t, max_tokens=1000), origins=True)
     await stream.start()
@@ -140,7 +140,7 @@ async def drafters_in_turn(t: LiveTestee) -> None:
 async def _attached(peer: Peer) -> int | None:
     """Return the channel of an ATTACH that arrives shortly, or None."""
     await peer.alive("H-2")
-    with trio.move_on_after(MOMENT):
+    with trio.move_on_after(WATCH_S):
         opened = await peer.next_opening(Attach)
         return None if opened is None else opened[0]
     return None
@@ -152,23 +152,23 @@ async def _attached(peer: Peer) -> int | None:
 )  # fmt: skip
 async def drafters_without_number(t: LiveTestee) -> None:
     """Each drafter joins while a VERDICT is withheld, proposes that round's tokens plus one, and leaves afterward."""
-    model, brake = t.own_model(), Brake(0)
+    model, brake = t.own_model(), VerdictGate(0)
     verifier = await hands.verifier(t, model, twist=brake)
     stream = await open_stream(t, solo(t, temperature=0, max_tokens=1000), origins=True)
     await stream.start()
     await asked(verifier, 1)
     session, drafter, before = stream.session, model.drafter(), None
-    for count in range(1, NUMBERS + 2):
+    for count in range(1, MAX_DRAFTER_NUMBER + 2):
         peer = await t.connect(Role.DRAFTER, models=(drafter.offer(),))
         if (channel := await _attached(peer)) is None:
             break
-        if len(stream.known) == NUMBERS:
+        if len(stream.known) == MAX_DRAFTER_NUMBER:
             raise Failed("S-18", "a drafter is attached for which no number is left", "nothing", "ATTACH")
         await peer.send(Attached(model=drafter.name), channel)
         tokens = session.ahead(len(verifier.requests[-1].tokens) + 2)
         await peer.send(Propose(position=session.position, base=session.short, tokens=tokens), channel)
         await peer.alive("H-2")
-        brake.let(2 if count == NUMBERS else 1)
+        brake.let(2 if count == MAX_DRAFTER_NUMBER else 1)
         await asked(verifier, int(brake.rounds) + 1)
         while session.position < verifier.requests[-1].position:
             await stream.step()

@@ -7,7 +7,7 @@ from dataclasses import replace
 import trio
 
 from conformance.live import hands
-from conformance.live._scenes import NO_ROOM, Brake, asked, broken_off, engaged, live_case, under_way
+from conformance.live._scenes import NO_ROOM, VerdictGate, asked, engaged, expect_session_error, live_case, under_way
 from conformance.live.cases_leader import solo, whole
 from conformance.live.hands import DrafterHand, VerifierHand
 from conformance.live.sessions import Model, Session, make_session
@@ -63,19 +63,19 @@ async def _closed(stream: Stream) -> None:
 async def close_in_flight(t: LiveTestee) -> None:
     """The referee checks RELEASE, and DETACH for the drafter that never sent ATTACHED."""
     await (await t.connect(Role.DRAFTER, models=(t.own_model().drafter().offer(),), name="mute")).alive("H-2")
-    _, stream = await under_way(t, solo(t), Brake(2))
+    _, stream = await under_way(t, solo(t), VerdictGate(2))
     await _closed(stream)
 
 
 @live_case("leader/close-without-verifier", "CLOSE is answered while the session waits for a verifier", "S-15")
 async def close_without_verifier(t: LiveTestee) -> None:
-    hand, stream = await under_way(t, solo(t), Brake(2))
+    hand, stream = await under_way(t, solo(t), VerdictGate(2))
     await hand.peer.leave()
     await hand.peer.over("C-13")
     await _closed(stream)
 
 
-async def _let_go(hand: VerifierHand | DrafterHand, kind: type) -> None:
+async def _await_release(hand: VerifierHand | DrafterHand, kind: type) -> None:
     """Wait until the leader has closed all channels that it opened to this peer."""
     with trio.move_on_after(hand.t.trial.seconds()):
         while engaged(hand.peer):
@@ -97,7 +97,7 @@ async def refused_lets_go(t: LiveTestee) -> None:
     stream = await open_stream(t, solo(t))
     await stream.peer.expect(Error, stream.channel, "L-3")
     await drafter.peer.alive("H-2")
-    await _let_go(drafter, Detach)
+    await _await_release(drafter, Detach)
 
 
 @live_case(
@@ -106,16 +106,16 @@ async def refused_lets_go(t: LiveTestee) -> None:
 )  # fmt: skip
 async def fault_lets_go(t: LiveTestee) -> None:
     model = t.own_model()
-    first, stream = await under_way(t, solo(t), Brake(1))
+    first, stream = await under_way(t, solo(t), VerdictGate(1))
     await first.peer.hang_up()
-    second = await hands.verifier(t, model, twist=Brake(1))
+    second = await hands.verifier(t, model, twist=VerdictGate(1))
     await asked(second, 2, "L-4")
     drafters = [await hands.drafter(t, model.drafter(60_000, number), hands.silent) for number in (1, 2)]
     await stream.peer.send(Block(position=3, tokens=(4,)), stream.channel, "not allowed from a client", wild=True)
-    await broken_off(stream, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
-    await _let_go(second, Release)
+    await expect_session_error(stream, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
+    await _await_release(second, Release)
     for drafter in drafters:
-        await _let_go(drafter, Detach)
+        await _await_release(drafter, Detach)
 
 
 @live_case(
@@ -123,7 +123,7 @@ async def fault_lets_go(t: LiveTestee) -> None:
 )
 async def others_go_on(t: LiveTestee) -> None:
     """One node verifies and drafts for all sessions, and there is no other. Each fault gets a session of its own."""
-    model, brake = t.own_model(), Brake(1)
+    model, brake = t.own_model(), VerdictGate(1)
     kept, lied_to, failed, misled, gone = (solo(t, max_tokens=4) for _ in range(5))
 
     async def twist(

@@ -8,7 +8,16 @@ from typing import Any
 import trio
 
 from conformance.live import hands
-from conformance.live._scenes import MOMENT, NO_ROOM, answering, broken_off, last_bit, live_case, shun, turned_down
+from conformance.live._scenes import (
+    NO_ROOM,
+    WATCH_S,
+    answering,
+    expect_assigned_refused,
+    expect_session_error,
+    flip_last_bit,
+    forbid_sessions,
+    live_case,
+)
 from conformance.live.cases_leader import solo, whole
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import NO_PROFILE, Session
@@ -19,7 +28,7 @@ from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.wire.frames import encode_frame
 from dsdproto.wire.messages import Assign, Attach, Block, Close, End, Error, ModelOffer, Opened, Release
 
-LEAST_PAYLOAD = 1 << 16
+SMALLEST_MAX_PAYLOAD = 1 << 16
 RESERVED = range(0x5C, 0x70)
 """Message types of later commit profiles (clause K-5)."""
 
@@ -55,7 +64,7 @@ async def client_says_wrong_early(t: LiveTestee) -> None:
         stream = await open_stream(t, solo(t), peer=peer)
         channel, _ = await verifier.opening(Assign, "L-1")
         await peer.send(message, stream.channel, "not allowed from a client", wild=True)
-        await broken_off(stream, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
+        await expect_session_error(stream, "S-1", ErrorCode.MESSAGE_UNEXPECTED)
         await verifier.expect(Release, channel, "L-13")
 
 
@@ -67,11 +76,11 @@ async def open_nearly_right(t: LiveTestee) -> None:
     model = t.own_model()
     verifier = await t.connect(Role.VERIFIER, models=(model.offer(),))
     await verifier.alive("H-2")
-    shun(t, verifier, "L-1", "the contract must be refused")
+    forbid_sessions(t, verifier, "L-1", "the contract must be refused")
     peer = await t.connect(Role.CLIENT)
     contracts: tuple[tuple[str, ErrorCode, dict[str, Any]], ...] = (
         ("S-3", ErrorCode.VOCABULARY_MISMATCH, {"model": "", "vocabulary_size": model.v + 1}),
-        ("S-3", ErrorCode.VOCABULARY_MISMATCH, {"model": "", "vocabulary_digest": last_bit(model.digest)}),
+        ("S-3", ErrorCode.VOCABULARY_MISMATCH, {"model": "", "vocabulary_digest": flip_last_bit(model.digest)}),
         ("S-4", ErrorCode.METHOD_UNSUPPORTED, {"method": 0x100}),
         ("K-1", ErrorCode.COMMIT_PROFILE_UNSUPPORTED, {"commit_profile": 0x100}),
     )
@@ -133,7 +142,7 @@ def _assigned_refused(name: str, title: str, clause: str, code: ErrorCode, **ans
         model = t.own_model()
         hand = await answering(t, {key: value(model) if callable(value) else value for key, value in answer.items()})
         stream = await open_stream(t, solo(t, profile=model.profile))
-        await turned_down(hand, clause, code)
+        await expect_assigned_refused(hand, clause, code)
         await stream.peer.expect(Error, stream.channel, clause)
 
     live_case(f"leader/assigned-{name}", title, clause, bracket=True)(check)
@@ -149,7 +158,7 @@ _assigned_refused(
 )  # fmt: skip
 _assigned_refused(
     "nearly-the-profile", "ASSIGNED whose profile differs in its last bit is refused", "S-6",
-    ErrorCode.PROFILE_MISMATCH, profile=lambda model: last_bit(model.profile),
+    ErrorCode.PROFILE_MISMATCH, profile=lambda model: flip_last_bit(model.profile),
 )  # fmt: skip
 
 
@@ -182,13 +191,13 @@ async def offers_that_do_not_fit(t: LiveTestee) -> None:
     wrong = {
         "role": replace(offer, role=int(Role.DRAFTER), profile=None, profile_text=None),
         "vocabulary size": replace(offer, vocabulary_size=model.v + 1),
-        "vocabulary digest": replace(offer, vocabulary_digest=last_bit(model.digest)),
+        "vocabulary digest": replace(offer, vocabulary_digest=flip_last_bit(model.digest)),
         "model name": replace(offer, name=f"{model.name}0"),
     }
     for what, each in wrong.items():
         decoy = await t.connect(Role.DRAFTER, Role.VERIFIER, models=(each,), name="decoy")
         await decoy.alive("H-2")
-        shun(t, decoy, "L-1", f"its offer has the wrong {what}", (Assign,))
+        forbid_sessions(t, decoy, "L-1", f"its offer has the wrong {what}", (Assign,))
 
     async def fitting() -> Peer:
         peer = await t.connect(Role.VERIFIER, models=(wrong["model name"], offer))
@@ -203,7 +212,7 @@ async def offers_that_do_not_fit(t: LiveTestee) -> None:
     await first.send(hands.VerifierHand(t, first, model).assigned(), channel)
     await stream.start()
     await first.hang_up()
-    await trio.sleep(MOMENT)
+    await trio.sleep(WATCH_S)
     t.nursery.start_soon(hands.VerifierHand(t, await fitting(), model).serve)
     await stream.finish()
 
@@ -212,24 +221,26 @@ async def offers_that_do_not_fit(t: LiveTestee) -> None:
 async def max_payload_by_a_little(t: LiveTestee) -> None:
     """The prompt alone would fit. The first verifier is lost; another with a large enough limit connects later."""
     model, room = t.own_model(), 1 << 15
-    if (await t.hello()).limits.max_payload < 2 * LEAST_PAYLOAD:
+    if (await t.hello()).limits.max_payload < 2 * SMALLEST_MAX_PAYLOAD:
         raise Skipped("the leader's own max_payload is too small for this OPEN")
 
     async def small(role: Role, offer: ModelOffer) -> None:
-        peer = await t.connect(role, models=(offer,), max_payload=LEAST_PAYLOAD, name=f"small-{role.name.lower()}")
-        shun(t, peer, "L-11", "the message is longer than its max_payload")
+        peer = await t.connect(
+            role, models=(offer,), max_payload=SMALLEST_MAX_PAYLOAD, name=f"small-{role.name.lower()}"
+        )
+        forbid_sessions(t, peer, "L-11", "the message is longer than its max_payload")
         await peer.alive("H-2")
 
     await small(Role.DRAFTER, model.drafter().offer(room))
     first = await t.connect(Role.VERIFIER, models=(model.offer(room),))
     await first.alive("H-2")
-    stream = await open_stream(t, solo(t, prompt=(5,) * (LEAST_PAYLOAD // 3 - 1), max_context=room))
+    stream = await open_stream(t, solo(t, prompt=(5,) * (SMALLEST_MAX_PAYLOAD // 3 - 1), max_context=room))
     channel, _ = await first.opening(Assign, "L-11")
     await first.send(hands.VerifierHand(t, first, model, max_context=room).assigned(), channel)
     await stream.start()
     await small(Role.VERIFIER, model.offer(room))
     await first.hang_up()
-    await trio.sleep(MOMENT)
+    await trio.sleep(WATCH_S)
     await (await t.connect(Role.VERIFIER, models=(model.offer(room),))).opening(Assign, "L-4")
 
 
@@ -246,9 +257,9 @@ async def latecomers_get_nothing(t: LiveTestee) -> None:
     await closed.peer.send(Close(), closed.channel)
     await closed.finish()
     late = await t.connect(Role.DRAFTER, Role.VERIFIER, models=(model.drafter().offer(), model.offer()))
-    shun(t, late, "ROLE-1", "it ended before this peer connected", (Assign, Attach))
+    forbid_sessions(t, late, "ROLE-1", "it ended before this peer connected", (Assign, Attach))
     await late.alive("H-2")
-    await trio.sleep(MOMENT)
+    await trio.sleep(WATCH_S)
 
 
 @live_case("leader/reserved-types", "Each message type of later commit profiles is unknown", "K-5", bracket=True)

@@ -10,16 +10,16 @@ import trio
 
 from conformance.live import hands
 from conformance.live._scenes import (
-    MOMENT,
     NO_ROOM,
-    Brake,
+    WATCH_S,
+    VerdictGate,
     answering,
     asked,
-    broken_off,
     engaged,
-    last_bit,
+    expect_assigned_refused,
+    expect_session_error,
+    flip_last_bit,
     live_case,
-    turned_down,
     under_way,
 )
 from conformance.live.cases_leader import solo
@@ -31,7 +31,7 @@ from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Assign
 
-USUAL_WAIT = 10.0
+VERIFIER_WAIT_S = 10.0
 """Seconds that leaders wait for a verifier by default."""
 
 
@@ -42,11 +42,11 @@ USUAL_WAIT = 10.0
 async def verifiers_in_turn(t: LiveTestee) -> None:
     """One verifier is lost before its first verdict, the others after a few. The contract names no model."""
     session = solo(t, model="", profile=t.own_model().profile, max_tokens=8)
-    hand, stream = await under_way(t, session, Brake(0))
+    hand, stream = await under_way(t, session, VerdictGate(0))
     for rounds in (2, 3, 8):
         verified = session.stream()[0][: hand.requests[-1].position - len(session.prompt)]
         await hand.peer.hang_up()
-        hand = await hands.verifier(t, session.model, twist=Brake(rounds))
+        hand = await hands.verifier(t, session.model, twist=VerdictGate(rounds))
         await asked(hand, 1, "L-4")
         assign = hand.assigns[0]
         hands.same_contract(assign, session)
@@ -59,7 +59,7 @@ async def verifiers_in_turn(t: LiveTestee) -> None:
 @live_case("leader/next-verifiers-fail", "A session survives verifiers that refuse ASSIGN or never answer", "L-4")
 async def next_verifiers_fail(t: LiveTestee) -> None:
     model = t.own_model()
-    first, stream = await under_way(t, solo(t, max_tokens=5), Brake(2))
+    first, stream = await under_way(t, solo(t, max_tokens=5), VerdictGate(2))
     full = await answering(t, NO_ROOM)
     await first.peer.hang_up()
     await full.until(lambda: bool(full.assigns), "L-4", "an available verifier gets no ASSIGN")
@@ -72,7 +72,7 @@ async def next_verifiers_fail(t: LiveTestee) -> None:
 
 @live_case(
     "leader/verifier-lost-again", "The wait after a second verifier loss times out, even as full verifiers join",
-    "L-4", bracket=True, waits=USUAL_WAIT,
+    "L-4", bracket=True, waits=VERIFIER_WAIT_S,
 )  # fmt: skip
 async def verifier_lost_again(t: LiveTestee) -> None:
     async def come() -> None:
@@ -80,25 +80,25 @@ async def verifier_lost_again(t: LiveTestee) -> None:
             await trio.sleep(1.5)
             await answering(t, NO_ROOM)
 
-    first, stream = await under_way(t, solo(t), Brake(1))
+    first, stream = await under_way(t, solo(t), VerdictGate(1))
     await first.peer.hang_up()
-    second = await hands.verifier(t, t.own_model(), twist=Brake(1))
+    second = await hands.verifier(t, t.own_model(), twist=VerdictGate(1))
     await asked(second, 2, "L-4")
     await second.peer.hang_up()
     t.nursery.start_soon(come)
-    await broken_off(stream, "L-4", ErrorCode.VERIFIER_LOST, within=30.0)
+    await expect_session_error(stream, "L-4", ErrorCode.VERIFIER_LOST, within=30.0)
 
 
 @live_case(
     "leader/verifier-found-in-time", "Finding a replacement verifier cancels the session's timeout",
-    "L-4", waits=USUAL_WAIT + 1,
+    "L-4", waits=VERIFIER_WAIT_S + 1,
 )  # fmt: skip
 async def verifier_found_in_time(t: LiveTestee) -> None:
-    steps = int(USUAL_WAIT) + 1
-    first, stream = await under_way(t, solo(t, max_tokens=steps + 3), Brake(1))
+    steps = int(VERIFIER_WAIT_S) + 1
+    first, stream = await under_way(t, solo(t, max_tokens=steps + 3), VerdictGate(1))
     await first.peer.hang_up()
-    await trio.sleep(MOMENT)
-    brake = Brake(1)
+    await trio.sleep(WATCH_S)
+    brake = VerdictGate(1)
     await hands.verifier(t, t.own_model(), twist=brake)
     for _ in range(steps):
         await stream.step()
@@ -113,11 +113,11 @@ async def verifier_found_in_time(t: LiveTestee) -> None:
 )
 async def one_verifier_at_a_time(t: LiveTestee) -> None:
     """A leader may move the session, but must then close the first verifier's channel."""
-    model, brake = t.own_model(), Brake(1)
+    model, brake = t.own_model(), VerdictGate(1)
     first, stream = await under_way(t, solo(t, max_tokens=6), brake)
     second = await hands.verifier(t, model, twist=brake)
     await hands.drafter(t, model.drafter(65_000))
-    await trio.sleep(MOMENT)
+    await trio.sleep(WATCH_S)
     moved = bool(second.requests)
     await first.peer.alive("H-2")
     if moved and engaged(first.peer):
@@ -130,10 +130,10 @@ def _successor_refused(name: str, title: str, answer: Callable[[Model], dict[str
     """The second verifier offers the first one's target, but its ASSIGNED differs. The contract names no target."""
 
     async def check(t: LiveTestee) -> None:
-        first, stream = await under_way(t, solo(t, model="", max_tokens=5), Brake(2))
+        first, stream = await under_way(t, solo(t, model="", max_tokens=5), VerdictGate(2))
         other = await answering(t, answer(t.own_model()))
         await first.peer.hang_up()
-        await turned_down(other, "L-5", ErrorCode.PROFILE_MISMATCH, *codes)
+        await expect_assigned_refused(other, "L-5", ErrorCode.PROFILE_MISMATCH, *codes)
         await hands.verifier(t, t.own_model())
         await stream.finish()
 
@@ -143,7 +143,7 @@ def _successor_refused(name: str, title: str, answer: Callable[[Model], dict[str
 _successor_refused(
     "other-profile",
     "A later ASSIGNED whose profile differs from OPENED in its last bit is refused",
-    lambda model: {"profile": last_bit(model.profile)},
+    lambda model: {"profile": flip_last_bit(model.profile)},
 )
 _successor_refused(
     "no-profile", "A later ASSIGNED that claims no profile is refused", lambda model: {"profile": NO_PROFILE}
@@ -171,7 +171,7 @@ async def _unclaimed(t: LiveTestee, model: Model, **options: Any) -> VerifierHan
 
 
 async def _orphaned_without_profile(t: LiveTestee) -> Stream:
-    first = await _unclaimed(t, t.own_model(), twist=Brake(2))
+    first = await _unclaimed(t, t.own_model(), twist=VerdictGate(2))
     stream = await open_stream(t, solo(t, model="", max_tokens=5))
     await stream.start()
     await asked(first, 3)
@@ -183,7 +183,7 @@ async def _orphaned_without_profile(t: LiveTestee) -> Stream:
 async def no_profile_same_name(t: LiveTestee) -> None:
     stream = await _orphaned_without_profile(t)
     other = await _unclaimed(t, replace(t.own_model(), s=8))
-    await trio.sleep(MOMENT)
+    await trio.sleep(WATCH_S)
     if other.requests:
         raise Failed("L-5", "a verifier of another model continues the stream", "nothing", other.requests[0])
     await asked(await _unclaimed(t, t.own_model()), 1, "L-5")
@@ -205,7 +205,7 @@ async def context_of_the_successor(t: LiveTestee) -> None:
     """A smaller context ends the stream earlier; a larger one lets it pass the first verifier's limit."""
     for before, after in ((40, 5), (4, 40)):
         session = make_session(t.rng, Model(t.site.vocabulary()), max_tokens=8)
-        first, stream = await under_way(t, session, Brake(2), max_context=session.position + before)
+        first, stream = await under_way(t, session, VerdictGate(2), max_context=session.position + before)
         session.max_context = session.position + after
         await first.peer.hang_up()
         await hands.verifier(t, session.model, max_context=session.max_context)

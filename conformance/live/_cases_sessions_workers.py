@@ -8,7 +8,7 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Any
 
-from conformance.live._scenes import last_bit, live_case
+from conformance.live._scenes import flip_last_bit, live_case
 from conformance.live.cases_drafter_refusals import attach_of
 from conformance.live.cases_verifier import require_short
 from conformance.live.cases_verifier_refusals import assign_of
@@ -37,7 +37,7 @@ async def _nearly_right(t: LiveTestee) -> None:
     peer, model = await t.connect(), await t.model()
     contracts: tuple[tuple[str, ErrorCode, dict[str, Any]], ...] = (
         ("S-3", ErrorCode.VOCABULARY_MISMATCH, {"vocabulary_size": model.v - 1, "prompt": (0,)}),
-        ("S-3", ErrorCode.VOCABULARY_MISMATCH, {"vocabulary_digest": last_bit(model.digest)}),
+        ("S-3", ErrorCode.VOCABULARY_MISMATCH, {"vocabulary_digest": flip_last_bit(model.digest)}),
         ("S-4", ErrorCode.METHOD_UNSUPPORTED, {"method": 0x100}),
     )
     for clause, code, changes in contracts:
@@ -112,10 +112,10 @@ async def contract_with_profile(t: LiveTestee) -> None:
 )  # fmt: skip
 async def assign_nearly_the_profile(t: LiveTestee) -> None:
     peer, own = await t.connect(), (await t.model()).profile
-    for profile in dict.fromkeys((last_bit(own), NO_PROFILE)):
+    for profile in dict.fromkeys((flip_last_bit(own), NO_PROFILE)):
         if profile != own:
             await _refusal(t, peer, await t.session(profile=profile), "S-6", ErrorCode.PROFILE_MISMATCH)
-    await _refusal(t, peer, await t.session(profile=last_bit(own), model=""), "S-6", ErrorCode.PROFILE_MISMATCH)
+    await _refusal(t, peer, await t.session(profile=flip_last_bit(own), model=""), "S-6", ErrorCode.PROFILE_MISMATCH)
 
 
 @live_case("verifier/profile-and-text", "In offers and ASSIGNED, a profile is the digest of a four-line text", "S-16")

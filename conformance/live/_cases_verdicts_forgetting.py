@@ -10,7 +10,7 @@ import trio
 
 from conformance.case import ALONE
 from conformance.live._cases_verdicts_verifier import verifier_case
-from conformance.live._scenes import last_bit
+from conformance.live._scenes import flip_last_bit
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.live.story import with_room
@@ -20,12 +20,12 @@ from conformance.verdict import Failed, Skipped
 from dsdproto.registry import ErrorCode
 from dsdproto.wire.messages import Error
 
-ENOUGH = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="L-8", text="stopped by the suite")
+LEADER_ERROR = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="L-8", text="stopped by the suite")
 LINKS, SESSIONS = 5, 54
 """Number of links, and of consecutive sessions on each. A link may have a burst of 64 refusals (clause C-11)."""
-ALIKE = 200
+SHARED_PREFIX_TOKENS = 200
 """Length in tokens of the prefix that prompts share: long enough to be worth caching."""
-KEPT = 10.0
+PREFIX_RETENTION_S = 10.0
 """Seconds for which a prefix may outlive its link (clause V-12)."""
 
 
@@ -59,7 +59,7 @@ async def _finished(work: Assignment) -> None:
 
 
 async def _failed(work: Assignment) -> None:
-    await work.peer.send(ENOUGH, work.channel)
+    await work.peer.send(LEADER_ERROR, work.channel)
 
 
 async def _refused(work: Assignment) -> None:
@@ -78,9 +78,9 @@ _room("refusal", "Hundreds of sessions end with the verifier's ERROR: each frees
 async def _alike(t: LiveTestee, count: int) -> list[Session]:
     """Return sessions whose prompts share a prefix that no other case uses."""
     model = await t.model()
-    if await t.max_context() < 2 * ALIKE:
-        raise Skipped(f"max_context is below {2 * ALIKE}")
-    beginning = tuple(t.rng.randrange(model.v) for _ in range(ALIKE))
+    if await t.max_context() < 2 * SHARED_PREFIX_TOKENS:
+        raise Skipped(f"max_context is below {2 * SHARED_PREFIX_TOKENS}")
+    beginning = tuple(t.rng.randrange(model.v) for _ in range(SHARED_PREFIX_TOKENS))
     return [await t.session(prompt=(*beginning, *model.prompt(t.rng))) for _ in range(count)]
 
 
@@ -101,7 +101,7 @@ async def _unknown(peer: Peer, session: Session, domain: bytes | None, clause: s
 async def domains_apart(t: LiveTestee) -> None:
     peer, ours = await t.connect(), t.rng.randbytes(32)
     for running in (True, False):
-        for session, domain in zip(await _alike(t, 4), (ours, last_bit(ours), None, None)):
+        for session, domain in zip(await _alike(t, 4), (ours, flip_last_bit(ours), None, None)):
             what = f"a {'running' if running else 'released'} session outside the domain"
             work = await _unknown(peer, session, domain, "V-20", what)
             if not running:
@@ -120,7 +120,7 @@ async def forgotten(t: LiveTestee) -> None:
 
 @verifier_case(
     "forgotten-with-the-link", "After a link is lost, a prefix is cached only for its contract and at most 10 s",
-    "V-12", "V-20", waits=KEPT + 3,
+    "V-12", "V-20", waits=PREFIX_RETENTION_S + 3,
 )  # fmt: skip
 async def forgotten_with_the_link(t: LiveTestee) -> None:
     lost, peer = await t.connect(), await t.connect()
@@ -132,8 +132,10 @@ async def forgotten_with_the_link(t: LiveTestee) -> None:
     await _unknown(peer, other, None, "V-12", "the prefix of another contract, whose link was lost")
     if (await _read(peer, soon))[1]:
         await peer.leave()
-        await trio.sleep(KEPT + t.trial.seconds(3.0))
-        await _unknown(await t.connect(), late, None, "V-12", f"a prefix whose link was lost over {KEPT:g} s ago")
+        await trio.sleep(PREFIX_RETENTION_S + t.trial.seconds(3.0))
+        await _unknown(
+            await t.connect(), late, None, "V-12", f"a prefix whose link was lost over {PREFIX_RETENTION_S:g} s ago"
+        )
 
 
 @verifier_case(

@@ -11,7 +11,7 @@ import trio
 
 from conformance.live import hands
 from conformance.live._cases_verdicts_verifier import ROUNDS, stopping
-from conformance.live._scenes import last_bit, live_case
+from conformance.live._scenes import flip_last_bit, live_case
 from conformance.live.cases_leader import pace, solo, whole
 from conformance.live.hands import DrafterHand, DraftSession, VerifierHand
 from conformance.live.sessions import Session, make_session
@@ -24,7 +24,7 @@ from dsdproto.wire.codec import encode_payload
 from dsdproto.wire.messages import Error, Progress, Release, Verdict, Verify
 
 INVALID, UNEXPECTED = ErrorCode.VERDICT_INVALID, ErrorCode.MESSAGE_UNEXPECTED
-ASTRAY = Error(code=int(ErrorCode.PREFIX_UNKNOWN), clause="V-4", text="simulated by the suite")
+PREFIX_UNKNOWN_ERROR = Error(code=int(ErrorCode.PREFIX_UNKNOWN), clause="V-4", text="simulated by the suite")
 
 Lie = Callable[[Verdict, Session, Verify], Any]
 """Maps (correct verdict, session, request) to the message to send instead, or to None or False to stay honest."""
@@ -135,7 +135,7 @@ def _astray(name: str, title: str, *others: dict[str, Any], since: str = "") -> 
             await trio.sleep(0.02)
             if request.round < 3 or len(hand.assigns) > 1:
                 return right
-            return await hand.peer.send(ASTRAY, channel)
+            return await hand.peer.send(PREFIX_UNKNOWN_ERROR, channel)
 
         await in_turn(t, solo(t), [{"twist": twist}, *others])
 
@@ -299,7 +299,7 @@ _lie("verdict-first-token", "A first verdict whose token does not match its dige
 _lie("verdict-of-a-later-verifier", "The verdicts of a later verifier are checked too", ("V-6",),
      _another_token, INVALID, later=True)
 _lie("verdict-digest-last-bit", "A verdict whose digest is off by one bit is refused", ("V-6", "S-PFX-3", "S-PFX-4"),
-     lambda v, s, r: replace(v, digest=last_bit(v.digest)), INVALID)
+     lambda v, s, r: replace(v, digest=flip_last_bit(v.digest)), INVALID)
 _lie("verdict-node-behind-the-last", "A verdict that accepts one node more than there are is refused", ("V-6",),
      _node_behind_the_last, INVALID)
 _lie("verdict-first-round-zero", "A first verdict on round 0 is refused", ("V-2",),

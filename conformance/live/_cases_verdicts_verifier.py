@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from conformance.case import ALONE, CheckFunction, Rung, case
-from conformance.live._scenes import last_bit
+from conformance.live._scenes import flip_last_bit
 from conformance.live.cases_verifier import decode, require_short
 from conformance.live.cases_verifier_refusals import assign_of, with_bystander
 from conformance.live.peer import Peer
@@ -22,7 +22,7 @@ from dsdproto.wire.messages import Assigned, Verdict
 UNEXPECTED, UNKNOWN, PROPOSAL = ErrorCode.MESSAGE_UNEXPECTED, ErrorCode.PREFIX_UNKNOWN, ErrorCode.PROPOSAL_INVALID
 ROUNDS = 260
 """More rounds than fit in one byte."""
-CROWD = 40
+CONCURRENT_SESSIONS = 40
 """Number of sessions that send VERIFY at once: more than usually share a forward pass."""
 
 
@@ -103,7 +103,7 @@ async def one_prompt_twice(t: LiveTestee) -> None:
 async def batch_beyond_a_forward(t: LiveTestee) -> None:
     peer = await t.connect()
     works = [await assign(peer, await t.session())]
-    while len(works) < CROWD:
+    while len(works) < CONCURRENT_SESSIONS:
         session = await t.session()
         channel = await peer.open(assign_of(session))
         answer = (await peer.anything(channel, "V-9", "ASSIGNED or OVERLOADED")).message
@@ -176,7 +176,7 @@ def _too_wide(work: Assignment) -> object:
 _refused("verify-first-round-two", "A first VERIFY of round 2 is refused", ("V-2",),
          lambda w: replace(w.request(), round=2), ErrorCode.MESSAGE_INVALID, rounds=0)  # fmt: skip
 _refused("verify-first-base", "A first VERIFY whose base is off by one bit is refused", ("V-4", "S-PFX-3", "S-PFX-4"),
-         lambda w: replace(w.request(), base=last_bit(w.session.short)), UNKNOWN, rounds=0)  # fmt: skip
+         lambda w: replace(w.request(), base=flip_last_bit(w.session.short)), UNKNOWN, rounds=0)  # fmt: skip
 _refused("verify-position-ahead", "The right digest at a later position is refused", ("V-4", "S-PFX-3"),
          lambda w: replace(w.request(), position=w.session.position + 1), UNKNOWN)  # fmt: skip
 _refused("verify-position-of-stream", "A position that does not count the prompt is refused", ("V-4", "S-PFX-2"),

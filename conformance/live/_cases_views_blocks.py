@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from conformance.live._by_hand import (
-    A_WHILE,
+    QUIET_S,
     Log,
-    Rounds,
+    SteppedVerifier,
     asked,
     delivered,
     founded,
@@ -29,7 +29,7 @@ async def _no_further(stream: Stream, tokens: int, clause: str) -> None:
     """Check that the client gets ``tokens`` tokens in total, and nothing more for now."""
     await delivered(stream, tokens)
     stream.peer.trial.expect(clause, "the client is sent uncommitted tokens", tokens, len(stream.session.committed))
-    await stream.peer.silent(stream.channel, clause, A_WHILE, but=(Wait,))
+    await stream.peer.silent(stream.channel, clause, QUIET_S, but=(Wait,))
 
 
 @group_case(
@@ -38,7 +38,7 @@ async def _no_further(stream: Stream, tokens: int, clause: str) -> None:
 )  # fmt: skip
 async def block_by_block(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds = await Rounds.connect(t)
+    rounds = await SteppedVerifier.connect(t)
     stream, one, other = await founded(t, quorum_session(t))
     blocks = []
     for count in (1, 2, 3):
@@ -61,7 +61,7 @@ async def block_by_block(t: LiveTestee) -> None:
 )  # fmt: skip
 async def last_block(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds = await Rounds.connect(t)
+    rounds = await SteppedVerifier.connect(t)
     stream, one, other = await founded(t, quorum_session(t, max_tokens=2))
     rounds.allow(1)
     first = await one.proposed(1, "Q-36")
@@ -83,7 +83,7 @@ async def last_block(t: LiveTestee) -> None:
 )  # fmt: skip
 async def voter_returns(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds, session = await Rounds.connect(t), quorum_session(t)
+    rounds, session = await SteppedVerifier.connect(t), quorum_session(t)
     stream, one, other = await founded(t, session)
     prompt, tokens = len(session.prompt), session.ahead(4)
     for count in (1, 2, 3):
@@ -117,7 +117,7 @@ async def voter_returns(t: LiveTestee) -> None:
 )  # fmt: skip
 async def enlists_between_rounds(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds = await Rounds.connect(t)
+    rounds = await SteppedVerifier.connect(t)
     stream, one, late = await founding(t, quorum_session(t))
     await one.report()
     await stream.start()
@@ -139,7 +139,7 @@ async def enlists_between_rounds(t: LiveTestee) -> None:
 )  # fmt: skip
 async def close_behind_blocks(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds = await Rounds.connect(t)
+    rounds = await SteppedVerifier.connect(t)
     stream, one, _ = await founded(t, quorum_session(t))
     rounds.allow(2)
     await rounds.asked(3, "Q-36")
@@ -151,7 +151,7 @@ async def close_behind_blocks(t: LiveTestee) -> None:
     if last.tokens and last.height == before + 1:  # one PREPARE may complete several blocks
         raise Failed("Q-38", "the block that answers CLOSE has tokens", "none", last.tokens)
     rounds.allow(3)  # this verdict comes too late
-    await stream.peer.silent(stream.channel, "Q-37", A_WHILE, but=(Wait,))
+    await stream.peer.silent(stream.channel, "Q-37", QUIET_S, but=(Wait,))
     await one.vote(last)
     end = await stream.finish()
     got = (end.finish, len(stream.session.committed))
@@ -164,7 +164,7 @@ async def close_behind_blocks(t: LiveTestee) -> None:
 )  # fmt: skip
 async def close_behind_the_end(t: LiveTestee) -> None:
     await voters_only_here(t)
-    (await Rounds.connect(t)).allow(1)
+    (await SteppedVerifier.connect(t)).allow(1)
     stream, one, _ = await founded(t, quorum_session(t, max_tokens=1))
     last = await one.proposed(1, "Q-36")
     await stream.peer.send(Close(), stream.channel)

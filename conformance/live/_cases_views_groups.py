@@ -9,7 +9,7 @@ from conformance.live._by_hand import (
     ANOTHER_PROFILE,
     BOTH,
     AnyGroup,
-    Rounds,
+    SteppedVerifier,
     asked,
     delivered,
     error_of,
@@ -82,7 +82,7 @@ async def lost_last(t: LiveTestee) -> None:
     await part(await t.connect(LEADER, identity=retired))
     here = await t.connect(*BOTH, identity=(await _gone(t, *BOTH)).identity)
     await here.alive("H-2")
-    rounds, session = await Rounds.connect(t), quorum_session(t)
+    rounds, session = await SteppedVerifier.connect(t), quorum_session(t)
     stream = await open_stream(t, session, max_drafters=0)
     one = await asked(here, session, "Q-4")
     right = [peer.identity.node_id for peer in (here, wanted)]
@@ -101,7 +101,7 @@ async def lost_last(t: LiveTestee) -> None:
 async def member_before_lost(t: LiveTestee) -> None:
     await voters_only_here(t)
     await _gone(t, *BOTH)
-    await Rounds.connect(t)
+    await SteppedVerifier.connect(t)
     here = {(await member(t, t.own_model())).peer.identity.node_id for _ in range(2)}
     opened = await (await open_stream(t, quorum_session(t))).start()
     if not here <= set(members_of(opened.group or b"")):
@@ -126,7 +126,7 @@ async def majority_away(t: LiveTestee) -> None:
 @group_case(LEADER, "quorum-own-voter", "The voter on the leader's own node behaves like any other", "Q-3", "Q-14")
 async def own_voter(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds, session = await Rounds.connect(t), quorum_session(t, max_tokens=2)
+    rounds, session = await SteppedVerifier.connect(t), quorum_session(t, max_tokens=2)
     peers = [await t.connect(*BOTH) for _ in range(2)]
     stream, one, other = await founded(t, session, *peers)
     rounds.allow(1)
@@ -153,7 +153,7 @@ async def enlist_target(t: LiveTestee) -> None:
     await voters_only_here(t)
     model, peers = t.own_model(), [await t.connect(Role.VOTER) for _ in range(2)]
     for claimed, wanted in ((None, (model.profile, model.profile_text)), (NO_PROFILE, (NO_PROFILE, ""))):
-        rounds = await Rounds.connect(t, profile=claimed)
+        rounds = await SteppedVerifier.connect(t, profile=claimed)
         stream, one, _ = await founded(t, quorum_session(t, model=""), *peers)
         assert stream.opened is not None
         for name, said in (("ENLIST", one.enlist), ("OPENED", stream.opened)):
@@ -168,7 +168,7 @@ async def enlist_target(t: LiveTestee) -> None:
 )  # fmt: skip
 async def enlist_allowances(t: LiveTestee) -> None:
     await voters_only_here(t)
-    await Rounds.connect(t)
+    await SteppedVerifier.connect(t)
     peers = [await t.connect(Role.VOTER) for _ in range(2)]
     for allowed in ((1, await followers(t, 1)), (65535, await followers(t, 8))):
         _, one, _ = await founded(t, quorum_session(t), *peers, max_drafters=allowed[0], followers=allowed[1])
@@ -219,7 +219,7 @@ async def voter_refuses(t: LiveTestee) -> None:
 )  # fmt: skip
 async def voter_given_up(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds = await Rounds.connect(t)
+    rounds = await SteppedVerifier.connect(t)
     stream, one, silent = await founding(t, quorum_session(t, max_tokens=1))
     await one.report()
     await stream.start()
@@ -236,7 +236,7 @@ async def voter_given_up(t: LiveTestee) -> None:
 )  # fmt: skip
 async def resigns(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds = await Rounds.connect(t)
+    rounds = await SteppedVerifier.connect(t)
     drafter = await hands.drafter(t, t.own_model().drafter(), hands.silent)
     stream, one, other = await founded(t, quorum_session(t), max_drafters=1)
     await one.say(error_of(ErrorCode.VIEW_STALE))
@@ -253,7 +253,7 @@ async def resigns(t: LiveTestee) -> None:
 )  # fmt: skip
 async def stale_at_once(t: LiveTestee) -> None:
     await voters_only_here(t)
-    await Rounds.connect(t)
+    await SteppedVerifier.connect(t)
     stream, one, other = await founding(t, quorum_session(t))
     await one.say(error_of(ErrorCode.VIEW_STALE))
     await other.dismissed(DismissReason.SESSION_ENDED, "Q-43")

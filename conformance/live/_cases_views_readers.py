@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from conformance.case import CheckFunction, Rung, case
-from conformance.live._by_hand import A_WHILE, ANOTHER_PROFILE, error_of, together
-from conformance.live._scenes import last_bit
+from conformance.live._by_hand import ANOTHER_PROFILE, QUIET_S, error_of, together
+from conformance.live._scenes import flip_last_bit
 from conformance.live.cases_client import content
 from conformance.live.cases_client_quorum import circle
 from conformance.live.cases_voter import founded, with_log
@@ -71,7 +71,7 @@ async def any_digest(t: LiveTestee) -> None:
 
     async def refused(tokens: tuple[int, ...]) -> None:
         right = group.session.digest_of(tokens)
-        for digest in (bytes(32), last_bit(right)):
+        for digest in (bytes(32), flip_last_bit(right)):
             reader = await resume_at(client, group, tokens, digest)
             await client.refused(reader.channel, "Q-52", ErrorCode.PREFIX_UNKNOWN)
 
@@ -98,7 +98,7 @@ async def far_ahead(t: LiveTestee) -> None:
     readers = [await resume_at(client, group, tokens) for tokens in (other, (*other, 5, 6, 7))]
     await client.alive("H-2")
     await leading.commit(2)
-    await client.silent(readers[0].channel, "Q-51", A_WHILE)
+    await client.silent(readers[0].channel, "Q-51", QUIET_S)
     later = await _succeeded(leading)
     await later.prepare(kept, (*other[len(kept) :], 5, 6, 7))
     await client.alive("H-2")
@@ -117,7 +117,7 @@ async def end_alone(t: LiveTestee) -> None:
     await leading.commit(1)
     reader = await resume(t, group, log)
     await reader.started(0)
-    await reader.peer.silent(reader.channel, "Q-51", A_WHILE)
+    await reader.peer.silent(reader.channel, "Q-51", QUIET_S)
     await leading.commit(2)
     await reader.ends(CLOSED)
 

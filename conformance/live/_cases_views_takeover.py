@@ -10,14 +10,14 @@ import trio
 
 from conformance.live import hands
 from conformance.live._by_hand import (
-    A_WHILE,
     ANOTHER_PROFILE,
     BOTH,
-    KEPT_WAITING,
+    QUIET_S,
+    VOTER_TIMEOUT_S,
     AnyGroup,
-    Asked,
     Log,
-    Rounds,
+    SteppedVerifier,
+    SteppedVoter,
     asked,
     error_of,
     followers,
@@ -40,17 +40,17 @@ from dsdproto.wire.messages import MAX_PROMPT, Commit, Dismiss, Enlist, Enlisted
 
 VOTER = Role.VOTER
 RESIGNED, CLOSED = DismissReason.RESIGNED, int(Finish.CLOSED)
-KNOWN = (5, 6)
+COMMITTED_TOKENS = (5, 6)
 """The first block, which is committed. Like the others here, it differs from the target's tokens. That exposes a leader
 that recomputes tokens instead of adopting them."""
-FIRST = Log(0, 1, KNOWN, committed=2)
-LONGER = Log(0, 2, (*KNOWN, 7, 8), committed=2)
-LEAST_PAYLOAD = 1 << 16
+FIRST = Log(0, 1, COMMITTED_TOKENS, committed=2)
+LONGER = Log(0, 2, (*COMMITTED_TOKENS, 7, 8), committed=2)
+SMALLEST_MAX_PAYLOAD = 1 << 16
 TAKEOVER_ATTEMPTS = 3
 
 
 @dataclass
-class Estate:
+class TakeoverSetup:
     """A session whose leader is about to resign. The node under test is member 1, and ``peers`` are the others."""
 
     t: LiveTestee
@@ -58,7 +58,7 @@ class Estate:
     peers: list[Peer]
     leading: Leading
 
-    async def pass_on(self) -> list[Asked]:
+    async def pass_on(self) -> list[SteppedVoter]:
         """Resign, and wait until the node under test has sent ENLIST for its view to all other members."""
         await self.leading.dismiss(RESIGNED)
         session = self.group.session
@@ -67,12 +67,14 @@ class Estate:
 
     async def reader(self) -> Reading:
         """Return a resumed client that has read the first block."""
-        reader = await resume(self.t, self.group, self.group.session.prompt + KNOWN)
+        reader = await resume(self.t, self.group, self.group.session.prompt + COMMITTED_TOKENS)
         await reader.started()
         return reader
 
 
-async def estate(t: LiveTestee, own: Log = LONGER, *, promised: int = 0, size: int = 3, **contract: Any) -> Estate:
+async def prepare_takeover(
+    t: LiveTestee, own: Log = LONGER, *, promised: int = 0, size: int = 3, **contract: Any
+) -> TakeoverSetup:
     """Give the node's voter the log ``own`` and a promise for view ``promised``. ``allowed`` adds fields to ENLIST."""
     await voters_only_here(t)
     allowed = contract.pop("allowed", {})
@@ -84,7 +86,7 @@ async def estate(t: LiveTestee, own: Log = LONGER, *, promised: int = 0, size: i
     for peer in peers:
         await peer.alive("H-2")
     leading = await group.lead(peer=peers[0], **allowed)
-    await leading.prepare(group.session.prompt, KNOWN)
+    await leading.prepare(group.session.prompt, COMMITTED_TOKENS)
     await leading.commit()
     for view in (0, promised) if promised else (0,):
         if view:
@@ -93,8 +95,10 @@ async def estate(t: LiveTestee, own: Log = LONGER, *, promised: int = 0, size: i
             leading = await group.lead(view, peer=peers[view % 3 // 2], **allowed)
         if view == own.view and own.height > 1:
             leading.height = own.height - 1
-            await leading.prepare(group.session.prompt + KNOWN, own.tokens[len(KNOWN) :], own.finish)
-    return Estate(t, group, peers, leading)
+            await leading.prepare(
+                group.session.prompt + COMMITTED_TOKENS, own.tokens[len(COMMITTED_TOKENS) :], own.finish
+            )
+    return TakeoverSetup(t, group, peers, leading)
 
 
 # ---------------------------------------------------------------- the best log
@@ -105,8 +109,8 @@ def _adopts(name: str, title: str, own: Log, other: Log, promised: int = 0) -> N
 
     @group_case(VOTER, f"takeover-{name}", title, "Q-31", "Q-32", "Q-33", "Q-34", "Q-2", "Q-30", "Q-1")
     async def check(t: LiveTestee) -> None:
-        at = await estate(t, own, promised=promised)
-        session, rounds, reader = at.group.session, await Rounds.connect(t), await at.reader()
+        at = await prepare_takeover(t, own, promised=promised)
+        session, rounds, reader = at.group.session, await SteppedVerifier.connect(t), await at.reader()
         voter = next(each for each in await at.pass_on() if each.peer is not at.leading.peer)
         await voter.report(other)
         log, height, base = session.prompt + best.tokens, best.height, len(session.prompt) + other.committed
@@ -115,7 +119,7 @@ def _adopts(name: str, title: str, own: Log, other: Log, promised: int = 0) -> N
             block = await voter.hears(Prepare, "Q-32")
             got = (block.height, block.position, block.tokens, block.finish)
             t.trial.expect("Q-32", said, (height + 1, base, log[base:], best.finish), got)
-            await reader.peer.silent(reader.channel, "Q-34", A_WHILE)
+            await reader.peer.silent(reader.channel, "Q-34", QUIET_S)
             await voter.vote(block)
             await reader.read_to(log)
 
@@ -132,22 +136,22 @@ def _adopts(name: str, title: str, own: Log, other: Log, promised: int = 0) -> N
 
 _adopts(
     "own-later-view", "The leader's own log wins if its view is later, even against a longer and higher one",
-    Log(2, 2, (*KNOWN, 7)), Log(0, 5, (*KNOWN, 8, 9, 10, 11), committed=2), promised=2,
+    Log(2, 2, (*COMMITTED_TOKENS, 7)), Log(0, 5, (*COMMITTED_TOKENS, 8, 9, 10, 11), committed=2), promised=2,
 )  # fmt: skip
 _adopts(
     "other-later-view", "A long log of a later view replaces the leader's own longer, finished log",
-    Log(0, 4, (*KNOWN, *[7] * 1200), CLOSED), Log(3, 2, (*KNOWN, *[8] * 1100)), promised=3,
+    Log(0, 4, (*COMMITTED_TOKENS, *[7] * 1200), CLOSED), Log(3, 2, (*COMMITTED_TOKENS, *[8] * 1100)), promised=3,
 )  # fmt: skip
 _adopts("same-log", "A block that a majority reports is still voted on again", LONGER, LONGER)
 _adopts("finish-alone", "An end without tokens is proposed again", FIRST, replace(FIRST, height=2, finish=CLOSED))
 _adopts("nothing-new", "With nothing to adopt, a lagging voter waits for the first new block", FIRST, Log())
 
 
-def _resigns(name: str, title: str, clause: str, answer: Callable[[Asked], Enlisted | Error]) -> None:
+def _resigns(name: str, title: str, clause: str, answer: Callable[[SteppedVoter], Enlisted | Error]) -> None:
     @group_case(VOTER, f"takeover-{name}", title, *dict.fromkeys((clause, "Q-43")))
     async def check(t: LiveTestee) -> None:
-        at = await estate(t)
-        await Rounds.connect(t)
+        at = await prepare_takeover(t)
+        await SteppedVerifier.connect(t)
         honest, other = await at.pass_on()
         said = answer(other)
         await other.say(said)
@@ -158,7 +162,7 @@ def _resigns(name: str, title: str, clause: str, answer: Callable[[Asked], Enlis
         await honest.dismissed(RESIGNED, clause)
 
 
-_BEST = Log(0, 3, (*KNOWN, 7, 8, 9), committed=2)
+_BEST = Log(0, 3, (*COMMITTED_TOKENS, 7, 8, 9), committed=2)
 _resigns(
     "false-digest", "The best ENLISTED has a digest that does not match its tokens: the leader resigns", "Q-31",
     lambda voter: voter.report_of(_BEST, digest=bytes(32)),
@@ -180,8 +184,8 @@ _resigns(
 def _goes_on(name: str, title: str, *, late: bool) -> None:
     @group_case(VOTER, f"takeover-{name}", title, "Q-31")
     async def check(t: LiveTestee) -> None:
-        at = await estate(t)
-        await Rounds.connect(t)
+        at = await prepare_takeover(t)
+        await SteppedVerifier.connect(t)
         reader = await at.reader()
         honest, other = await at.pass_on()
         if not late:
@@ -206,14 +210,14 @@ _goes_on("late-report", "A late ENLISTED that claims more committed than was ado
 
 @group_case(VOTER, "takeover-old-vote", "A VOTE from the previous view commits nothing", "Q-34")
 async def old_vote(t: LiveTestee) -> None:
-    at = await estate(t)
-    await Rounds.connect(t)
+    at = await prepare_takeover(t)
+    await SteppedVerifier.connect(t)
     reader = await at.reader()
     _, voter = await at.pass_on()
     await voter.report(LONGER)
     block = await voter.hears(Prepare, "Q-32")
     await voter.say(Vote(view=0, height=block.height, digest=block.digest))
-    await reader.peer.silent(reader.channel, "Q-34", A_WHILE)
+    await reader.peer.silent(reader.channel, "Q-34", QUIET_S)
 
 
 @group_case(
@@ -221,12 +225,12 @@ async def old_vote(t: LiveTestee) -> None:
     "Q-30", "Q-34",
 )  # fmt: skip
 async def of_five(t: LiveTestee) -> None:
-    at = await estate(t, size=5)
-    await Rounds.connect(t)
+    at = await prepare_takeover(t, size=5)
+    await SteppedVerifier.connect(t)
     reader = await at.reader()
     spare, one, other, _ = await at.pass_on()
     await one.report(LONGER)
-    await one.peer.silent(one.channel, "Q-30", A_WHILE)
+    await one.peer.silent(one.channel, "Q-30", QUIET_S)
     await other.report(LONGER)
     block = await other.hears(Prepare, "Q-30")
     await spare.report(LONGER)
@@ -235,7 +239,7 @@ async def of_five(t: LiveTestee) -> None:
     one = await asked(await t.connect(*BOTH, identity=one.peer.identity), at.group.session, "Q-44")
     await one.report(replace(LONGER, view=block.view, height=block.height))
     await one.vote(await one.hears(Prepare, "Q-33"))
-    await reader.peer.silent(reader.channel, "Q-34", A_WHILE)
+    await reader.peer.silent(reader.channel, "Q-34", QUIET_S)
     await part(one.peer)
     await other.vote(block)
     await other.told(block.height, "Q-34")
@@ -246,8 +250,8 @@ async def of_five(t: LiveTestee) -> None:
     "Q-30", "Q-43",
 )  # fmt: skip
 async def unsupported(t: LiveTestee) -> None:
-    at = await estate(t, size=5)
-    await Rounds.connect(t)
+    at = await prepare_takeover(t, size=5)
+    await SteppedVerifier.connect(t)
     _, one, *others = await at.pass_on()
     await one.report(LONGER)
     channel = await at.leading.peer.open(at.group.enlist_of(0))
@@ -260,8 +264,8 @@ async def unsupported(t: LiveTestee) -> None:
 @group_case(VOTER, "takeover-after-resigning", "A leader that resigned discards the session", "Q-43")
 async def after_resigning(t: LiveTestee) -> None:
     """A node that took over once does so again, unless its leader role still holds the session."""
-    at = await estate(t)
-    await Rounds.connect(t)
+    at = await prepare_takeover(t)
+    await SteppedVerifier.connect(t)
     old, voter = await at.pass_on()
     await voter.say(error_of(ErrorCode.VIEW_STALE))
     await old.dismissed(RESIGNED, "Q-43")
@@ -276,9 +280,9 @@ async def after_resigning(t: LiveTestee) -> None:
     since="draft-2",
 )  # fmt: skip
 async def workers_wait(t: LiveTestee) -> None:
-    at = await estate(t, allowed={"max_drafters": 2})
+    at = await prepare_takeover(t, allowed={"max_drafters": 2})
     model = t.own_model()
-    rounds = await Rounds.connect(t)
+    rounds = await SteppedVerifier.connect(t)
     drafters = [await t.connect(Role.DRAFTER, models=(model.drafter().offer(),))]
     await at.pass_on()
     drafters.append(await t.connect(Role.DRAFTER, models=(model.drafter().offer(),)))
@@ -313,8 +317,8 @@ async def _finished(t: LiveTestee, pieces: tuple[int, ...], **contract: Any) -> 
     VOTER, "takeover-long-prompt", "A member whose max_payload is too small for ENLIST is left out", "Q-33", "F-2",
 )  # fmt: skip
 async def long_prompt(t: LiveTestee) -> None:
-    group, leading = await _finished(t, (1,), prompt=(5,) * (LEAST_PAYLOAD // 3))
-    small = await t.connect(VOTER, identity=group.last, max_payload=LEAST_PAYLOAD)
+    group, leading = await _finished(t, (1,), prompt=(5,) * (SMALLEST_MAX_PAYLOAD // 3))
+    small = await t.connect(VOTER, identity=group.last, max_payload=SMALLEST_MAX_PAYLOAD)
     await small.alive("H-2")
     await leading.dismiss(RESIGNED)
     voter = await asked(leading.peer, group.session, "Q-41", within=TURN)
@@ -325,7 +329,7 @@ async def long_prompt(t: LiveTestee) -> None:
     t.trial.expect("Q-33", "a channel is opened although ENLIST exceeds the peer's max_payload", False, small.unread)
 
 
-async def _enlisted_in_time(t: LiveTestee, peer: Peer, session: Session) -> Asked:
+async def _enlisted_in_time(t: LiveTestee, peer: Peer, session: Session) -> SteppedVoter:
     """Answer ENLIST until a takeover outlasts the leader's own timers, and return that voter.
 
     A leader may start its timers before it reads a long log. On a busy machine they then expire right after ENLIST,
@@ -338,7 +342,7 @@ async def _enlisted_in_time(t: LiveTestee, peer: Peer, session: Session) -> Aske
         arrival = await peer.anything(voter.channel, "Q-33", "ERROR")
         answer = arrival.message
         gave_up = isinstance(answer, Dismiss) or (isinstance(answer, Error) and answer.code == ErrorCode.COMPUTE_FAILED)
-        if not (gave_up and voter.waited < KEPT_WAITING < t.trial.elapsed - began):
+        if not (gave_up and voter.waited < VOTER_TIMEOUT_S < t.trial.elapsed - began):
             peer.put_back(arrival)
             return voter
     raise Inconclusive(f"the leader's timers expired while it read its log, in {TAKEOVER_ATTEMPTS} takeovers")
@@ -362,9 +366,9 @@ async def long_log(t: LiveTestee) -> None:
 @group_case(VOTER, "takeover-same-model", "A later view keeps the model, and announces its own profile", "Q-45")
 async def same_model(t: LiveTestee) -> None:
     """The contract names no model, and a verifier of another model claims the previous view's profile."""
-    at, model = await estate(t, model=""), t.own_model()
+    at, model = await prepare_takeover(t, model=""), t.own_model()
     await hands.verifier(t, replace(model, s=model.s + 1), profile=model.profile)
-    await Rounds.connect(t, profile=ANOTHER_PROFILE)
+    await SteppedVerifier.connect(t, profile=ANOTHER_PROFILE)
     _, voter = await at.pass_on()
     wanted, enlist = (model.name, ANOTHER_PROFILE, ""), voter.enlist
     t.trial.expect("Q-45", "ENLIST names the wrong target", wanted, (enlist.model, enlist.profile, enlist.profile_text))
@@ -379,14 +383,16 @@ async def same_model(t: LiveTestee) -> None:
     VOTER, "takeover-keeps-profile", "A later view prefers the previous view's profile, and then keeps to it", "Q-45",
 )  # fmt: skip
 async def keeps_profile(t: LiveTestee) -> None:
-    at, model = await estate(t), t.own_model()
-    before, same, after = [await Rounds.connect(t, profile=each) for each in (ANOTHER_PROFILE, None, ANOTHER_PROFILE)]
+    at, model = await prepare_takeover(t), t.own_model()
+    before, same, after = [
+        await SteppedVerifier.connect(t, profile=each) for each in (ANOTHER_PROFILE, None, ANOTHER_PROFILE)
+    ]
     _, voter = await at.pass_on()
     t.trial.expect("Q-45", "the previous view's profile is not preferred", model.profile, voter.enlist.profile)
     await part(same.hand.peer)
     await voter.report(LONGER)
     await voter.peer.anything(voter.channel, "Q-32", "PREPARE or DISMISS")
-    await trio.sleep(A_WHILE)
+    await trio.sleep(QUIET_S)
     for other in (before.hand, after.hand):
         await other.peer.alive("H-2")
         t.trial.expect("Q-45", "a verifier whose profile differs from ENLIST's gets VERIFY", [], other.requests)
@@ -398,8 +404,8 @@ async def keeps_profile(t: LiveTestee) -> None:
 )  # fmt: skip
 async def carries_on(t: LiveTestee) -> None:
     most = await followers(t, 8)
-    at = await estate(t, allowed={"max_drafters": 65535, "followers": most})
-    await Rounds.connect(t)
+    at = await prepare_takeover(t, allowed={"max_drafters": 65535, "followers": most})
+    await SteppedVerifier.connect(t)
     enlist = (await at.pass_on())[0].enlist
     got = (enlist.max_drafters, enlist.followers or None)
     t.trial.expect("Q-45", "`max_drafters` or `followers` of ENLIST changed between views", (65535, most), got)
@@ -413,7 +419,7 @@ async def without_followers(t: LiveTestee) -> None:
     async def slow(hand: hands.VerifierHand, channel: int, _: Session, request: Verify, right: Verdict) -> Verdict:
         return replace(right, compute_us=SLOW)  # so that followers would be worth having
 
-    at = await estate(t, prompt=(5,) * 60)
+    at = await prepare_takeover(t, prompt=(5,) * 60)
     verifiers = [await hands.verifier(t, t.own_model(), twist=slow, connect={"features": FEATURES}) for _ in range(3)]
     _, voter = await at.pass_on()
     await voter.report(LONGER)
@@ -431,7 +437,7 @@ async def without_followers(t: LiveTestee) -> None:
 async def suspects(t: LiveTestee) -> None:
     """Suspicion is visible only as a takeover, which is a SHOULD, so the sessions are compared with each other."""
     await voters_only_here(t)
-    await Rounds.connect(t)
+    await SteppedVerifier.connect(t)
     first, last = await t.connect(Role.LEADER), await t.connect(*BOTH)
     calm: dict[bytes, str] = {}
     lost: dict[bytes, str] = {}
@@ -443,7 +449,7 @@ async def suspects(t: LiveTestee) -> None:
         kind[group.session.id] = how
         leading = await group.lead(view, peer=peer)
         if blocks:
-            await leading.prepare(group.session.prompt, KNOWN, finish)
+            await leading.prepare(group.session.prompt, COMMITTED_TOKENS, finish)
         return leading
 
     # Start the sessions that must cause no suspicion first, so that their timers expire before the others'.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from conformance.live._scenes import last_bit
+from conformance.live._scenes import flip_last_bit
 from conformance.live.cases_voter import ALIVE, MISMATCH, STALE, founded, voter_case, with_log
 from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee
@@ -16,7 +16,7 @@ from dsdproto.wire.messages import Enlist, Enlisted, Error, Prepare
 
 Prefix = tuple[int, ...]
 LENGTH, CLOSED = int(Finish.LENGTH), int(Finish.CLOSED)
-SMALLEST = 1 << 16
+SMALLEST_MAX_PAYLOAD = 1 << 16
 """The smallest legal `max_payload`, in bytes."""
 
 
@@ -191,10 +191,10 @@ async def report_while_storing(t: LiveTestee) -> None:
 @voter_case("report-just-fits", "`max_payload` applies to the encoded ENLISTED, not to the whole log", "Q-17")
 async def report_just_fits(t: LiveTestee) -> None:
     group, leading, prompt = await founded(t, max_tokens=100_000)
-    tokens = (4,) * (SMALLEST // 3)
+    tokens = (4,) * (SMALLEST_MAX_PAYLOAD // 3)
     await leading.prepare(prompt, tokens)
     await _resign(leading)
-    peer = await group.link(0, max_payload=SMALLEST)
+    peer = await group.link(0, max_payload=SMALLEST_MAX_PAYLOAD)
     await _refuses(peer, group.enlist_of(0), "Q-17", ErrorCode.CONTEXT_TOO_LONG)
     spare = len(encode_payload(leading.answer)) + 32  # the other fields, and room for an odd one
     again = await group.lead(0, len(prompt) + spare, peer)
@@ -218,7 +218,7 @@ async def bases_nearly_right(t: LiveTestee) -> None:
     await leading.prepare(prompt, (5, 6, 7))
     inner = (*prompt, 5)
     digest = group.session.digest_of(inner)
-    for changes in ({"base": last_bit(digest)}, {"position": len(inner) + 1}):
+    for changes in ({"base": flip_last_bit(digest)}, {"position": len(inner) + 1}):
         leading = await _mismatch(leading, leading.prepare_of(inner, (8,), **changes), "Q-22")
 
 
@@ -290,7 +290,7 @@ async def blocks_nearly_right(t: LiveTestee) -> None:
     group, leading, log = await with_log(t)
     digest = group.session.digest_of((*log, 5))
     for message in (
-        leading.prepare_of(log, (5,), digest=last_bit(digest)),
+        leading.prepare_of(log, (5,), digest=flip_last_bit(digest)),
         leading.prepare_of(log, (), digest=digest, finish=CLOSED),
         leading.prepare_of(log, (5, group.session.model.v, 6)),
     ):

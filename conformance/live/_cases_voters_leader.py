@@ -8,7 +8,7 @@ from dataclasses import replace
 import trio
 
 from conformance.live import hands
-from conformance.live._scenes import last_bit
+from conformance.live._scenes import flip_last_bit
 from conformance.live.cases_leader import leader_case, pace
 from conformance.live.cases_quorum import VOTING, group_of, quorum_session
 from conformance.live.members import MemberHand
@@ -18,9 +18,9 @@ from conformance.verdict import Failed, Skipped
 from dsdproto.registry import ErrorCode
 from dsdproto.wire.messages import Enlist, Enlisted, Error, Prepare, Vote, Wait
 
-AGAIN = 8.0
+REENLIST_TIMEOUT_S = 8.0
 """Seconds within which a member that refused is enlisted again: four times the vote timeout of section 16.8."""
-NEXT = 0.3
+NEXT_PREPARE_WAIT_S = 0.3
 """Seconds that a voter waits for a further PREPARE, to vote on both at once."""
 UNKNOWN = Error(code=int(ErrorCode.SESSION_UNKNOWN), clause="Q-63", text="simulated by the suite")
 _until: Callable[..., Awaitable[None]] = MemberHand.until
@@ -33,9 +33,9 @@ async def _never(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) 
 @leader_case("quorum-one-vote-for-all", "A VOTE for a later block counts for those before it", "Q-24", **VOTING)
 async def one_vote_for_all(t: LiveTestee) -> None:
     async def last_only(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
-        with trio.move_on_after(0.0 if prepare.finish is not None else NEXT):
+        with trio.move_on_after(0.0 if prepare.finish is not None else NEXT_PREPARE_WAIT_S):
             while not any(isinstance(message, Prepare) for message in hand.peer.waiting(channel)):
-                await trio.sleep(NEXT / 30)
+                await trio.sleep(NEXT_PREPARE_WAIT_S / 30)
             return None
         return right
 
@@ -83,7 +83,7 @@ _wrong_vote("other-view", "A VOTE of another view is refused", lambda vote: repl
 _wrong_vote("next-height", "A VOTE for the next height is refused", lambda vote: replace(vote, height=vote.height + 1))
 _wrong_vote(
     "end-of-digest", "A VOTE whose digest differs in its last byte is refused",
-    lambda vote: replace(vote, digest=last_bit(vote.digest)),
+    lambda vote: replace(vote, digest=flip_last_bit(vote.digest)),
 )  # fmt: skip
 
 
@@ -124,7 +124,13 @@ async def voter_mismatch(t: LiveTestee) -> None:
     async with group_of(t, {"on_prepare": once}, {}) as (voter, _):
         await hands.verifier(t, t.own_model(), twist=pace(0.2))
         await (await open_stream(t, quorum_session(t, max_tokens=500))).start()
-        await _until(voter, lambda: len(voter.enlists) > 1, "Q-22", "a voter that refused is not enlisted again", AGAIN)
+        await _until(
+            voter,
+            lambda: len(voter.enlists) > 1,
+            "Q-22",
+            "a voter that refused is not enlisted again",
+            REENLIST_TIMEOUT_S,
+        )
         before = len(voter.prepares)
         await _until(voter, lambda: len(voter.prepares) > before, "Q-22", "a voter that refused is not caught up")
 
@@ -147,7 +153,7 @@ async def voter_forgot(t: LiveTestee) -> None:
         await hands.verifier(t, t.own_model())
         stream = await open_stream(t, quorum_session(t, max_tokens=4))
         await _until(lost, lambda: bool(lost.enlists), "Q-30", "a member is not enlisted")
-        await stream.peer.silent(stream.channel, "Q-63", NEXT, but=(Wait,))
+        await stream.peer.silent(stream.channel, "Q-63", NEXT_PREPARE_WAIT_S, but=(Wait,))
         gate.set()
         await stream.start()
         await stream.finish()

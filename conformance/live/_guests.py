@@ -136,7 +136,7 @@ class Guest:
 
 
 @asynccontextmanager
-async def welcomed(t: LiveTestee, count: int) -> AsyncIterator[list[Guest]]:
+async def registered_guests(t: LiveTestee, count: int) -> AsyncIterator[list[Guest]]:
     """Register ``count`` guests. On exit, remove them and any that the case added to the list."""
     guests = [Guest.new(t) for _ in range(count)]
     try:

@@ -20,7 +20,7 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Assign, Assigned, Attach, Block, Detach, Error, Release, Verdict, Verify
 
 NO_ROOM = Error(code=int(ErrorCode.OVERLOADED), clause="V-9", text="full, simulated by the suite")
-MOMENT = 0.2
+WATCH_S = 0.2
 """Seconds to watch for a forbidden action. A slower leader goes undetected, but none fails wrongly."""
 
 
@@ -30,13 +30,13 @@ def live_case(case_id: str, title: str, *clauses: str, **more: Any) -> Callable[
     return case(case_id, title, clauses=clauses, rung=Rung.LIVE, role=role, **more)
 
 
-def last_bit(digest: bytes) -> bytes:
+def flip_last_bit(digest: bytes) -> bytes:
     """Flip the digest's last bit. A node that compares only short digests misses the difference."""
     return digest[:-1] + bytes((digest[-1] ^ 1,))
 
 
 @dataclass
-class Brake:
+class VerdictGate:
     """A mock verifier's ``twist`` (verdict hook) that answers ``rounds`` rounds per channel and withholds the next."""
 
     rounds: float
@@ -61,7 +61,7 @@ async def asked(hand: VerifierHand, count: int, clause: str = "L-6") -> None:
     await hand.until(lambda: len(hand.requests) >= count, clause, f"{hand.peer.name} gets no VERIFY number {count}")
 
 
-async def under_way(t: LiveTestee, session: Session, brake: Brake, **options: Any) -> tuple[VerifierHand, Stream]:
+async def under_way(t: LiveTestee, session: Session, brake: VerdictGate, **options: Any) -> tuple[VerifierHand, Stream]:
     """Run a session up to the VERIFY at which ``brake`` pauses it. ``options`` go to the mock verifier."""
     hand = await hands.verifier(t, session.model, twist=brake, **options)
     stream = await open_stream(t, session)
@@ -80,7 +80,7 @@ async def answering(t: LiveTestee, answer: Error | dict[str, Any], **options: An
     return hand
 
 
-async def turned_down(hand: VerifierHand, clause: str, *codes: ErrorCode) -> None:
+async def expect_assigned_refused(hand: VerifierHand, clause: str, *codes: ErrorCode) -> None:
     """Check that the leader refuses the verifier's ASSIGNED with one of ``codes``."""
     await hand.until(lambda: bool(hand.errors or hand.requests), clause, "ASSIGNED for a wrong target is not refused")
     wanted = " or ".join(code.name for code in codes)
@@ -97,7 +97,9 @@ def engaged(peer: Peer) -> bool:
     return bool(opened - closed)
 
 
-def shun(t: LiveTestee, peer: Peer, clause: str, why: str, kinds: tuple[type, ...] = (Assign, Attach)) -> None:
+def forbid_sessions(
+    t: LiveTestee, peer: Peer, clause: str, why: str, kinds: tuple[type, ...] = (Assign, Attach)
+) -> None:
     """Fail the case as soon as ``peer`` is given a session."""
 
     async def watch() -> None:
@@ -107,7 +109,7 @@ def shun(t: LiveTestee, peer: Peer, clause: str, why: str, kinds: tuple[type, ..
     t.nursery.start_soon(watch)
 
 
-async def broken_off(stream: Stream, clause: str, code: ErrorCode, within: float | None = None) -> None:
+async def expect_session_error(stream: Stream, clause: str, code: ErrorCode, within: float | None = None) -> None:
     """Check that the session ends with this ERROR, after any blocks in flight."""
     with trio.move_on_after(stream.peer.trial.seconds(within or 5.0)):
         while (arrival := await stream.peer.next(stream.channel)) is not None:

@@ -19,7 +19,7 @@ from dsdproto.wire.messages import Assigned, Attached, Capacity, Error
 if TYPE_CHECKING:
     from conformance.live.peer import Peer
 
-AMPLE = 32
+PARALLEL_CAPACITY = 32
 """Session capacity from which cases run in parallel."""
 SETTLE_S = 0.1
 """Seconds for the node to notice that the previous case has closed its links."""
@@ -48,7 +48,7 @@ class SessionLimit:
         match message:
             case Capacity(leaving_ms=None):
                 self._announced = max(self._announced or 1, message.sessions + message.room)
-                self._scarce |= self._announced < AMPLE
+                self._scarce |= self._announced < PARALLEL_CAPACITY
             case Assigned() | Attached():
                 self._most = max(self._most, self._held(peer.trial))
             case Error(code=ErrorCode.OVERLOADED):
@@ -80,7 +80,7 @@ class SessionLimit:
         if held is None or not all(isinstance(e, Failed) and "OVERLOADED" in e.finding.got for e in leaves(error)):
             return None
         if not trial.again:  # The second try runs alone.
-            self._scarce |= self._most < AMPLE
+            self._scarce |= self._most < PARALLEL_CAPACITY
             return Inconclusive("the node was full, perhaps with the sessions of other cases")
         # A node that refuses below what it held before has leaked sessions, so that failure stands.
         if held >= max(self._most, self._announced or 0):

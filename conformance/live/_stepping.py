@@ -25,12 +25,12 @@ from dsdproto.wire.messages import Advance, Attach, Attached, Close, Detach, End
 Prefix = tuple[int, ...]
 CAUSES = ("stale", "wrong", "late", "duplicate", "too_deep", "evicted", "orphan", "unverified")
 """Names of the registry "waste causes", in order."""
-LIKELY = 4
+LIKELY_SCORE = 4
 """A score that makes a node worth verifying."""
 
 
 @dataclass
-class Puppet:
+class ScriptedDrafter:
     """A mock drafter that sends only what the case tells it to."""
 
     seat: DraftSession
@@ -55,7 +55,9 @@ class Puppet:
     async def answer(self) -> None:
         await self.say(Attached(model=self.peer.hello.models[0].name))
 
-    def proposal(self, base: Prefix, tokens: Prefix, parents: Prefix | None = None, score: int = LIKELY) -> Propose:
+    def proposal(
+        self, base: Prefix, tokens: Prefix, parents: Prefix | None = None, score: int = LIKELY_SCORE
+    ) -> Propose:
         """Build the next PROPOSE and number its nodes (clause D-4)."""
         paths = [base]
         for token, parent in zip(tokens, parents or range(len(tokens))):
@@ -69,7 +71,9 @@ class Puppet:
             scores=bytes([score]) * len(tokens) if Feature.SCORES in self.peer.features else None,
         )
 
-    async def propose(self, base: Prefix, tokens: Prefix, parents: Prefix | None = None, score: int = LIKELY) -> None:
+    async def propose(
+        self, base: Prefix, tokens: Prefix, parents: Prefix | None = None, score: int = LIKELY_SCORE
+    ) -> None:
         await self.say(self.proposal(base, tokens, parents, score))
 
     async def misname(self, base: Prefix, position: int, tokens: Prefix) -> None:
@@ -122,14 +126,14 @@ class Puppet:
 
 
 @dataclass
-class Stepping:
+class SteppedSession:
     """A session that the case advances one verdict at a time. ``verified`` holds the verified prefix."""
 
     t: LiveTestee
     verified: Session
     verifier: VerifierHand = field(init=False)
     stream: Stream = field(init=False)
-    puppets: list[Puppet] = field(default_factory=list)
+    puppets: list[ScriptedDrafter] = field(default_factory=list)
     accepted: int = 0
     """Number of draft nodes that verdicts have accepted."""
     _go: trio.Semaphore = field(default_factory=lambda: trio.Semaphore(0))
@@ -148,14 +152,14 @@ class Stepping:
         await self._go.acquire()
         return right
 
-    async def drafter(self, *, answers: bool = True) -> Puppet:
+    async def drafter(self, *, answers: bool = True) -> ScriptedDrafter:
         """Connect another drafter and wait for its ATTACH."""
         model = self.verified.model.drafter(60_000, len(self.puppets) + 1)
         peer = await self.t.connect(Role.DRAFTER, models=(model.offer(),))
         channel, attach = await peer.opening(Attach, "L-12")
         session = of_contract(attach.session, attach.contract, model.target)
         session.extend(attach.committed)
-        puppet = Puppet(DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
+        puppet = ScriptedDrafter(DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
         self.puppets.append(puppet)
         if answers:
             await puppet.answer()
@@ -198,8 +202,8 @@ class Stepping:
         return stats
 
 
-async def stepping(t: LiveTestee, *, origins: bool = False) -> Stepping:
+async def stepping(t: LiveTestee, *, origins: bool = False) -> SteppedSession:
     """Start a session and wait for its first VERIFY."""
-    made = Stepping(t, solo(t, max_tokens=400))
+    made = SteppedSession(t, solo(t, max_tokens=400))
     await made.begin(origins)
     return made

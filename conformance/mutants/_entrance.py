@@ -36,7 +36,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("offer-of-any-role", "does not look at the offers of HELLO", "RC-2", "offer-beyond-certificate", Patch(CONNECTION, CLAIMED, "peer.roles")),
     mutant("later-offer-of-any-role", "does not look at OFFERS", "RC-2", "leader/offers-beyond-certificate", Patch(CONNECTION, "self._judge_certified(offer.role for offer in message.models)", "pass")),
     mutant("unknown-role-needs-a-certificate", "refuses a limited peer for a role that nobody knows", "RC-2", "roles-of-certificate", Patch(CONNECTION, BEYOND, "role not in self._certified"), Patch(CONNECTION, "{Role(role).name.lower()} is not among", "{role} is not among")),
-    mutant("first-role-of-certificate", "reads only the first role of a certificate", "RC-1", "roles-of-certificate", Patch(LIMITS, "named = _behind(ROLE_URI, certificate)", "named = _behind(ROLE_URI, certificate)[:1]")),
+    mutant("first-role-of-certificate", "reads only the first role of a certificate", "RC-1", "roles-of-certificate", Patch(LIMITS, "named = _uri_values(ROLE_URI, certificate)", "named = _uri_values(ROLE_URI, certificate)[:1]")),
     mutant("no-role-named-gives-none", "gives no role to a certificate that names none", "RC-1", "roles-of-certificate", Patch(LINK, "certified=self.certified,", "certified=self.certified or frozenset(),"), hopeless=True),
     mutant("unknown-name-gives-all", "gives all roles to a certificate that names only unknown ones", "RC-1", "unknown-role-of-certificate", Patch(LIMITS, "in named) if named else None", "in named) or None")),
     # ------------------------------------------------------------ WebSockets

@@ -113,7 +113,7 @@ def _successor_if(condition: str) -> Patch:
 
 
 def _passes_on(error: str) -> Patch:
-    return Patch(WORKERS, "_passed_on(session.client, last)", f"_passed_on(session.client, {error})")
+    return Patch(WORKERS, "_forward_error(session.client, last)", f"_forward_error(session.client, {error})")
 
 
 def _stalls_if(condition: str) -> Patch:
@@ -552,7 +552,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Patch(OPENING, "ErrorCode.OVERLOADED, \"L-2\", text, retry", "ErrorCode.INTERNAL, \"L-2\", text, retry")),
     # ---------------------------------------------------------------- L-3
     _broken("leader-open-waits-for-a-verifier", "lets an OPEN wait that no verifier fits", "L-3", "leader/open-no-verifier",
-            Patch(OPENING, "    link, answers = choosing.choose_verifier(leader, session)\n", "    try: link, answers = choosing.choose_verifier(leader, session)\n    except PeerError: return _keep(leader, session)\n")),
+            Patch(OPENING, "    link, answers = choosing.choose_verifier(leader, session)\n", "    try: link, answers = choosing.choose_verifier(leader, session)\n    except PeerError: return _register(leader, session)\n")),
     _broken("leader-hides-what-there-is", "does not say which models there are", "L-3", "leader/open-says-what-there-is",
             Patch(CHOOSING, "; there is {', '.join(names)}", "")),
     _broken("leader-refusal-with-its-own-code", "tells the client MODEL_UNAVAILABLE, whatever the verifier said", "L-3", "leader/verifier-refuses",

@@ -222,7 +222,7 @@ MUTANTS = (
     _m("prepare-to-just-a-majority", "sends blocks to no more voters than it needs", "Q-33", "leader/quorum-block-by-block",
        Patch(COMMIT, "    for member in ballot.enlisted:\n        assert member.key", "    for member in ballot.enlisted[: ballot.majority]:\n        assert member.key")),
     _m("late-voter-waits-for-a-block", "catches a late voter up only with the next block", "Q-33", "leader/quorum-voter-returns",
-       Patch(COMMIT, "                _bring_up(leader, session, ballot, member, now)\n                return\n", "                return\n")),
+       Patch(COMMIT, "                _catch_up_member(leader, session, ballot, member, now)\n                return\n", "                return\n")),
     _m("no-prepare-for-who-has-all", "sends no PREPARE to a voter that holds the whole chain", "Q-33", "leader/quorum-voter-returns",
        Patch(BALLOT, "if not self.proposed:", "if not self.proposed or (report.height and report.digest == chain.digest):")),
     _m("no-prepare-without-tokens", "sends no PREPARE to a voter that knows the whole chain to be committed", "Q-33", "leader/quorum-voter-returns",

@@ -94,7 +94,7 @@ SURVIVORS = (
     Survivor(
         "any-number-of-guests", "gives links to any number of guests", "G-5",
         "The bound is the leader's own, and the suite brings 64. That guests take no node's place has a case.",
-        LEADER, _in("reference_nodes.network._guests", "len(self.links) < MOST_GUESTS", "True"), (VOTER,),
+        LEADER, _in("reference_nodes.network._guests", "len(self.links) < MAX_GUESTS", "True"), (VOTER,),
     ),
     Survivor(
         "boasts", "gives all of its drafts the best score", "D-5",

@@ -19,7 +19,7 @@ import time
 from collections.abc import Sequence
 from functools import cache
 
-from dsdpsystem._processes import APART, FORKS, kill_all
+from dsdpsystem._processes import CAN_FORK, NEW_PROCESS_GROUP, kill_all
 
 PACKAGES = (
     "asyncio", "cbor2", "cryptography.hazmat.primitives.asymmetric.ec", "cryptography.x509", "numpy", "platformdirs",
@@ -70,9 +70,9 @@ class Cold(Child):
 
 def start(arguments: Sequence[str], stdin: int, stdout: int, stderr: int) -> Child:
     """Run ``python -m conformance.mutants ARGUMENTS`` with these file descriptors."""
-    if not FORKS:
+    if not CAN_FORK:
         command = [sys.executable, "-m", "conformance.mutants", *arguments]
-        return Cold(subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, **APART))
+        return Cold(subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, **NEW_PROCESS_GROUP))
     server = _server()
     socket.send_fds(server, [json.dumps(list(arguments)).encode()], [stdin, stdout, stderr])
     return Child(int(server.recv(16)))
@@ -96,7 +96,7 @@ def serve(requests: socket.socket) -> None:
         if not data:
             return
         if not numbers:
-            requests.send(ENDED if _over(children, *json.loads(data)) else LIVES)
+            requests.send(ENDED if _has_exited(children, *json.loads(data)) else LIVES)
             continue
         child = os.fork()
         if child == 0:
@@ -112,7 +112,7 @@ def serve(requests: socket.socket) -> None:
         requests.send(str(child).encode())
 
 
-def _over(children: set[int], child: int, number: int) -> bool:
+def _has_exited(children: set[int], child: int, number: int) -> bool:
     """Send the signal ``number`` to a child, unless it is 0, and return whether the child has exited."""
     if child not in children:
         return True

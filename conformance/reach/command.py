@@ -12,7 +12,7 @@ import trio
 
 from conformance.trial import Trial
 from conformance.verdict import DOOR, Failed
-from dsdpsystem._processes import APART, kill_all, split, terminate_all
+from dsdpsystem._processes import NEW_PROCESS_GROUP, kill_all, split, terminate_all
 
 START_SECONDS = 20.0
 """Seconds to wait for a command's first output. Interpreters and compilers can be slow to start."""
@@ -105,7 +105,7 @@ async def running(name: str, words: list[str], trial: Trial) -> AsyncIterator[Ru
     """
     try:
         process = await trio.lowlevel.open_process(
-            words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, **APART
+            words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, **NEW_PROCESS_GROUP
         )
     except OSError as error:
         said = f"--{name}: {words[0]} cannot be started: {error.strerror}"

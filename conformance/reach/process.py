@@ -17,7 +17,7 @@ from typing import Any
 
 from conformance.wirelog import WireLog
 from dsdproto.errors import DsdpError
-from dsdpsystem._processes import APART, kill_all
+from dsdpsystem._processes import NEW_PROCESS_GROUP, kill_all
 
 MAX_LINE = 64 << 20
 STDERR_LINES = 200
@@ -126,7 +126,7 @@ class Process:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
-                **APART,
+                **NEW_PROCESS_GROUP,
             )
         except OSError as error:
             raise DoorBroken(f"{self.command[0]} cannot be started: {error.strerror}") from error

@@ -26,7 +26,7 @@ SHOWN_GAPS = 3
 
 
 @cache
-def holders() -> dict[str, tuple[str, ...]]:
+def cases_by_requirement() -> dict[str, tuple[str, ...]]:
     """Return the ids of the cases that test each covered requirement, directly or through an equivalent one."""
     found = requirements()
     held = {

@@ -78,7 +78,9 @@ def report(
     :param judged_by: the version of the specification by which the testee is; empty: this suite's own.
     """
     results = list(results)
-    holders = {} if judged_by else _documents.holders()  # requirements are sentences of the present version
+    holders = (
+        {} if judged_by else _documents.cases_by_requirement()
+    )  # requirements are sentences of the present version
     holds: dict[str, dict[str, None]] = {}
     for name, ids in holders.items():
         for case_id in ids:

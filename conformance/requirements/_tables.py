@@ -17,7 +17,7 @@ from conformance.requirements._sentences import sentences
 HELD = (CORE, "quorum")
 """The documents whose coverage is tracked per requirement. The others are tracked per clause."""
 _KEYS = {"quote", "nodes", "excused", "excuse", "same"}
-_LEAST_WORDS = 5
+_MIN_REASON_WORDS = 5
 
 Tables = Mapping[str, Mapping[str, Any]]
 
@@ -134,7 +134,7 @@ def _faults(
             yield f"{node} is also listed for another requirement"
     if "excuse" in entry and entry.keys() & {"nodes", "excused", "same"}:
         yield "`excuse` cannot be combined with `nodes`, `excused` or `same`"
-    if any(not one.mutant and len(one.excuse.split()) < _LEAST_WORDS for one in each.situations):
+    if any(not one.mutant and len(one.excuse.split()) < _MIN_REASON_WORDS for one in each.situations):
         yield "exempted without an adequate reason"
     for name in each.same:
         if name not in others or not others[name].cases:

@@ -17,7 +17,7 @@ from typing import Any
 
 import trio
 
-from dsdplab.bench._elastic_fleet import CALM, LEADER, PERIOD, open_fleet
+from dsdplab.bench._elastic_fleet import LEADER, POLL_INTERVAL_S, SCALE_DOWN_DELAY_S, open_fleet
 from dsdplab.bench.alone import decode_alone
 from dsdplab.bench.cluster import shortened
 from dsdplab.bench.failover import Run
@@ -34,11 +34,11 @@ from reference_nodes.node import Node
 
 TM1 = "v=4096,s=7"
 RISE = 4
-PROMPT = 8
+PROMPT_TOKENS = 8
 """Prompt length in tokens."""
-WITHIN = 1.3
+RECOVERY_FACTOR = 1.3
 """Time per token counts as recovered once it is within this factor of its low-load value."""
-STEP = 2.0
+SAMPLE_INTERVAL_S = 2.0
 """Seconds covered by one row of the time series."""
 
 
@@ -71,16 +71,16 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
         async with trio.open_nursery() as asking:
             for number, user in enumerate(users):
                 asking.start_soon(_ask, client, user, zero, args.max_tokens, random.Random(f"{args.seed}/{number}"))
-            while (at := STEP * (len(series) + 1)) <= end:
+            while (at := SAMPLE_INTERVAL_S * (len(series) + 1)) <= end:
                 await trio.sleep_until(zero + at)
                 series.append({"at_s": at, "needed": fleet.needed, "verifiers": fleet.linked})
         assert client.identity is not None
         moved = (await ask_status(LEADER, client.identity))["leader"]["changeovers"]
     for row in series:
-        row["ms_per_token"] = time_per_token(users, row["at_s"] - STEP, row["at_s"])
+        row["ms_per_token"] = time_per_token(users, row["at_s"] - SAMPLE_INTERVAL_S, row["at_s"])
     quiet = time_per_token(users, rise / 4, rise)
     high = [(row["at_s"] - rise, row["ms_per_token"]) for row in series if rise < row["at_s"] <= fall]
-    back = None if quiet is None else back_after(high, WITHIN * quiet)
+    back = None if quiet is None else recovery_time(high, RECOVERY_FACTOR * quiet)
     return {
         "model": model,
         "users": [args.users, len(users)],
@@ -88,7 +88,7 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
         "seed": args.seed,
         "rise_s": rise,
         "fall_s": fall,
-        "autoscaler": {"period_s": PERIOD, "calm_s": CALM},
+        "autoscaler": {"period_s": POLL_INTERVAL_S, "calm_s": SCALE_DOWN_DELAY_S},
         "load_average": [round(load, 2), round(os.getloadavg()[0], 2)],
         "ms_per_token": {
             "quiet": quiet,
@@ -96,7 +96,7 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
             "scaled": None if back is None else time_per_token(users, rise + back, fall),
             "after": time_per_token(users[: args.users], fall, end),
         },
-        "within": WITHIN,
+        "within": RECOVERY_FACTOR,
         "back_after_s": back,
         "longest_gap_s": round(max((gap for user in users for gap in user.gaps(0.0, end)), default=0.0), 3),
         "sessions_moved": moved,
@@ -116,14 +116,17 @@ async def _ask(client: Node, user: User, zero: float, max_tokens: int, draw: ran
     vocabulary, sampling = vocabulary_of(locate(f"tm-1:{TM1}")), SamplingParameters.from_floats(0.8)
     await trio.sleep_until(zero + user.begin + draw.random())
     while trio.current_time() < zero + user.end:
-        prompt, length = draw.choices(range(vocabulary[0]), k=PROMPT), draw.randint(-(-max_tokens // 2), max_tokens)
+        prompt, length = (
+            draw.choices(range(vocabulary[0]), k=PROMPT_TOKENS),
+            draw.randint(-(-max_tokens // 2), max_tokens),
+        )
         contract = make_contract(vocabulary, prompt, max_tokens=length, sampling=sampling, seed=draw.getrandbits(32))
         run, stopped = Run("", 0), False
         try:
             async with open_session(client, contract, max_drafters=0, domain=NOBODY) as session:
                 async for item in session:
                     if isinstance(item, Committed):
-                        run.blocks.append((item.position - PROMPT, item.tokens))
+                        run.blocks.append((item.position - PROMPT_TOKENS, item.tokens))
                         run.times.append(trio.current_time() - zero)
                         if run.times[-1] >= user.end and not stopped:
                             stopped = True
@@ -142,7 +145,7 @@ def time_per_token(users: list[User], since: float, until: float) -> float | Non
     return round(1000 * fmean(means), 1) if means else None
 
 
-def back_after(rows: list[tuple[float, float | None]], most: float) -> float | None:
+def recovery_time(rows: list[tuple[float, float | None]], most: float) -> float | None:
     """Return the time in seconds after which time per token stays at or below ``most``, or None if it never does.
 
     :param rows: the end time and the time per token of each row.

@@ -28,11 +28,11 @@ LEADER = f"127.0.0.1:{PORT}"
 VERIFIERS = f"verifiers.{ZONE}"
 NETWORK = ("--port", str(PORT), "--no-mdns", "--peer", f"dns:{VERIFIERS}:{PORT}")
 """Verifiers resolve the name too: a draining verifier that knows of no other does not wait to hand off sessions."""
-MOST = 16
+MAX_VERIFIERS = 16
 """Maximum number of concurrent verifiers."""
-JOINING = 40.0
+JOIN_TIMEOUT_S = 40.0
 """Seconds for a verifier to become ready. A stuck one fails the run and shows its log, so it cannot go unnoticed."""
-PERIOD, CALM = 2.0, 10.0
+POLL_INTERVAL_S, SCALE_DOWN_DELAY_S = 2.0, 10.0
 """Seconds between autoscaler polls, and seconds that demand must stay lower before scaling down. The Kubernetes
 defaults are 15 and 300."""
 
@@ -65,13 +65,15 @@ class Fleet:
         while True:
             self.needed = await trio.to_thread.run_sync(_gauge, "dsdp_verifiers_needed")
             now = trio.current_time()
-            wishes = [(at, wish) for at, wish in wishes if at > now - CALM] + [(now, math.ceil(self.needed))]
-            wanted = min(max(wish for _, wish in wishes), MOST)
+            wishes = [(at, wish) for at, wish in wishes if at > now - SCALE_DOWN_DELAY_S] + [
+                (now, math.ceil(self.needed))
+            ]
+            wanted = min(max(wish for _, wish in wishes), MAX_VERIFIERS)
             while len(self.replicas) < wanted:
                 await self._start()
             while len(self.replicas) > wanted:
                 self.tasks.start_soon(self._drain, self.replicas.pop())
-            await trio.sleep(PERIOD)
+            await trio.sleep(POLL_INTERVAL_S)
 
     async def _start(self) -> None:
         """Start a verifier with an empty data directory and its own address. It inherits the join token."""
@@ -85,7 +87,7 @@ class Fleet:
         """List the verifier in DNS from ready until exit. Raises ChildFailed if it exits unexpectedly."""
         began = trio.current_time()
         try:
-            await self.children.wait_ready(child, seconds=JOINING)
+            await self.children.wait_ready(child, seconds=JOIN_TIMEOUT_S)
         except ChildFailed:
             if child in self.replicas:
                 raise
@@ -141,7 +143,7 @@ async def open_fleet(model: str, folder: Path, logs: Path) -> AsyncIterator[tupl
         os.environ.pop(inherited, None)
     await _dsdp(home, "init", "--node", "leader")
     # A drained verifier occupies one of the token's slots until its certificate expires.
-    token = await _dsdp(home, "token", "--fleet", str(16 * MOST), "--roles", "verifier", "--advertise", LEADER)
+    token = await _dsdp(home, "token", "--fleet", str(16 * MAX_VERIFIERS), "--roles", "verifier", "--advertise", LEADER)
     async with open_dns(folder, logs) as dns, open_children(home, logs) as children:
         options = ("--roles", "leader", "--no-voter", "--host", "127.0.0.1", "--http", str(HTTP))
         leader = await children.start("leader", *options, *NETWORK)

@@ -13,7 +13,7 @@ from typing import Any
 import trio
 
 from dsdplab.bench import _mix, llamacpp
-from dsdplab.bench._own_home import own_home
+from dsdplab.bench._own_home import temporary_home
 from dsdplab.bench._random_qwen import Widths, write_qwen
 from dsdplab.bench.cluster import contracts, open_bench, require_whole, shortened, stream
 from dsdplab.bench.spread import spread, spread_text
@@ -25,12 +25,12 @@ from reference_nodes.cli.options import Prompt, UsageError
 from reference_nodes.cli.output import Progress, table
 from reference_nodes.text.vocabulary import Vocabulary
 
-MADE = Widths(64, 1280, 6, 1, 4, 12, 4352, 248320 // 4)
+TARGET_WIDTHS = Widths(64, 1280, 6, 1, 4, 12, 4352, 248320 // 4)
 """Qwen3.8-27B with all layers but a quarter of each width, which preserves the cost ratio of draft to forward pass."""
-DRAFTER = replace(MADE, layers=4, hidden=256, heads=1, key_heads=1, value_heads=1, inner=256)
+DRAFTER_WIDTHS = replace(TARGET_WIDTHS, layers=4, hidden=256, heads=1, key_heads=1, value_heads=1, inner=256)
 """A draft model so small that, like a remote drafter, it takes almost no CPU time from the target."""
 ALONE, HEAD, BOTH = "DSDP alone", "DSDP with the head", "DSDP with the head and a drafter"
-WARM_UP = 24
+WARM_UP_TOKENS = 24
 """Warm-up length in tokens. During warm-up the leader also measures the benefit of the head."""
 
 Answer = Callable[[Contract], Awaitable[tuple[float, Sequence[int], int]]]
@@ -50,9 +50,9 @@ async def bench_head(
         made = model is None
         if model is None:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dsdp-head-")))
-            stack.enter_context(own_home(folder))
-            model = str(write_qwen(folder / "random-qwen.gguf", MADE, head=True))
-            drafter = drafter or str(write_qwen(folder / "random-drafter.gguf", DRAFTER, drafter=True))
+            stack.enter_context(temporary_home(folder))
+            model = str(write_qwen(folder / "random-qwen.gguf", TARGET_WIDTHS, head=True))
+            drafter = drafter or str(write_qwen(folder / "random-drafter.gguf", DRAFTER_WIDTHS, drafter=True))
         gguf = ensure_model(model).gguf
         if gguf is None:
             raise UsageError(f"{model} is not a GGUF file, which llama.cpp needs; use one such as ORG/NAME-GGUF:Q4_K_M")
@@ -68,9 +68,9 @@ async def bench_head(
             (logs / name).mkdir()
             opening = open_bench(model, drafters, logs / name, target_options=("--threads", str(threads)))
             clusters.append(await stack.enter_async_context(opening))
-            modes[name] = partial(_ours, clusters[-1], 1)
-        theirs = {server.name: partial(_theirs, server) for server in servers}
-        found = await _in_turn({ALONE: partial(_ours, clusters[0], 0), **modes, **theirs}, asked)
+            modes[name] = partial(_run_dsdp, clusters[-1], 1)
+        theirs = {server.name: partial(_run_llamacpp, server) for server in servers}
+        found = await _run_interleaved({ALONE: partial(_run_dsdp, clusters[0], 0), **modes, **theirs}, asked)
         for cluster in clusters:
             require_whole(cluster)
     rates = {name: [rate for rate, _, _ in answers] for name, answers in found.items()}
@@ -102,17 +102,17 @@ def _questions(vocabulary: Vocabulary, made: bool, count: int, tokens: int) -> l
     if made:
         (usual,) = contracts(vocabulary, [Prompt("t0", raw=True)], tokens, 0.0, 0)
         return [replace(usual, prompt=(*usual.prompt, 300 + number)) for number in range(count)]
-    asked = contracts(vocabulary, _mix.KEPT_OUT.prompts(), tokens, 0.0, 0)
+    asked = contracts(vocabulary, _mix.HELD_OUT.prompts(), tokens, 0.0, 0)
     return [each for each in asked if len(each.prompt) + 2 * tokens < llamacpp.CONTEXT // 2][:count]
 
 
-async def _in_turn(
+async def _run_interleaved(
     modes: dict[str, Answer], asked: Sequence[Contract]
 ) -> dict[str, list[tuple[float, Sequence[int], int]]]:
     progress, names = Progress(), list(modes)
     found: dict[str, list[tuple[float, Sequence[int], int]]] = {name: [] for name in names}
     for name in names:
-        await modes[name](shortened(asked[0], WARM_UP))
+        await modes[name](shortened(asked[0], WARM_UP_TOKENS))
     for number, contract in enumerate(asked[1:]):
         for name in names[number % len(names) :] + names[: number % len(names)]:
             progress(name, number, len(asked) - 1)
@@ -121,13 +121,13 @@ async def _in_turn(
     return found
 
 
-async def _ours(cluster: LocalCluster, drafters: int, contract: Contract) -> tuple[float, Sequence[int], int]:
+async def _run_dsdp(cluster: LocalCluster, drafters: int, contract: Contract) -> tuple[float, Sequence[int], int]:
     done = await stream(cluster, contract, drafters)
     assert done.stats is not None
     return (len(done.tokens) - 1) / (done.seconds - done.first), tuple(done.tokens), done.stats.rounds
 
 
-async def _theirs(engine: llamacpp.Engine, contract: Contract) -> tuple[float, Sequence[int], int]:
+async def _run_llamacpp(engine: llamacpp.Engine, contract: Contract) -> tuple[float, Sequence[int], int]:
     done = await trio.to_thread.run_sync(engine.answer, contract.prompt, contract.max_tokens)
     return 1 / done.seconds_per_token, done.tokens, 0
 

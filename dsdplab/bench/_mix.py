@@ -1,7 +1,7 @@
 """The prompt mix for `dsdp bench speed`: seven classes of everyday requests.
 
 The prompts were written for this benchmark, as two sets with the same structure. Use only `TUNING` when tuning engine
-or policy constants. Published figures use the held-out set, `KEPT_OUT`.
+or policy constants. Published figures use the held-out set, `HELD_OUT`.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ TICKETS = 77
 
 
 @dataclass(frozen=True, slots=True)
-class Half:
+class PromptSet:
     """One set of prompts, by class."""
 
     chat: tuple[str, ...]
@@ -97,7 +97,7 @@ def _tickets(seed: int) -> str:
     return "These are the support tickets of our shop for March.\n\n" + "\n".join(lines)
 
 
-TUNING = Half(
+TUNING = PromptSet(
     chat=(
         "Why does bread go stale, and how should I keep it?",
         "Write a short note to my neighbour, asking her to water my plants while I am away.",
@@ -149,7 +149,7 @@ TUNING = Half(
     seed=1,
 )
 
-KEPT_OUT = Half(
+HELD_OUT = PromptSet(
     chat=(
         "How does a fridge keep things cold?",
         "Write a letter to my son's teacher: he will miss school on Thursday because of a dentist's appointment.",
@@ -201,7 +201,7 @@ KEPT_OUT = Half(
     seed=2,
 )
 
-EARLIER = (
+EARLIER_REQUESTS = (
     "The coffee machine in the kitchen leaks. Have facilities look at it when they have time.",
     "Book the Attic room on 2027-02-03 at ten for half an hour.",
     "Tell the sales team that the price list has changed.",

@@ -17,7 +17,7 @@ from dsdpmodels.loading import load_target
 
 
 @dataclass(frozen=True, slots=True)
-class Growing:
+class AppendOnlyEngine:
     """An engine with an append-only token sequence."""
 
     name: str
@@ -27,7 +27,7 @@ class Growing:
     """Discard the sequence and prefill a new prompt."""
 
 
-def own(files: ModelFiles, threads: int) -> Growing:
+def own(files: ModelFiles, threads: int) -> AppendOnlyEngine:
     """Load the model with the built-in engine. Raises UnsupportedModel, ModelError."""
     target, text = load_target(files, SLOTS, SLOTS, compute=Compute("own", "cpu", threads)), list[int]()
 
@@ -42,10 +42,10 @@ def own(files: ModelFiles, threads: int) -> Growing:
         text[:] = ids
         target.prefill("bench", ids, len(ids))
 
-    return Growing(OWN4, forward, read)
+    return AppendOnlyEngine(OWN4, forward, read)
 
 
-def llama_cpp(files: ModelFiles, threads: int) -> Growing:
+def llama_cpp(files: ModelFiles, threads: int) -> AppendOnlyEngine:
     """Load the model with llama.cpp. Raises BackendError."""
     from dsdpmodels.llamacpp.devices import PROCESSOR
     from dsdpmodels.llamacpp.library import load_library
@@ -64,4 +64,4 @@ def llama_cpp(files: ModelFiles, threads: int) -> Growing:
         text.clear()
         append(ids, wanted=False)
 
-    return Growing(LLAMA4, append, read)
+    return AppendOnlyEngine(LLAMA4, append, read)

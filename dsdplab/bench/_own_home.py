@@ -11,7 +11,7 @@ VARIABLE = "DSDP_HOME"
 
 
 @contextmanager
-def own_home(folder: Path) -> Iterator[None]:
+def temporary_home(folder: Path) -> Iterator[None]:
     """Use `folder` as the data directory (for packed weights and so on) in this process and its children."""
     before = os.environ.get(VARIABLE)
     os.environ[VARIABLE] = str(folder)

@@ -13,7 +13,7 @@ from functools import partial
 from hashlib import sha256
 from typing import Any
 
-from dsdplab.bench._mix import KEPT_OUT
+from dsdplab.bench._mix import HELD_OUT
 from dsdplab.bench.state_world import COMPARED, DELAY, GIGABIT, Listener, Shaped, Target, cipher_cost, hello_of, node_id
 from dsdplab.simulator.host import SimNode
 from dsdplab.simulator.world import SimLink
@@ -114,7 +114,7 @@ class Machines:
 
 def long_prompt(model: str, tokens: int) -> tuple[int, ...]:
     """Return the last ``tokens`` tokens of the mix's long question, repeated if it is too short."""
-    text = Vocabulary(model).encode(KEPT_OUT.prompts()[12])
+    text = Vocabulary(model).encode(HELD_OUT.prompts()[12])
     return tuple((text * (1 + tokens // len(text)))[-tokens:])
 
 

@@ -22,12 +22,12 @@ import trio
 from reference_nodes.cli.processes import ChildFailed, tail
 from reference_nodes.errors import NodeError
 
-INSIDE = "_DSDP_PRIVATE_DNS"
+RUN_DIR_VARIABLE = "_DSDP_PRIVATE_DNS"
 """Environment variable that holds the run's temporary directory. It is set only inside the namespaces."""
 ZONE = "dsdp.test"
 PROGRAMS = {"dnsmasq": "dnsmasq", "ip": "iproute2", "mount": "mount", "setpriv": "util-linux", "unshare": "util-linux"}
 """Required programs and their Debian packages."""
-WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
+DIE_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
 """Command prefix that kills the child when this process exits for any reason."""
 # systemd-resolved and nscd answer through sockets in the file system, which a network namespace does not hide.
 ENTER = """set -e
@@ -39,9 +39,9 @@ exec "$@"
 """
 
 
-def own_folder() -> Path | None:
+def namespace_run_dir() -> Path | None:
     """Return the run's temporary directory, or None if this process is outside the namespaces."""
-    return Path(os.environ[INSIDE]) if INSIDE in os.environ else None
+    return Path(os.environ[RUN_DIR_VARIABLE]) if RUN_DIR_VARIABLE in os.environ else None
 
 
 def run_inside(command: Sequence[str]) -> int:
@@ -57,12 +57,12 @@ def run_inside(command: Sequence[str]) -> int:
         Path(folder, "resolv.conf").write_text("nameserver 127.0.0.1\n", "ascii")
         Path(folder, "nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files dns\n", "ascii")
         enter = ["unshare", "--user", "--map-root-user", "--net", "--mount", "sh", "-c", ENTER, folder]
-        environment = {**os.environ, "PATH": path, INSIDE: folder}
+        environment = {**os.environ, "PATH": path, RUN_DIR_VARIABLE: folder}
         tried = subprocess.run([*enter, "true"], env=environment, capture_output=True, text=True, check=False)
         if tried.returncode:
             text = f"this benchmark cannot create the namespaces for its DNS server: {tried.stderr.strip()}"
             raise NodeError(text, "Run it as root outside a container, or allow user namespaces.")
-        return subprocess.call([*enter, *WITH_PARENT, *command], env=environment)
+        return subprocess.call([*enter, *DIE_WITH_PARENT, *command], env=environment)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +85,7 @@ async def open_dns(folder: Path, logs: Path) -> AsyncIterator[Dns]:
     """Run dnsmasq for :data:`ZONE` during the block. Must run inside the namespaces. Raises ChildFailed."""
     hosts, log = folder / "hosts", logs / "dnsmasq.log"
     hosts.touch()
-    command = [*WITH_PARENT, "dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts"]
+    command = [*DIE_WITH_PARENT, "dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts"]
     command += [f"--addn-hosts={hosts}", f"--local=/{ZONE}/", "--listen-address=127.0.0.1", "--bind-interfaces"]
     with log.open("ab") as file:
         # The parent-death signal follows the spawning thread. Trio would use a worker that exits after 10 s idle.

@@ -19,15 +19,15 @@ from dsdpmodels.files.spelling import BYTES
 if TYPE_CHECKING:
     from gguf import GGUFWriter
 
-HEAD, DELTA_HEAD, TAPS, INTERVAL, CHOSEN = 256, 128, 4, 4, 8
+HEAD, DELTA_HEAD, TAPS, INTERVAL, ACTIVE_EXPERTS = 256, 128, 4, 4, 8
 """Hyperparameters shared by all models of the family."""
 KIND = "Q4_0"
 """The type that llama.cpp runs fastest on a CPU. The built-in engine is equally fast with any 4-bit type."""
-HARD = 0.25
+HARD_FRACTION = 0.25
 """Fraction of tokens that are hard."""
-QUIET = 0.01
+LAYER_SCALE = 0.01
 """Scale factor for each layer's contribution to the residual stream."""
-DRAWN = 256
+RANDOM_ROWS = 256
 """Number of random rows generated per matrix. Larger matrices repeat them."""
 
 
@@ -45,7 +45,7 @@ class Widths:
     experts: int = 0
 
 
-REAL = {
+REAL_WIDTHS = {
     "qwen3.8-27b": Widths(4, 5120, 24, 4, 16, 48, 17408, 248320 // 16),
     "qwen3.6-35b-a3b": Widths(4, 2048, 16, 2, 16, 32, 512, 248320 // 10, experts=256),
 }
@@ -63,7 +63,7 @@ def write_qwen(path: Path, w: Widths, head: bool = False, drafter: bool = False)
     writer = GGUFWriter(path, "qwen35moe" if w.experts else "qwen35")
     _add_keys(writer, w, head)
     tensors = _Tensors(writer)
-    embedding, output = _ends(w, drafter)
+    embedding, output = _embedding_and_output(w, drafter)
     tensors.exactly("token_embd", embedding)
     tensors.exactly("output", output)
     tensors.vector("output_norm.weight", w.hidden)
@@ -85,13 +85,13 @@ def write_qwen(path: Path, w: Widths, head: bool = False, drafter: bool = False)
     return path
 
 
-def _ends(w: Widths, drafter: bool) -> tuple[np.ndarray, np.ndarray]:
+def _embedding_and_output(w: Widths, drafter: bool) -> tuple[np.ndarray, np.ndarray]:
     """Return the embedding and output head, float32 [vocabulary, hidden]. The cycle skips bytes and the last token."""
     cycle = np.random.default_rng(0).permutation(np.arange(len(BYTES), w.vocabulary - 1))
     rng, half = np.random.default_rng(1 + drafter), w.hidden // 2
     embedding, output = np.zeros((2, w.vocabulary, w.hidden), np.float32)
     embedding[:, :half] = rng.choice(np.array([-1, 1], np.float32), (w.vocabulary, half))
-    is_hard = rng.random(len(cycle)) < HARD
+    is_hard = rng.random(len(cycle)) < HARD_FRACTION
     hard, following = cycle[is_hard], np.roll(cycle, -1)
     output[following[~is_hard]] = embedding[cycle[~is_hard]]
     if not drafter:
@@ -118,7 +118,7 @@ class _Tensors:
 
     def matrix(self, name: str, *shape: int, scale: float = 1.0) -> None:
         if (shape, scale) not in self._made:
-            some = self._rounded(self._rng.normal(0, scale / shape[-1] ** 0.5, (DRAWN, shape[-1])))
+            some = self._rounded(self._rng.normal(0, scale / shape[-1] ** 0.5, (RANDOM_ROWS, shape[-1])))
             self._made[shape, scale] = np.resize(some, (*shape[:-1], some.shape[1]))
         self._writer.add_tensor(f"{name}.weight", self._made[shape, scale], raw_dtype=self._kind)
 
@@ -133,7 +133,7 @@ def _add_delta(tensors: _Tensors, at: str, w: Widths) -> None:
     gates = dict.fromkeys(("ssm_alpha", "ssm_beta"), w.value_heads)
     for name, rows in {"attn_qkv": channels, "attn_gate": values, **gates}.items():
         tensors.matrix(at + name, rows, w.hidden)
-    tensors.matrix(at + "ssm_out", w.hidden, values, scale=QUIET)
+    tensors.matrix(at + "ssm_out", w.hidden, values, scale=LAYER_SCALE)
     tensors.vector(at + "ssm_conv1d.weight", channels, TAPS, mean=0.0, spread=0.5)
     tensors.vector(at + "ssm_dt.bias", w.value_heads, mean=0.0)
     tensors.vector(at + "ssm_a", w.value_heads, mean=-0.3)
@@ -143,7 +143,7 @@ def _add_delta(tensors: _Tensors, at: str, w: Widths) -> None:
 def _add_attention(tensors: _Tensors, at: str, w: Widths) -> None:
     for name, heads in (("q", 2 * w.heads), ("k", w.kv_heads), ("v", w.kv_heads)):
         tensors.matrix(f"{at}attn_{name}", HEAD * heads, w.hidden)
-    tensors.matrix(at + "attn_output", w.hidden, HEAD * w.heads, scale=QUIET)
+    tensors.matrix(at + "attn_output", w.hidden, HEAD * w.heads, scale=LAYER_SCALE)
     for name in "qk":
         tensors.vector(f"{at}attn_{name}_norm.weight", HEAD)
 
@@ -152,7 +152,7 @@ def _add_mlp(tensors: _Tensors, at: str, w: Widths) -> None:
     for ending, count in ({"_shexp": (), "_exps": (w.experts,)} if w.experts else {"": ()}).items():
         tensors.matrix(f"{at}ffn_gate{ending}", *count, w.inner, w.hidden)
         tensors.matrix(f"{at}ffn_up{ending}", *count, w.inner, w.hidden)
-        tensors.matrix(f"{at}ffn_down{ending}", *count, w.hidden, w.inner, scale=QUIET)
+        tensors.matrix(f"{at}ffn_down{ending}", *count, w.hidden, w.inner, scale=LAYER_SCALE)
     if w.experts:
         tensors.vector(at + "ffn_gate_inp.weight", w.experts, w.hidden, mean=0.0, spread=w.hidden**-0.5)
         tensors.vector(at + "ffn_gate_inp_shexp.weight", w.hidden, mean=0.0, spread=w.hidden**-0.5)
@@ -168,7 +168,7 @@ def _add_keys(writer: GGUFWriter, w: Widths, head: bool) -> None:
         "full_attention_interval": INTERVAL, "nextn_predict_layers": int(head),
     }  # fmt: skip
     if w.experts:
-        keys |= {"expert_count": w.experts, "expert_used_count": min(CHOSEN, w.experts // 2)}
+        keys |= {"expert_count": w.experts, "expert_used_count": min(ACTIVE_EXPERTS, w.experts // 2)}
         keys |= {"expert_feed_forward_length": w.inner, "expert_shared_feed_forward_length": w.inner}
     for key, value in keys.items():
         writer.add_uint32(f"{writer.arch}.{key}", value)

@@ -11,11 +11,11 @@ from dsdpmodels.base import SharesPrefixes, TargetBackend
 from dsdproto.roles.work import PrefillItem, VerifyDone, VerifyWork
 from reference_nodes.runtime.executors import VerifyExecutor
 
-LONG = 128
+MIN_CACHED_TOKENS = 128
 """Minimum prompt length to cache, in tokens."""
 
 
-class ReadOnce(VerifyExecutor):
+class CachedPrefillExecutor(VerifyExecutor):
     """An executor that serves repeated prefills from a stored KV cache, chunk by chunk.
 
     :meth:`clock` advances by the time that each chunk originally took, so nodes see the timing of a real prefill.
@@ -41,7 +41,7 @@ class ReadOnce(VerifyExecutor):
     def run(self, work: Any) -> Any:
         """See :class:`VerifyExecutor`."""
         read = work.prefill if isinstance(work, VerifyWork) and not work.score else None
-        return super().run(work) if read is None or len(read.prefix) < LONG else self._read(work, read)
+        return super().run(work) if read is None or len(read.prefix) < MIN_CACHED_TOKENS else self._read(work, read)
 
     def _read(self, work: VerifyWork, read: PrefillItem) -> VerifyDone:
         backend, had = self.backend, self.backend.cached(read.session, read.prefix)

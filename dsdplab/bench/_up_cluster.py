@@ -18,7 +18,7 @@ import trio
 from dsdpmodels.cores import usable_processors, usual_threads
 from dsdproto.identity import parse_node_id
 from dsdproto.registry import Role
-from dsdpsystem._processes import APART, kill_all
+from dsdpsystem._processes import NEW_PROCESS_GROUP, kill_all
 from dsdpsystem._processors import physical_cores
 from reference_nodes.cli.network import LOOPBACK
 from reference_nodes.cli.processes import ChildFailed, tail
@@ -79,7 +79,7 @@ async def _up(folder: Path, processors: Sequence[int], command: list[str]) -> As
     log = folder.with_suffix(".log")
     with log.open("wb") as file:
         process = await trio.lowlevel.open_process(
-            command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment, **APART
+            command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment, **NEW_PROCESS_GROUP
         )
     try:
         with suppress(AttributeError, psutil.NoSuchProcess):  # macOS cannot pin a process.

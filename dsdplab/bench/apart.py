@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dsdplab.bench._read_once import ReadOnce
+from dsdplab.bench._read_once import CachedPrefillExecutor
 from dsdplab.bench.alone import decode_side_by_side
 from dsdplab.bench.llamacpp import MODES, Chosen, context_for, missing, open_llamacpp
 from dsdplab.bench.spread import by_class, over, over_classes, spread
@@ -238,7 +238,7 @@ class Bench:
     def _models(self, times: int) -> LiveModels:
         models = LiveModels(self._clock)
         if times == 1 and shares_prefixes((target := models.target(Live(self.plan.model), "model")).backend):
-            once = ReadOnce(target.backend, self._clock)
+            once = CachedPrefillExecutor(target.backend, self._clock)
             models = LiveModels(once.clock)
             models.seat(self.plan.model, replace(target, executor=once))
         return models
@@ -249,7 +249,7 @@ class Bench:
         if missing := [key for key in wanted if key not in self._texts]:
             plain, most = models.target(Live(self.plan.model), "model"), self.plan.max_tokens
             contracts = [self._asked(heat).of(Request(prompt, 0.0, 0, 1, most), False) for prompt, heat in missing]
-            begin = [plain.executor.begin] if isinstance(plain.executor, ReadOnce) else []
+            begin = [plain.executor.begin] if isinstance(plain.executor, CachedPrefillExecutor) else []
             self._texts |= zip(missing, decode_side_by_side(plain.backend, contracts, self.progress, *begin))
         for cell in cells:
             for prompt, (alone, told) in enumerate(zip(cell.alone, cell.drafted)):

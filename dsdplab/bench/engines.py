@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.bench import _one_file
-from dsdplab.bench._own_home import own_home
-from dsdplab.bench._random_qwen import REAL, write_qwen
+from dsdplab.bench._own_home import temporary_home
+from dsdplab.bench._random_qwen import REAL_WIDTHS, write_qwen
 from dsdplab.bench.contenders import FOUR, LLAMA4, OWN4, SIXTEEN, opened, random_ids, together
 from dsdplab.bench.random_llama import SIZES, write_random
 from dsdplab.bench.spread import spread, spread_text
@@ -75,7 +75,7 @@ def bench_engines(
     for name in models:
         with (
             tempfile.TemporaryDirectory(prefix="dsdp-engines-") as scratch,
-            own_home(Path(scratch)) if name in REAL else nullcontext(),
+            temporary_home(Path(scratch)) if name in REAL_WIDTHS else nullcontext(),
         ):
             found[Path(name).name] = _model(name, Path(scratch), rounds, counts, groups)
     return {
@@ -91,8 +91,8 @@ def bench_engines(
 def _model(
     name: str, scratch: Path, rounds: int, counts: Sequence[int], groups: Sequence[Sequence[str]]
 ) -> dict[str, Any]:
-    if name in REAL:
-        files = locate(str(write_qwen(scratch / f"{name}.gguf", REAL[name])))
+    if name in REAL_WIDTHS:
+        files = locate(str(write_qwen(scratch / f"{name}.gguf", REAL_WIDTHS[name])))
     else:
         made = name in SIZES
         files = ModelFiles("llama", name, write_random(scratch / name, SIZES[name])) if made else ensure_model(name)

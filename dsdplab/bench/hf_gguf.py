@@ -99,7 +99,7 @@ def _tensors(config: Any, tensors: Mapping[str, Any], family: Family) -> Iterato
     for name, tensor in tensors.items():
         value = np.ascontiguousarray(tensor.detach().float().numpy())
         if ".linear_attn." in name:
-            yield _of_delta(name, value, config)
+            yield _convert_delta(name, value, config)
             continue
         if name.startswith(DRAFT_HEAD):
             part, behind = name.removeprefix(DRAFT_HEAD), config.num_hidden_layers
@@ -117,7 +117,7 @@ def _tensors(config: Any, tensors: Mapping[str, Any], family: Family) -> Iterato
             yield name if name.endswith((".weight", ".bias")) else f"{name}.weight", value
 
 
-def _of_delta(name: str, value: np.ndarray, c: Any) -> tuple[str, np.ndarray]:
+def _convert_delta(name: str, value: np.ndarray, c: Any) -> tuple[str, np.ndarray]:
     """Convert a Gated DeltaNet tensor. In GGUF, consecutive value heads cycle through the key heads."""
     heads, part = c.linear_num_value_heads, name.removesuffix(".weight").rpartition(".")[2]
     size = 1 if part in ("in_proj_a", "in_proj_b", "A_log", "dt_bias") else c.linear_value_head_dim

@@ -82,7 +82,7 @@ async def bench_http(args: argparse.Namespace, prompts: list[Prompt], logs: Path
         )
         side = await cluster.node.nursery.start(serve_http, cluster.node, HttpOptions(port=0))
         async with Line(side.address) as line:
-            added = await _added(cluster, line, vocabulary, prompts, args)
+            added = await _measure_overhead(cluster, line, vocabulary, prompts, args)
         servers = {OURS: cluster.target.ready["api"].removesuffix("/v1")}
         if not note and not args.no_llamacpp:
             threads = args.llamacpp_threads or os.cpu_count() or 1
@@ -109,7 +109,7 @@ async def bench_http(args: argparse.Namespace, prompts: list[Prompt], logs: Path
 # ---------------------------------------------------------------- HTTP overhead
 
 
-async def _added(
+async def _measure_overhead(
     cluster: LocalCluster, line: Line, vocabulary: Vocabulary, prompts: Sequence[Prompt], args: argparse.Namespace
 ) -> dict[str, Any]:
     """Run each prompt natively and over HTTP, alternating the order. Keep the fastest, least disturbed run of each."""

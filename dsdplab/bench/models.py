@@ -66,7 +66,7 @@ def bench_models(names: Sequence[str], tokens: int, compute: Compute) -> dict[st
     for number, name in enumerate(names):
         with tempfile.TemporaryDirectory(prefix="dsdp-models-") as scratch:
             folder, gguf = _files(name, Path(scratch))
-            streams = _wanted(folder, tokens)
+            streams = _reference_streams(folder, tokens)
             for engine in engines:
                 progress(f"{name}, {engine}", number, len(names))
                 asked = Compute(engine, compute.device, compute.threads, **ROOM)
@@ -98,7 +98,7 @@ def _files(name: str, scratch: Path) -> tuple[ModelFiles, ModelFiles | str]:
     return locate(str(folder)), ModelFiles("gguf", name, folder, gguf=scratch / f"{name}.gguf")
 
 
-def _wanted(files: ModelFiles, tokens: int) -> list[list[int]]:
+def _reference_streams(files: ModelFiles, tokens: int) -> list[list[int]]:
     """Return random prompts followed by their greedy continuations from transformers in float32."""
     import torch
     from transformers import AutoModelForCausalLM

@@ -75,11 +75,11 @@ async def bench_receipts(args: argparse.Namespace, logs: Path) -> dict[str, Any]
             answers = []
             for contract in asked(vocabulary, target, args.answers, args):
                 text = await trio.to_thread.run_sync(plain, target.executor, contract)
-                answers.append(Answer("target alone", _made(contract, text.tokens, target, notary)))
+                answers.append(Answer("target alone", _local_receipt(contract, text.tokens, target, notary)))
         else:
-            answers = await _answered(args, logs, asked(vocabulary, target, each, args))
-        report = await trio.to_thread.run_sync(_checked, answers, target)
-        tries = await trio.to_thread.run_sync(_tried, answers, target, notary, args, Path(room))
+            answers = await _collect_receipts(args, logs, asked(vocabulary, target, each, args))
+        report = await trio.to_thread.run_sync(_time_checks, answers, target)
+        tries = await trio.to_thread.run_sync(_try_tampering, answers, target, notary, args, Path(room))
     return {"model": vocabulary.name, **report, "tries": tries}
 
 
@@ -88,14 +88,14 @@ def _notary(room: Path) -> NodeNotary:
     return NodeNotary(create_identity(authority, room, "liar"))
 
 
-def _made(contract: Contract, tokens: tuple[int, ...], target: LoadedTarget, notary: NodeNotary) -> Receipt:
+def _local_receipt(contract: Contract, tokens: tuple[int, ...], target: LoadedTarget, notary: NodeNotary) -> Receipt:
     """Return the receipt that a verifier on this machine would have signed."""
     offer, authority = target.offer, notary.identity.authority
     made = Receipt(contract, tokens, offer.name, offer.profile or b"", offer.profile_text or "", (), authority)
     return signed(made, notary)
 
 
-async def _answered(args: argparse.Namespace, logs: Path, wanted: Sequence[Contract]) -> list[Answer]:
+async def _collect_receipts(args: argparse.Namespace, logs: Path, wanted: Sequence[Contract]) -> list[Answer]:
     """Run every request in each of `WAYS`, and return the receipts."""
     drafters = draft_names(args.drafters, args.model)
     leaders = [
@@ -144,7 +144,7 @@ async def _killed(cluster: LocalCluster, wanted: Sequence[Contract]) -> list[Ans
     return found
 
 
-def _checked(answers: Sequence[Answer], target: LoadedTarget) -> dict[str, Any]:
+def _time_checks(answers: Sequence[Answer], target: LoadedTarget) -> dict[str, Any]:
     """Time decoding and checking for each response, alternately."""
     progress, same, several = Progress(), Counter[str](), 0
     decoding, checking, behind = list[float](), list[float](), [0.0, 0.0]
@@ -178,7 +178,7 @@ def _checked(answers: Sequence[Answer], target: LoadedTarget) -> dict[str, Any]:
     }
 
 
-def _tried(
+def _try_tampering(
     answers: Sequence[Answer], target: LoadedTarget, notary: NodeNotary, args: argparse.Namespace, room: Path
 ) -> dict[str, dict[str, int]]:
     """Tamper with receipts, and return the attempts and detections for each kind of change."""

@@ -113,7 +113,7 @@ async def one_run(stage: Stage, contract: Contract, cell: Cell, long: Contract) 
             trio.open_nursery() as nursery,
             open_session(stage.node, asked, leader=where, followers=cell.followers) as session,
         ):
-            nursery.start_soon(_strike, stage, cell, blow, session, long)
+            nursery.start_soon(_inject_fault, stage, cell, blow, session, long)
             async for item in session:
                 if not isinstance(item, Committed):
                     continue
@@ -137,7 +137,7 @@ async def one_run(stage: Stage, contract: Contract, cell: Cell, long: Contract) 
     return run
 
 
-async def _strike(stage: Stage, cell: Cell, blow: Blow, session: Session, long: Contract) -> None:
+async def _inject_fault(stage: Stage, cell: Cell, blow: Blow, session: Session, long: Contract) -> None:
     """Start a second verifier, and inject the fault once the stream is running and its followers have caught up."""
     await blow.begun.wait()
     async with trio.open_nursery() as neighbours:

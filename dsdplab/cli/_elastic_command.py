@@ -56,12 +56,12 @@ def add(kinds: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdplab.bench._elastic import bench_elastic, elastic_text
-    from dsdplab.bench._private_dns import own_folder, run_inside
+    from dsdplab.bench._private_dns import namespace_run_dir, run_inside
     from dsdpmodels.pretended import Device
     from reference_nodes.cli.demo_command import log_directory
 
     Device.parse(args.device)
-    folder = own_folder()
+    folder = namespace_run_dir()
     if folder is None:
         return run_inside([sys.executable, "-m", "reference_nodes.cli.main", *args.command_line])
     with log_directory(None) as logs:

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from typing import Any
 
 from dsdplab.cli import _sim_replay, sim_check, sim_explore, sim_machines, sim_paper, sim_plan, sim_plot, sim_sweep
-from dsdplab.simulator._upkeep import HEALS, play
+from dsdplab.simulator._upkeep import RECOVERY_TIMEOUT_S, play
 from dsdplab.simulator.examples import EXAMPLES, example_chart, page
 from dsdplab.simulator.mutants import MUTANTS, planted
 from dsdplab.simulator.progress import SwarmProgress
@@ -201,7 +201,9 @@ def _summary(swarm: Swarm) -> str:
     if swarm.totals:
         lines.append("totals: " + ", ".join(f"{name} {number}" for name, number in sorted(swarm.totals.items())))
         times = ", ".join(f"{seconds:.1f} s {name}" for name, seconds in sorted(swarm.longest.items()))
-        lines.append(f"longest time to an answer: {times or 'none was due'}; the limit is {HEALS:g} s plus loading")
+        lines.append(
+            f"longest time to an answer: {times or 'none was due'}; the limit is {RECOVERY_TIMEOUT_S:g} s plus loading"
+        )
     lines += [f"seed {found.seed}: {found.check}: {found.text.splitlines()[0]}" for found in swarm.found]
     return "\n".join(lines)
 

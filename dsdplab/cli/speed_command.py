@@ -161,13 +161,13 @@ def heat(text: str) -> float:
 
 def mix(args: argparse.Namespace, limit: int) -> list[Prompt]:
     """Return those of the mix's first ``limit`` prompts (0 for all) that fit the context. Raises UsageError."""
-    from dsdplab.bench._mix import KEPT_OUT, TUNING
-    from dsdpmodels.files._context import own_context
+    from dsdplab.bench._mix import HELD_OUT, TUNING
+    from dsdpmodels.files._context import max_context_of
     from reference_nodes.cli.output import say
     from reference_nodes.text.vocabulary import Vocabulary
 
-    vocabulary, prompts = Vocabulary(args.model), (TUNING if args.tuning else KEPT_OUT).prompts()[: limit or None]
-    room = (own_context(vocabulary.files.path) or math.inf) - (args.max_tokens or TOKENS_APART)
+    vocabulary, prompts = Vocabulary(args.model), (TUNING if args.tuning else HELD_OUT).prompts()[: limit or None]
+    room = (max_context_of(vocabulary.files.path) or math.inf) - (args.max_tokens or TOKENS_APART)
     fit = [prompt for prompt in prompts if len(vocabulary.encode(prompt)) <= room]
     if not fit:
         raise UsageError(f"no prompt and its response fit the context of {args.model}; lower --max-tokens")
@@ -251,11 +251,11 @@ def _scaling(args: argparse.Namespace, prompts: list[Prompt]) -> int:
 
 async def _cluster(args: argparse.Namespace, given: list[Prompt], limit: int) -> int:
     from dsdplab.bench._live import bench_cluster, live_text
-    from dsdplab.bench._mix import KEPT_OUT, TUNING
+    from dsdplab.bench._mix import HELD_OUT, TUNING
     from dsdplab.bench.cluster import contracts
     from reference_nodes.cli.leader import open_leader
 
-    prompts = given or (TUNING if args.tuning else KEPT_OUT).prompts()[: limit or None]
+    prompts = given or (TUNING if args.tuning else HELD_OUT).prompts()[: limit or None]
     args.commit, args.wait, args.quiet = "solo", LEADER_TIMEOUT_S, False
     async with open_leader(args) as leader:
         name = leader.vocabulary.name if args.model or leader.vocabulary.name in leader.offered else ""
@@ -281,7 +281,7 @@ def _together(args: argparse.Namespace, prompts: list[Prompt]) -> int:
 
 
 def _apart(args: argparse.Namespace, prompts: list[Prompt]) -> int:
-    from dsdplab.bench._mix import EARLIER, tool_request
+    from dsdplab.bench._mix import EARLIER_REQUESTS, tool_request
     from dsdplab.bench.apart import Plan, bench_apart
     from dsdplab.bench.apart_text import apart_text, differing
     from dsdplab.bench.stage import Nodes
@@ -306,7 +306,7 @@ def _apart(args: argparse.Namespace, prompts: list[Prompt]) -> int:
         nodes=nodes,
         llamacpp=not args.no_llamacpp,
         temperature=TEMPERATURE if args.temperature is None else args.temperature,
-        earlier=tuple(map(tool_request, () if args.prompts else EARLIER)) if args.remember else None,
+        earlier=tuple(map(tool_request, () if args.prompts else EARLIER_REQUESTS)) if args.remember else None,
     )
     progress = Progress()
     try:

@@ -30,7 +30,11 @@ def add(kinds: Any) -> None:
     )
     parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
     parser.add_argument(
-        "--how", type=_some(HOW), default=HOW, metavar="HOW", help="causes: any of kill,drain,rebalance (default: all)"
+        "--how",
+        type=_subset_of(HOW),
+        default=HOW,
+        metavar="HOW",
+        help="causes: any of kill,drain,rebalance (default: all)",
     )
     parser.add_argument(
         "--context", type=counts, default=[200, 2000], metavar="N,N", help="prompt tokens (default: 200,2000)"
@@ -39,7 +43,11 @@ def add(kinds: Any) -> None:
         "--followers", type=_numbers, default=(0, 1), metavar="N,N", help="hot standby verifiers (default: 0,1)"
     )
     parser.add_argument(
-        "--commit", type=_some(COMMIT), default=COMMIT, metavar="PROFILE", help="solo or quorum commit (default: both)"
+        "--commit",
+        type=_subset_of(COMMIT),
+        default=COMMIT,
+        metavar="PROFILE",
+        help="solo or quorum commit (default: both)",
     )
     parser.add_argument("--runs", type=count(1), default=3, metavar="N", help="runs per case (default: %(default)s)")
     parser.add_argument(
@@ -48,7 +56,7 @@ def add(kinds: Any) -> None:
     add_json(parser)
 
 
-def _some(known: tuple[str, ...]) -> Callable[[str], tuple[str, ...]]:
+def _subset_of(known: tuple[str, ...]) -> Callable[[str], tuple[str, ...]]:
     """Return an argparse type that parses a comma-separated subset of ``known``."""
 
     def parse(text: str) -> tuple[str, ...]:

@@ -25,7 +25,7 @@ from dsdproto.errors import LocalError
 
 MODEL = Path(__file__).resolve().parents[2] / "spec" / "model" / "quorum.pml"
 """The model's path in a source checkout."""
-SHOWN = 12
+SHOWN_STEPS = 12
 """Number of steps to print from a history that the model rejects."""
 
 
@@ -117,7 +117,7 @@ def _check(seed: int, history: History, folder: Path) -> Failure | None:
     if begun > len(history.steps):
         return None
     why = "is not allowed by the model" if broken is None else f"breaks the model's assertion {broken[1]}"
-    return Failure(seed, f"step {begun} {why}", _lines(history, _spelled)[:begun][-SHOWN:])
+    return Failure(seed, f"step {begun} {why}", _lines(history, _format_prefix)[:begun][-SHOWN_STEPS:])
 
 
 def _program(history: History) -> str:
@@ -166,6 +166,6 @@ def _lines(history: History, name: Callable[[Prefix], str]) -> list[str]:
     ]
 
 
-def _spelled(prefix: Prefix) -> str:
+def _format_prefix(prefix: Prefix) -> str:
     words = (str(token) if token >= 0 else "?" if token == FOREIGN else "finish" for token in prefix)
     return f"[{' '.join(words)}]"

@@ -18,13 +18,13 @@ def side_by_side(jobs: int) -> Iterator[Pool]:
     Only the parent receives Ctrl-C. If the workers did too, the pool could wait for them forever.
     """
     with ExitStack() as stack:
-        with _ctrl_c_put_off():
+        with _defer_sigint():
             pool = stack.enter_context(multiprocessing.get_context("spawn").Pool(jobs))
         yield pool
 
 
 @contextmanager
-def _ctrl_c_put_off() -> Iterator[None]:
+def _defer_sigint() -> Iterator[None]:
     """Defer Ctrl-C until the block exits, and block it permanently in processes started within the block."""
     heard: list[int] = []
     with ExitStack() as stack:

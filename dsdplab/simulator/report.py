@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import fields
 
-from dsdplab.simulator._upkeep import Healed
+from dsdplab.simulator._upkeep import PlacementOutcome
 from dsdplab.simulator.chart import chart
 from dsdplab.simulator.mutants import MUTANTS, planted
 from dsdplab.simulator.network import Conditions
@@ -43,7 +43,7 @@ def explain(
     return "\n".join(lines)
 
 
-def explain_machines(seed: int, healed: Healed, *, last: int | None = None, with_chart: bool = False) -> str:
+def explain_machines(seed: int, healed: PlacementOutcome, *, last: int | None = None, with_chart: bool = False) -> str:
     """Of a run in which machines come and go: its events, changes and answers, and if wanted the chart."""
     lines = [f"seed {seed}: {healed.violation or 'no violation'}"]
     lines += [f"{time:10.1f}  {text}" for time, text in healed.lines]

@@ -26,7 +26,7 @@ from dsdpmodels.own.opening import open_model
 from dsdpmodels.own.packing import FOUR, Packing
 from dsdpmodels.own.panels import padded
 
-from ._image import KINDS, MOST_BYTES, PIECE, Image, Unfit, checksum
+from ._image import CHUNK_BYTES, KINDS, MOST_BYTES, Image, Unfit, checksum
 from ._layout import ROWS, STACK, Layout
 from ._modules import compiled, source
 
@@ -51,12 +51,12 @@ def make(files: ModelFiles, target: ModelFiles | None) -> Image:
     data = np.zeros(layout.sent, np.uint8)
     for address, array in _contents(layout, c, weights, tokens, 1 if files.kind == "draft" else LATEST_PACKING):
         data[address - STACK :][: array.nbytes] = array.reshape(-1).view(np.uint8)
-    pieces = [data[first : first + PIECE] for first in range(0, len(data), PIECE)]
+    pieces = [data[first : first + CHUNK_BYTES] for first in range(0, len(data), CHUNK_BYTES)]
     manifest: dict[str, Any] = {
         "format": FORMAT,
         "name": files.name,
         "bytes": len(data),
-        "piece": PIECE,
+        "piece": CHUNK_BYTES,
         "checksums": [checksum(piece) for piece in pieces],
         "positions": layout.positions,
         "slots": layout.slots,

@@ -11,18 +11,18 @@ from dsdpmodels.files.models_store import ModelFiles
 
 from ._request import LoadRequest
 
-ON_THE_HUB = "Use the model's GGUF repository on Hugging Face instead, as ORG/NAME-GGUF"
-JOINED = (
-    f"its vision encoder is in the same file, as Ollama packs it, and llama.cpp cannot load such a file. {ON_THE_HUB}"
+USE_GGUF_ADVICE = "Use the model's GGUF repository on Hugging Face instead, as ORG/NAME-GGUF"
+BUNDLED_VISION_ERROR = (
+    f"llama.cpp cannot load a file that includes its vision encoder, as Ollama's do. {USE_GGUF_ADVICE}"
 )
 
 
 def refusal(files: ModelFiles) -> str:
     if files.gguf is None or files.options:
         why = unwritten(read_config(files.directory))
-        return why and f"{why}. {ON_THE_HUB}"
+        return why and f"{why}. {USE_GGUF_ADVICE}"
     keys, tensors = header_of(files.gguf)
-    return llamacpp.refusal(keys) or (JOINED if any(name.startswith("v.") for name in tensors) else "")
+    return llamacpp.refusal(keys) or (BUNDLED_VISION_ERROR if any(name.startswith("v.") for name in tensors) else "")
 
 
 def state_bytes(files: ModelFiles) -> tuple[int, int]:

@@ -10,7 +10,7 @@ import numpy as np
 
 from dsdpmodels.base import DraftBackend, ModelError, TargetBackend, UnsupportedModel
 from dsdpmodels.files._shipped_draft import read_shipped
-from dsdpmodels.files._weight_types import FOUR_BITS, held_bits
+from dsdpmodels.files._weight_types import FOUR_BITS, bits_per_weight
 from dsdpmodels.files.converted import mark_of
 from dsdpmodels.files.hf_files import LlamaConfig, function_digest, read_config
 from dsdpmodels.files.models_store import ModelFiles
@@ -42,7 +42,7 @@ def state_bytes(files: ModelFiles) -> tuple[int, int]:
     if files.kind == "draft":  # a bundled draft model's config.json does not describe a whole model
         return 0, 0
     config, kinds = read_config(files.directory), mark_of(files.directory).get("contents", ())
-    four_bits = files.options or any(held_bits(kind) < 8 if config.stack else kind in FOUR_BITS for kind in kinds)
+    four_bits = files.options or any(bits_per_weight(kind) < 8 if config.stack else kind in FOUR_BITS for kind in kinds)
     layers = range(config.layers)
     return cell_bytes(config, layers, 2 if four_bits else 4), session_size(config, layers)
 
@@ -70,15 +70,15 @@ def load_draft(request: LoadRequest) -> DraftBackend:
     else:
         opened = open_model(files)
     model, panels = _build(request, opened)
-    size, rows = _size(source, opened), model.head_weight(opened.weights)
+    size, rows = _vocabulary_size(source, opened), model.head_weight(opened.weights)
     if model.packings != (FOUR,):
         return LlamaDraft(files.name, model, WholeHead(Head(model, rows[:size], panels)), size)
-    ids = _listed(size, opened.config, request.target) if shortlist is None else shortlist
+    ids = _draftable_ids(size, opened.config, request.target) if shortlist is None else shortlist
     listed = rows[: len(ids)] if shortlist is None else rows[ids]  # the first ids are the common ones
     return LlamaDraft(files.name, model, ShortHead(Head(model, listed, panels), rows, ids), size)
 
 
-def _listed(size: int, config: LlamaConfig, target: ModelFiles | None) -> np.ndarray:
+def _draftable_ids(size: int, config: LlamaConfig, target: ModelFiles | None) -> np.ndarray:
     """Return the token IDs that a 4-bit draft model can propose: all, unless it is a copy of its target.
 
     A reduced output head saves a seventh of the time per draft token, but lacks one token in thirteen of everyday text.
@@ -114,11 +114,11 @@ def _build(request: LoadRequest, opened: Opened) -> tuple[Llama, np.ndarray | No
 def _with_head(request: LoadRequest, opened: Opened) -> tuple[Llama, Head, int]:
     """Return the model, its output head, and the size of its vocabulary."""
     model, panels = _build(request, opened)
-    size = _size(request.files.directory, opened)
+    size = _vocabulary_size(request.files.directory, opened)
     return model, Head(model, model.head_weight(opened.weights)[:size], panels), size
 
 
-def _size(directory: Path, opened: Opened) -> int:
+def _vocabulary_size(directory: Path, opened: Opened) -> int:
     """Return the number of real vocabulary entries. The model's embedding may be padded beyond them."""
     size, rows = vocabulary(directory)[0], opened.config.vocab_rows
     if size > rows:

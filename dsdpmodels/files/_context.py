@@ -11,7 +11,7 @@ from dsdpmodels.base import ModelError, UnsupportedModel
 from .hf_files import parse_config, read_json
 
 
-def own_context(directory: Path | None) -> int | None:
+def max_context_of(directory: Path | None) -> int | None:
     """Return the model's maximum context length in tokens, the upper limit of `--max-context`; None if unknown.
 
     This also works on a client, because config.json is downloaded with the tokenizer.
@@ -30,12 +30,12 @@ def own_context(directory: Path | None) -> int | None:
     return min((limit for limit in limits if type(limit) is int and limit > 0), default=None)
 
 
-def remedy(directory: Path | None, context: int, prompt: int | None) -> str:
+def context_advice(directory: Path | None, context: int, prompt: int | None) -> str:
     """Return advice for a user whose prompt exceeds the `context` length (in tokens) that the model is served with.
 
     :param prompt: the prompt's length in tokens, or None if counting stopped early.
     """
-    own = own_context(directory)
+    own = max_context_of(directory)
     if own is not None and (prompt or context) >= own:
         return f"The model supports at most {own} tokens: shorten the prompt."
     fitting = 1 << ((prompt or context) * 5 // 4).bit_length()  # leaves space for a response

@@ -20,16 +20,16 @@ from .gguf_files import GgufFile, Progress, describe
 from .gguf_reader import read_gguf
 from .hub import HEADS, Bytes
 
-SIZES = (1 << 17, *HEADS)
+HEADER_SIZES = (1 << 17, *HEADS)
 """Prefix sizes in bytes to try when downloading a header. Headers of later shards are small: they lack a vocabulary."""
 _LAYER = re.compile(r"blk\.(\d+)\.")
 
 
-class NeededWhole(Exception):
+class WholeFileRequired(Exception):
     """The whole file is needed, because the model runs on another engine or its weights must be converted first."""
 
 
-def beginnings(remotes: Mapping[str, Remote], work: Path, progress: Progress) -> dict[str, Any]:
+def download_headers(remotes: Mapping[str, Remote], work: Path, progress: Progress) -> dict[str, Any]:
     """Download the headers of a model's shards into `work`, and write its configuration and tokenizer there.
 
     The first shard must come last in `remotes`. Returns the entries for the directory's metadata file.
@@ -43,7 +43,7 @@ def beginnings(remotes: Mapping[str, Remote], work: Path, progress: Progress) ->
     model = GgufFile(work / first)
     kinds = {tensor.tensor_type.name for name, tensor in model.tensors.items() if _LAYER.match(name)}
     if model.refusal or (kinds <= set(FLOATS) and not stack_type(model.fields)):
-        raise NeededWhole
+        raise WholeFileRequired
     describe(model, work)
     for file, entry in held.items():
         for name, tensor in read_gguf(work / file)[1].items():
@@ -63,7 +63,7 @@ def _fetch_header(remote: Remote, path: Path, progress: Progress) -> list[tuple[
     with path.open("w+b") as out:
         extend(out, size)
         out.seek(0)
-        for count in SIZES:
+        for count in HEADER_SIZES:
             remote.read(out, min(size, count), Bytes(progress, min(size, count)).show)
             out.flush()
             with suppress(ValueError, struct.error, OverflowError, MemoryError, RecursionError):

@@ -21,23 +21,23 @@ from dsdpsystem._install import pip_command
 
 from .hub_cache import HubName
 
-TRIES = 5
+MAX_ATTEMPTS = 5
 """Consecutive failed requests after which a download is abandoned. Retries wait 1, 2, 4 and 8 seconds."""
-LONGEST_WAIT = 600
+MAX_RETRY_WAIT_S = 600
 """Maximum seconds to wait when the hub asks for a delay. Its rate limits use a five-minute window."""
-RUN_OUT = (400, 401, 403, 410)
+EXPIRED_URL_STATUSES = (400, 401, 403, 410)
 """HTTP statuses that storage servers return for an expired signed URL."""
 PLAIN_NAME = re.compile(r"[^./\\][^/\\]*")
 """Commits and etags must match this pattern, because they become file names in the cache."""
-PAGE = "the response is not from a Hugging Face hub; it may be a proxy's page"
+NOT_A_HUB_MESSAGE = "the response is not from a Hugging Face hub; it may be a proxy's page"
 log = logging.getLogger("dsdp.models")
 
 T = TypeVar("T")
-Show = Callable[[int], None]
+OffsetCallback = Callable[[int], None]
 """Progress callback. Takes the file offset that the download has reached."""
 
 
-class WrongAnswer(OSError):
+class UnexpectedResponse(OSError):
     """A response that reports success but does not contain what was requested."""
 
 
@@ -47,7 +47,7 @@ class Remote:
     def __init__(self, name: HubName, file: str, commit: str, size: int = 0) -> None:
         """`size` is the file size in bytes, used if the hub does not report one; 0 means unknown."""
         self._name, self._file, self._asked = name, file, commit
-        self._found, self._headers = patiently(name, lambda: place_of(name, file, commit))
+        self._found, self._headers = with_retries(name, lambda: place_of(name, file, commit))
         self._stale = False
         self.commit: str = self._found.commit_hash
         """The commit that was served. A mirror that stores only one revision returns it regardless of the request."""
@@ -67,16 +67,16 @@ class Remote:
             raise ModelError(f"the hub does not report the size of {self._file}: run `dsdp pull {self._name}`")
         return self.size
 
-    def read(self, out: BinaryIO, end: int, show: Show, *, or_all: bool = False) -> None:
+    def read(self, out: BinaryIO, end: int, show: OffsetCallback, *, or_all: bool = False) -> None:
         """Download the bytes from `out.tell()` up to `end` to the same offsets in `out`.
 
         Even after an error, the data up to `out.tell()` is valid.
 
         :param or_all: accept a server without range support, which restarts at the first byte.
         """
-        patiently(self._name, lambda: self._get(out, end, show, or_all), out.tell)
+        with_retries(self._name, lambda: self._get(out, end, show, or_all), out.tell)
 
-    def read_all(self, out: BinaryIO, show: Show, digest: str = "") -> None:
+    def read_all(self, out: BinaryIO, show: OffsetCallback, digest: str = "") -> None:
         """Download from `out.tell()` to the end, then verify the whole file against `digest`, or else the etag.
 
         Invalid data is removed from `out`, which must be readable.
@@ -84,7 +84,7 @@ class Remote:
         try:
             if self.size is None or out.tell() > self.size:
                 out.seek(0)
-            patiently(self._name, lambda: self._get(out, self.size, show, True), out.tell)
+            with_retries(self._name, lambda: self._get(out, self.size, show, True), out.tell)
         finally:
             out.truncate()
         if not has_digest(out, digest or self.etag):
@@ -98,7 +98,7 @@ class Remote:
     def _changed(self) -> ModelError:
         return ModelError(f"{self._name} changed on the hub during the download; try again")
 
-    def _get(self, out: BinaryIO, end: int | None, show: Show, or_all: bool) -> None:
+    def _get(self, out: BinaryIO, end: int | None, show: OffsetCallback, or_all: bool) -> None:
         """Make one GET request. `end` is None for a file of unknown size."""
         from huggingface_hub import constants, get_session
         from huggingface_hub.utils import hf_raise_for_status
@@ -127,7 +127,7 @@ class Remote:
                     break
         if end is not None and (came < end or came > (last or end)):  # a connection that breaks raises instead
             out.seek(first)
-            raise WrongAnswer(f"the response for {self._file} does not have the requested length")
+            raise UnexpectedResponse(f"the response for {self._file} does not have the requested length")
         self._stale = False
 
     def _span(self, answer: Any, start: int, end: int | None, or_all: bool) -> tuple[int, int | None]:
@@ -136,17 +136,17 @@ class Remote:
         packed = told.get("Content-Encoding", "identity") != "identity"
         length = None if packed else told.get("Content-Length")
         if not or_all and any(_etag_in(each) not in ("", self.etag) for each in (*answer.history, answer)):
-            raise WrongAnswer(f"the server sent a different version of {self._file} than requested")
+            raise UnexpectedResponse(f"the server sent a different version of {self._file} than requested")
         if answer.status_code == 206 and end is not None:
             wanted, said = f"bytes {start}-{end - 1}/{self.size}", told.get("Content-Range", "")
             if packed or said.lower() != wanted or length not in (None, str(end - start)):
-                raise WrongAnswer(f"the response is not the requested {wanted} of {self._file}")
+                raise UnexpectedResponse(f"the response is not the requested {wanted} of {self._file}")
             return start, end
         whole = self.size is None or length == str(self.size) or (length is None and or_all and not start)
         if answer.status_code != 200 or not whole:
-            raise WrongAnswer(PAGE)
+            raise UnexpectedResponse(NOT_A_HUB_MESSAGE)
         if not or_all:
-            raise WrongAnswer(f"the server sends whole files only; download them with `dsdp pull {self._name}`")
+            raise UnexpectedResponse(f"the server sends whole files only; download them with `dsdp pull {self._name}`")
         return 0, self.size
 
 
@@ -185,7 +185,7 @@ def place_of(name: HubName, file: str, commit: str) -> tuple[Any, dict[str, str]
     url = hf_hub_url(name.repository, file, revision=commit)
     found = get_hf_file_metadata(url, timeout=constants.HF_HUB_ETAG_TIMEOUT)
     if not all(PLAIN_NAME.fullmatch(each or "") for each in (found.commit_hash, found.etag)):
-        raise WrongAnswer(PAGE)
+        raise UnexpectedResponse(NOT_A_HUB_MESSAGE)
     headers = build_hf_headers()
     # A mirror may redirect to the hub itself, which needs the token for a gated model. Storage servers never get it.
     if urlsplit(found.location)[:2] not in (urlsplit(url)[:2], urlsplit(constants.HUGGINGFACE_CO_URL_HOME)[:2]):
@@ -193,7 +193,7 @@ def place_of(name: HubName, file: str, commit: str) -> tuple[Any, dict[str, str]
     return found, headers
 
 
-def patiently(name: HubName, ask: Callable[[], T], got: Callable[[], int] | None = None) -> T:
+def with_retries(name: HubName, ask: Callable[[], T], got: Callable[[], int] | None = None) -> T:
     """Return `ask()`, retrying after transient failures. Raise the last error if the retries run out.
 
     :param got: returns a download's progress. Any progress resets the failure count.
@@ -205,12 +205,12 @@ def patiently(name: HubName, ask: Callable[[], T], got: Callable[[], int] | None
     while True:
         try:
             return ask()
-        except (WrongAnswer, errors.HTTPError) as error:
+        except (UnexpectedResponse, errors.HTTPError) as error:
             if got and got() > furthest:
                 failures, furthest = 0, got()
             failures += 1
-            seconds = _pause(error, failures, under_way=got is not None)
-            if seconds is None or failures == TRIES:
+            seconds = _retry_delay(error, failures, under_way=got is not None)
+            if seconds is None or failures == MAX_ATTEMPTS:
                 raise
             if seconds:
                 log.warning("%s: retrying the hub request in %d s: %s", name, seconds, reason(error))
@@ -221,23 +221,23 @@ def patiently(name: HubName, ask: Callable[[], T], got: Callable[[], int] | None
             raise
 
 
-def _pause(error: Exception, failures: int, under_way: bool) -> int | None:
+def _retry_delay(error: Exception, failures: int, under_way: bool) -> int | None:
     """Return the seconds to wait before retrying, or None if a retry is pointless."""
     from huggingface_hub import errors
 
     usual: int = 2 ** (failures - 1)
     if not isinstance(error, errors.HfHubHTTPError):
-        return None if _unreached(error) and not under_way else usual  # fail fast without a network
+        return None if _is_connect_error(error) and not under_way else usual  # fail fast without a network
     status = error.response.status_code
     if status in (408, 429) or status >= 500:
-        asked = _asked_wait(error.response)
-        return max(usual, asked) if asked <= LONGEST_WAIT else None
-    if under_way and status in RUN_OUT and not isinstance(error, errors.RepositoryNotFoundError):
+        asked = _retry_after(error.response)
+        return max(usual, asked) if asked <= MAX_RETRY_WAIT_S else None
+    if under_way and status in EXPIRED_URL_STATUSES and not isinstance(error, errors.RepositoryNotFoundError):
         return usual // 2
     return None
 
 
-def _asked_wait(answer: Any) -> int:
+def _retry_after(answer: Any) -> int:
     """Return the seconds to wait according to Retry-After or `RateLimit: "api";r=0;t=55`, or 0 if neither is set."""
     after = re.fullmatch("([0-9]{1,9})", answer.headers.get("Retry-After", ""))
     found = after or re.search(r"\br=0; *t=([0-9]{1,9})", answer.headers.get("RateLimit", ""))
@@ -266,8 +266,8 @@ def reason(error: Exception) -> str:
         answer = error.response
         text = f"the server returned {answer.status_code} {answer.reason_phrase}"
         text += f" ({said})" if (said := answer.headers.get("X-Error-Message")) else ""
-        text += f" and asked to wait {seconds} s" if (seconds := _asked_wait(answer)) else ""
-    elif _unreached(error):
+        text += f" and asked to wait {seconds} s" if (seconds := _retry_after(answer)) else ""
+    elif _is_connect_error(error):
         proxies = sorted(f"{kind.upper()}_PROXY" for kind in getproxies() if kind in ("http", "https", "all"))
         text = f"there is no connection ({text})" + (f", with {' and '.join(proxies)} set" if proxies else "")
     elif isinstance(error, _httpx().TimeoutException):
@@ -282,7 +282,7 @@ def without_secrets(text: str) -> str:
     return re.sub(r"://(?:[^\s/]*@)?([^\s?]*)(?:\?[^\s'\")]*)?", r"://\1", text)
 
 
-def _unreached(error: Exception) -> bool:
+def _is_connect_error(error: Exception) -> bool:
     httpx = _httpx()
     return isinstance(error, (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError, httpx.UnsupportedProtocol))
 

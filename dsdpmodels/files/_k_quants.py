@@ -34,13 +34,13 @@ def _half(blocks: np.ndarray, at: int) -> np.ndarray:
     return blocks[:, at : at + 2].copy().view(np.float16).astype(np.float32)
 
 
-def _three(blocks: np.ndarray) -> Unpacked:
+def _unpack_q3_k(blocks: np.ndarray) -> Unpacked:
     q = _fields(blocks[:, 32:96], 2, 32) | _fields(blocks[:, :32], 1, 32) << 2
     scales = (_fields(blocks[:, 96:104], 4, 8) | _fields(blocks[:, 104:108], 2, 4) << 4).view(np.int8) - 32
     return q.reshape(-1, 8, 32), (_half(blocks, 108) * scales).reshape(-1, 8, 2)
 
 
-def _five(blocks: np.ndarray) -> Unpacked:
+def _unpack_q5_k(blocks: np.ndarray) -> Unpacked:
     from gguf.quants import Q4_K
 
     steps, lows = Q4_K.get_scale_min(blocks[:, 4:16])
@@ -48,10 +48,14 @@ def _five(blocks: np.ndarray) -> Unpacked:
     return q.reshape(-1, 8, 32), np.stack([_half(blocks, 0) * steps, -_half(blocks, 2) * lows], axis=-1)
 
 
-def _six(blocks: np.ndarray) -> Unpacked:
+def _unpack_q6_k(blocks: np.ndarray) -> Unpacked:
     q = _fields(blocks[:, :128], 4, 64) | _fields(blocks[:, 128:192], 2, 32) << 4
     return q.reshape(-1, 8, 32), (_half(blocks, 208) * blocks[:, 192:208].view(np.int8)).reshape(-1, 8, 2)
 
 
-K_QUANTS = {"Q3_K": KQuant(3, 110, 4, _three), "Q5_K": KQuant(5, 176, 0, _five), "Q6_K": KQuant(6, 210, 32, _six)}
+K_QUANTS = {
+    "Q3_K": KQuant(3, 110, 4, _unpack_q3_k),
+    "Q5_K": KQuant(5, 176, 0, _unpack_q5_k),
+    "Q6_K": KQuant(6, 210, 32, _unpack_q6_k),
+}
 """K-quant types by ggml name."""

@@ -25,7 +25,7 @@ def own_models() -> dict[str, str]:
     models = home() / "models"
     marks = [mark_of(mark.parent) for mark in models.glob(f"*/{MARK}")]
     paths = [str(mark.get("gguf") or mark.get("packed_of") or "").removesuffix(Q4) for mark in marks]
-    folders = filter(None, map(noted_folder, models.glob("served/*")))
+    folders = filter(None, map(recorded_folder, models.glob("served/*")))
     paths += [str(mark_of(folder).get("gguf") or folder) for folder in folders]
     return {path: served_name(path) for path in sorted(paths) if Path(path).is_absolute() and Path(path).exists()}
 
@@ -38,7 +38,7 @@ def path_of(name: str) -> Path | None:
     return Path(paths[0]) if paths else None
 
 
-def noted_folder(note: Path) -> Path | None:
+def recorded_folder(note: Path) -> Path | None:
     """Return the directory recorded in the JSON file `note`, or None if it is gone or has no tokenizer."""
     try:
         path = Path(json.loads(note.read_text("utf-8"))["path"])

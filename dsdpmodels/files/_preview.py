@@ -27,12 +27,12 @@ def previewed(name: HubName, file: str, listing: Listing, progress: Progress = q
     """
     with scratch(cache_folder(name).parent) as work:
         try:
-            yield _filled(work, name, file, listing, progress)
+            yield _download_preview(work, name, file, listing, progress)
         except UnsupportedModel as error:  # the temporary path means nothing to the user
             raise UnsupportedModel(str(error).replace(str(work), name.repository)) from error
 
 
-def _filled(work: Path, name: HubName, file: str, listing: Listing, progress: Progress) -> ModelFiles:
+def _download_preview(work: Path, name: HubName, file: str, listing: Listing, progress: Progress) -> ModelFiles:
     if file.endswith(".gguf"):
         gguf = read_head(name, file, listing, work, progress)
         describe(gguf, work)

@@ -39,7 +39,7 @@ _BLOCKS = {
     },
 }  # fmt: skip
 """For each kind of block: the engine's tensor names by GGUF name."""
-_AROUND_HEAD = {
+_DRAFT_HEAD_NAMES = {
     "nextn.eh_proj.weight": "fc.weight", "nextn.enorm.weight": "pre_fc_norm_embedding.weight",
     "nextn.hnorm.weight": "pre_fc_norm_hidden.weight", "nextn.shared_head_norm.weight": "norm.weight",
 }  # fmt: skip
@@ -71,12 +71,12 @@ def from_gguf(name: str, layers: int) -> str:
     number, part = int(found[1]), found[2]
     if number < layers:
         return f"model.layers.{number}.{IN_LAYER[part]}" if part in IN_LAYER else name
-    if number == layers and part in _AROUND_HEAD:
-        return DRAFT_HEAD + _AROUND_HEAD[part]
+    if number == layers and part in _DRAFT_HEAD_NAMES:
+        return DRAFT_HEAD + _DRAFT_HEAD_NAMES[part]
     return f"{DRAFT_HEAD}layers.{number - layers}.{IN_LAYER.get(part, part)}"
 
 
-def has_place(stack: Stack, name: str | None) -> bool:
+def is_supported_tensor(stack: Stack, name: str | None) -> bool:
     """Return whether the built-in engine uses the tensor with this name, or the logits do not depend on it."""
     if name is None or name in TOP.values() or name.startswith(DRAFT_HEAD):
         return True

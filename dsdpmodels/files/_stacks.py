@@ -17,7 +17,7 @@ from .dense import FULL, Family
 ATTENTION, DELTA, DENSE, EXPERTS = "attention", "delta", "dense", "experts"
 MIXERS = {FULL: ATTENTION, "linear_attention": DELTA}
 """Mixer kinds by their name in `layer_types`."""
-MOST_LAYERS = 1024
+MAX_LAYERS = 1024
 EXPERT_ROWS = 64
 """An expert's matrices must have a multiple of this many rows, so that all experts pack into one matrix."""
 
@@ -136,7 +136,7 @@ def stack_of(family: StackFamily, raw: Mapping[str, Any], head_dim: int, rotated
     Raises UnsupportedModel, and KeyError, TypeError, ValueError or ArithmeticError for a malformed field.
     """
     count, rotated = int(raw["num_hidden_layers"]), int(head_dim * rotated_share)
-    if not 0 < count <= MOST_LAYERS:
+    if not 0 < count <= MAX_LAYERS:
         raise UnsupportedModel(f"num_hidden_layers is {count}")
     if raw.get("use_sliding_window"):
         raise UnsupportedModel("use_sliding_window is set")

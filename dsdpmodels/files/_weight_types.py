@@ -8,7 +8,7 @@ FOUR_BITS = ("Q4_0", "Q4_1", "Q4_K")
 FLOATS = ("F32", "F16", "BF16", "F64")
 
 
-def held_bits(kind: str) -> float:
+def bits_per_weight(kind: str) -> float:
     """Return the bits per weight, scales included, that the built-in engine uses for this type in `_stacks` models."""
     if kind in K_QUANTS:
         return K_QUANTS[kind].bits + 1

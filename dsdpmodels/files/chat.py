@@ -59,10 +59,10 @@ class ChatTemplate:
             if tools and not capabilities.lists_tools:
                 messages, tools = with_tool_list(messages, tools), ()
             elif tools and not capabilities.whole_schemas:
-                (tools, settings), _ = _plain([tools, variables], ())
+                (tools, settings), _ = _to_plain_data([tools, variables], ())
                 tools = adapt_tools(self._renderer(Steps(), settings), capabilities.adapters, tools)
             messages = adapt(messages, capabilities.adapters)
-            (turns, listed, settings), marked = _plain([messages, tools, variables], control)
+            (turns, listed, settings), marked = _to_plain_data([messages, tools, variables], control)
             text = self._renderer(Steps(), settings)(turns, listed)
             check(self._renderer(Steps(), settings), turns, listed)
         except Exception as error:  # A template is untrusted code, and may raise anything.
@@ -72,7 +72,7 @@ class ChatTemplate:
     def as_it_is(self, messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]]) -> str:
         """Render the messages without adapting or checking them; empty if the template refuses them or is broken."""
         try:
-            return self._renderer(Steps(), {})(*_plain([normalize(messages), tools], ())[0])
+            return self._renderer(Steps(), {})(*_to_plain_data([normalize(messages), tools], ())[0])
         except Exception:  # A template is untrusted code, and may raise anything.
             return ""
 
@@ -110,7 +110,7 @@ class ChatTemplate:
             raise UnsupportedModel(f"{self._where}: the chat template is broken: {error}") from error
 
 
-def _plain(data: Any, control: Collection[str]) -> tuple[Any, bool]:
+def _to_plain_data(data: Any, control: Collection[str]) -> tuple[Any, bool]:
     """Return a copy with only built-in types and with `control` tokens marked, and whether any were marked."""
     marked = False
 

@@ -70,8 +70,8 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
     Raises UnsupportedModel.
     """
     seen = {part: Seen(models / KNOWN, [part]) for part in parts_of(gguf) if part.is_file()}
-    digests = _digests(gguf, {part: _named(part) or seen[part].recall() for part in seen})
-    digest = _joint(digests)
+    digests = _digests(gguf, {part: _digest_from_name(part) or seen[part].recall() for part in seen})
+    digest = _combined_digest(digests)
     target = models / f"gguf-{digest[:16]}"
     mark = mark_of(target)
     if mark.get("format") != FORMAT or mark.get("gguf_sha256") != digest or mark.get("judged") != JUDGED:
@@ -90,7 +90,7 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
     elif mark.get("gguf") != str(gguf.absolute()):
         set_mark(target, mark | {"gguf": str(gguf.absolute())})  # the file was moved
     for part, digest in digests.items():
-        if not _named(part):
+        if not _digest_from_name(part):
             seen[part].keep(digest)
     return target, str(mark_of(target).get("refusal", ""))
 
@@ -138,7 +138,7 @@ def add_weights(directory: Path, progress: Progress = lambda stage, done, total:
     if (directory / WEIGHTS).is_file() or not mark.get("gguf"):
         return (directory / WEIGHTS).is_file()
     gguf = Path(mark["gguf"])
-    if not gguf.is_file() or _joint(_digests(gguf, {})) != mark.get("gguf_sha256"):
+    if not gguf.is_file() or _combined_digest(_digests(gguf, {})) != mark.get("gguf_sha256"):
         raise UnsupportedModel(f"{directory}: its source {gguf} is missing or has changed; give the .gguf file instead")
     file = GgufFile(gguf)
     if file.refusal:
@@ -173,7 +173,7 @@ def sha256_of(path: Path) -> str:
 def known_sha256(path: Path, models: Path) -> str:
     """Return `sha256_of(path)`, cached until the file changes."""
     seen = Seen(models / KNOWN, [path])
-    digest = _named(path) or seen.recall() or sha256_of(path)
+    digest = _digest_from_name(path) or seen.recall() or sha256_of(path)
     seen.keep(digest)
     return digest
 
@@ -187,13 +187,13 @@ def _digests(gguf: Path, known: Mapping[Path, str]) -> dict[Path, str]:
     return {part: digest or sha256_of(part) for part, digest in found.items()}
 
 
-def _named(gguf: Path) -> str:
+def _digest_from_name(gguf: Path) -> str:
     """Return the digest of a file that is named after its digest, otherwise ""."""
     named = BLOB.fullmatch(gguf.resolve().name)
     return named[1] if named else ""
 
 
-def _joint(digests: Mapping[Path, str]) -> str:
+def _combined_digest(digests: Mapping[Path, str]) -> str:
     """Combine the digests of a model's files into one."""
     found = list(digests.values())
     return found[0] if len(found) == 1 else hashlib.sha256("".join(found).encode()).hexdigest()

@@ -92,13 +92,13 @@ def visible(family: Family, config: Mapping[str, Any], positions: int) -> int:
     """
     window = int(config.get("sliding_window") or 0) if family.window else 0
     if family.window == "asked":
-        window = _asked(config, window)
+        window = _configured_window(config, window)
     if 0 < window < min(positions, MAX_CONTEXT):
         raise UnsupportedModel(f"sliding_window is {window}")
     return min(window or positions, positions)
 
 
-def _asked(config: Mapping[str, Any], window: int) -> int:
+def _configured_window(config: Mapping[str, Any], window: int) -> int:
     """Return the sliding window that all layers share, or 0 if they have none. Raises UnsupportedModel."""
     asked = config.get("use_sliding_window", False)
     window = window if asked else 0

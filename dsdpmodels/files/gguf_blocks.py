@@ -71,8 +71,8 @@ class Blocks:
             return self._four_bits_of_k()
         scales = 2 if self.kind == "Q4_1" else 1
         blocks = self._in_blocks(BLOCK, 2 * scales + BLOCK // 2)
-        step = _halves(blocks[..., :2])
-        low = _halves(blocks[..., 2:4]) if scales == 2 else step * np.float16(-8)
+        step = _as_float16(blocks[..., :2])
+        low = _as_float16(blocks[..., 2:4]) if scales == 2 else step * np.float16(-8)
         packed = blocks[..., 2 * scales :]
         return np.concatenate((packed & 15, packed >> 4), axis=-1), self._finite(step), self._finite(low)
 
@@ -82,8 +82,8 @@ class Blocks:
         blocks = self._in_blocks(SUPER_BLOCK, 4 + Q4_K.K_SCALE_SIZE + SUPER_BLOCK // 2)
         steps, lows = Q4_K.get_scale_min(blocks[..., 4 : 4 + Q4_K.K_SCALE_SIZE].reshape(-1, Q4_K.K_SCALE_SIZE))
         groups = (self.shape[0], self.shape[1] // BLOCK)
-        step = _halves(blocks[..., :2]).astype(np.float32)[..., None] * steps.reshape(*blocks.shape[:2], -1)
-        low = _halves(blocks[..., 2:4]).astype(np.float32)[..., None] * lows.reshape(*blocks.shape[:2], -1)
+        step = _as_float16(blocks[..., :2]).astype(np.float32)[..., None] * steps.reshape(*blocks.shape[:2], -1)
+        low = _as_float16(blocks[..., 2:4]).astype(np.float32)[..., None] * lows.reshape(*blocks.shape[:2], -1)
         packed = blocks[..., 4 + Q4_K.K_SCALE_SIZE :].reshape(*blocks.shape[:2], -1, 1, BLOCK)
         q = np.concatenate((packed & 15, packed >> 4), axis=-2).reshape(*groups, BLOCK)
         return q, self._finite(_rounded(step).reshape(groups)), self._finite(_rounded(-low).reshape(groups))
@@ -102,10 +102,10 @@ class Blocks:
         """
         if self.kind == "Q8_0":
             blocks = self._in_blocks(BLOCK, 2 + BLOCK)
-            return blocks[..., 2:].view(np.int8), self._finite(_halves(blocks[..., :2]))
+            return blocks[..., 2:].view(np.int8), self._finite(_as_float16(blocks[..., :2]))
         groups = self.floats().reshape(self.shape[0], -1, BLOCK)
         if self.kind in WHOLE:
-            step = self._finite(_halves(self._in_blocks(BLOCK, WHOLE[self.kind])[..., :2]))
+            step = self._finite(_as_float16(self._in_blocks(BLOCK, WHOLE[self.kind])[..., :2]))
         else:
             step = self._finite(_rounded(np.abs(groups).max(2) / 127))
         q = groups / np.where(step, step, 1)[..., None].astype(np.float32)
@@ -129,7 +129,7 @@ class Blocks:
         return np.asarray(self._data)
 
 
-def _halves(data: np.ndarray) -> np.ndarray:
+def _as_float16(data: np.ndarray) -> np.ndarray:
     """Reinterpret the last axis, of two bytes, as float16."""
     return data.copy().view(np.float16)[..., 0]
 

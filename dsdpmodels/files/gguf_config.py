@@ -117,10 +117,10 @@ def _rope(get: Callable[..., Any], size: int, divisors: np.ndarray | None) -> di
     scaled = kind != "none" and factor != 1.0
     if divisors is not None and not (divisors == 1).all():
         return {"rope_type": "unknown", "rope_theta": theta} if scaled else llama3_rope(theta, size, divisors)
-    return {"rope_type": "linear", "rope_theta": theta, "factor": factor} if scaled else _plain(theta)
+    return {"rope_type": "linear", "rope_theta": theta, "factor": factor} if scaled else _default_rope(theta)
 
 
-def _plain(theta: float) -> dict[str, Any]:
+def _default_rope(theta: float) -> dict[str, Any]:
     return {"rope_type": "default", "rope_theta": theta}
 
 
@@ -182,7 +182,7 @@ def refusal(fields: Mapping[str, Any], tensors: Collection[str]) -> str:
     known = READ | IDLE | (KEYS if stacked else set())
     for key, value in fields.items():
         name = key.removeprefix(f"{family}.")
-        if name != key and name not in known and not _neutral(name, value, fields):
+        if name != key and name not in known and not _has_default_value(name, value, fields):
             return f"{key} is {_short(value)}"
     for name in () if stacked else tensors:  # a `Stack`'s tensors depend on its configuration
         if hf_name(name, family) is None and (name != DIVISORS or family != "llama"):
@@ -192,7 +192,7 @@ def refusal(fields: Mapping[str, Any], tensors: Collection[str]) -> str:
     return ""
 
 
-def _neutral(name: str, value: Any, fields: Mapping[str, Any]) -> bool:
+def _has_default_value(name: str, value: Any, fields: Mapping[str, Any]) -> bool:
     """Return whether a key has its default value, and so has no effect."""
     get = partial(_get, fields, fields["general.architecture"])
     heads, width = get("attention.head_count", None), get("embedding_length", None)

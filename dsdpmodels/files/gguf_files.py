@@ -16,10 +16,10 @@ from dsdpmodels.base import UnsupportedModel, unreadable
 from ._gguf_types import tensor_types
 from ._stack_keys import stack_type
 from ._stack_names import TOP as STACK_TOP
-from ._stack_names import from_gguf, has_place
+from ._stack_names import from_gguf, is_supported_tensor
 from ._stacks import STACKS, stack_of
 from ._unsupported import unsupported_key
-from ._weight_types import held_bits
+from ._weight_types import bits_per_weight
 from .dense import FAMILIES, IN_GGUF
 from .gguf_config import DIVISORS, TENSORS, TOP, config_of, hf_name, other_purpose, refusal
 from .gguf_reader import Tensor, parts_of, read_gguf
@@ -106,13 +106,13 @@ class GgufFile:
         except (UnsupportedModel, KeyError, TypeError, ValueError, ArithmeticError):
             return ""  # Whoever reads the configuration says what is wrong with it.
         for name in self.tensors:
-            if not has_place(stack, from_gguf(name, len(stack.layers))):
+            if not is_supported_tensor(stack, from_gguf(name, len(stack.layers))):
                 return f"it has a tensor {name!r}"
         held = Counter[str]()
         embedding, _, output = STACK_TOP
         for name, tensor in self.tensors.items():
             if name != embedding or output not in self.tensors:  # An embedding that is no head stays in the file.
-                held[tensor.tensor_type.name] += int(tensor.n_elements * held_bits(tensor.tensor_type.name)) // 8
+                held[tensor.tensor_type.name] += int(tensor.n_elements * bits_per_weight(tensor.tensor_type.name)) // 8
         growth = held.total() / max(1, sum(tensor.data.nbytes for tensor in self.tensors.values()))
         if growth > MOST_GROWTH:
             return f"with its {held.most_common(1)[0][0]} weights it would take {growth:.2f} times the file's memory"

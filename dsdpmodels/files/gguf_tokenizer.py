@@ -50,7 +50,7 @@ def write_tokenizer(fields: Mapping[str, Any], directory: Path) -> None:
         "tokenizer_class": "PreTrainedTokenizerFast",
         "model_max_length": fields[f"{family}.context_length"],
         "clean_up_tokenization_spaces": False,
-        **_named(fields),
+        **_named_tokens(fields),
     }
     if "tokenizer.chat_template" in fields:
         named = {"default": fields["tokenizer.chat_template"]}
@@ -59,7 +59,7 @@ def write_tokenizer(fields: Mapping[str, Any], directory: Path) -> None:
     (directory / "tokenizer_config.json").write_text(json.dumps(config, indent=2) + "\n", "utf-8")
 
 
-def _named(fields: Mapping[str, Any]) -> dict[str, str]:
+def _named_tokens(fields: Mapping[str, Any]) -> dict[str, str]:
     """Return bos_token and the other named tokens. SentencePiece tokenizers fall back to SentencePiece's defaults."""
     usual = {"bos": 1, "eos": 2, "unknown": 0} if fields.get("tokenizer.ggml.model") == "llama" else {}
     ids = {name: fields.get(f"tokenizer.ggml.{key}_token_id", usual.get(key)) for name, key in NAMED.items()}
@@ -91,7 +91,7 @@ def _byte_level(fields: Mapping[str, Any]) -> Any:
         [*steps, pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)]
     )
     tokenizer.decoder = decoders.ByteLevel()
-    _finish(tokenizer, entries, fields, begin=name in BEGINNING)
+    _add_special_tokens(tokenizer, entries, fields, begin=name in BEGINNING)
     return tokenizer
 
 
@@ -118,7 +118,7 @@ def _sentence_piece(fields: Mapping[str, Any], gemma: bool) -> Any:
     tokenizer.normalizer = normalizers.Sequence([normalizers.Prepend(SPACE), spaces]) if prefix else spaces
     steps: list[Any] = [decoders.Replace(SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]
     tokenizer.decoder = decoders.Sequence([*steps, decoders.Strip(" ", 1, 0)] if prefix else steps)
-    _finish(tokenizer, entries, fields, begin=True)
+    _add_special_tokens(tokenizer, entries, fields, begin=True)
     return tokenizer
 
 
@@ -137,7 +137,9 @@ def merges_of(vocabulary: Mapping[str, int], scores: Sequence[float]) -> list[tu
     return [(left, right) for *_, left, right in found]
 
 
-def _finish(tokenizer: Any, entries: Sequence[tuple[str, int, int]], fields: Mapping[str, Any], begin: bool) -> None:
+def _add_special_tokens(
+    tokenizer: Any, entries: Sequence[tuple[str, int, int]], fields: Mapping[str, Any], begin: bool
+) -> None:
     """Register the tokens that are never split, and the BOS and EOS tokens to add around a sequence.
 
     `begin`: whether to add BOS if the file does not specify it.
@@ -148,7 +150,7 @@ def _finish(tokenizer: Any, entries: Sequence[tuple[str, int, int]], fields: Map
     whole = [(token, added[kind]) for token, _, kind in entries if kind in added and token]
     # Use one call, because each call scans all tokens.
     tokenizer.add_tokens([AddedToken(token, normalized=False, special=special) for token, special in whole])
-    named = _named(fields)
+    named = _named_tokens(fields)
     around = {"bos_token": begin, "eos_token": False}
     wanted = [name in named and bool(fields.get(f"tokenizer.ggml.add_{name}", usual)) for name, usual in around.items()]
     if fields.get("tokenizer.ggml.model") == "gemma4":  # ignore the file: early converters set this wrongly

@@ -13,7 +13,7 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
 
-from ._stack_names import from_folder, has_place
+from ._stack_names import from_folder, is_supported_tensor
 from ._stacks import Stack, StackFamily, stack_family, stack_of, text_fields
 from ._unsupported import unsupported_setting
 from .dense import ARCHITECTURES, FAMILIES, IN_GGUF, family_of, visible
@@ -165,7 +165,7 @@ def refusal(directory: Path) -> str:
     except UnsupportedModel as error:
         return str(error)
     if stack := config.stack:
-        return foreign_tensor(directory, takes=lambda name: has_place(stack, from_folder(name)))
+        return foreign_tensor(directory, takes=lambda name: is_supported_tensor(stack, from_folder(name)))
     return foreign_tensor(directory, FAMILIES[config.family].tensors.values())
 
 

@@ -148,7 +148,7 @@ def open_weights(
                 raise UnsupportedModel(f"{path}: has no tensor {name}, although {INDEX} lists it in this file")
             value = found[name]
             if value.dtype.kind == "f" and not (exact_vectors and value.ndim == 1 and value.dtype == np.float32):
-                if str(value.dtype) not in rounded and wanted(name, part) and _loses(value):
+                if str(value.dtype) not in rounded and wanted(name, part) and _rounding_is_lossy(value):
                     rounded.add(str(value.dtype))
                 weights[name] = Rounded(value)
             else:
@@ -158,7 +158,7 @@ def open_weights(
     return weights
 
 
-def _loses(tensor: np.ndarray) -> bool:
+def _rounding_is_lossy(tensor: np.ndarray) -> bool:
     """Return whether rounding the tensor to bfloat16 changes it."""
     parts = map(np.asarray, pieces(tensor))
     return any(not np.array_equal(from_bf16(bf16_bits(part)), part, equal_nan=True) for part in parts)

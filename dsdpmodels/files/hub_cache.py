@@ -130,7 +130,7 @@ def fitting(wanted: str, files: Iterable[str]) -> list[str]:
     return [file for file in found if ending.search(file) or PurePosixPath(file).name == wanted]
 
 
-def _writes_text(config: Path) -> bool:
+def _is_generative(config: Path) -> bool:
     """Return whether `config` describes a generative model. The cache also holds others, such as embedding models."""
     kinds = read_json(config).get("architectures") if config.is_file() else None
     return any("CausalLM" in str(kind) or "Generation" in str(kind) for kind in kinds or ())
@@ -146,7 +146,7 @@ def cached_names() -> list[HubName]:
         files = snapshot(name)
         if files is None or cache_folder(name) != folder:
             continue
-        if (files / "tokenizer.json").is_file() and _writes_text(files / "config.json"):
+        if (files / "tokenizer.json").is_file() and _is_generative(files / "config.json"):
             names.append(name)
         ggufs = model_files(path.relative_to(files).as_posix() for path in files.rglob("*.gguf"))
         names += [HubName(name.repository, file) for file in ggufs if Path(file) == parts_of(Path(file))[0]]

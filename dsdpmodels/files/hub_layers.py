@@ -19,7 +19,7 @@ from dsdproto.policy.splitting import gaps
 from dsdproto.roles.stage import said
 from dsdpsystem._files import extend
 
-from ._gguf_layers import NeededWhole, beginnings
+from ._gguf_layers import WholeFileRequired, download_headers
 from ._hub_requests import Remote
 from .converted import FORMAT, mark_of, place, set_mark
 from .gguf_files import Progress
@@ -71,7 +71,7 @@ def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None
     if (found := folder_of(name)) is not None:
         return found
     target = _folder(name)
-    with _alone(target), explained(name, target.parent):
+    with _folder_lock(target), explained(name, target.parent):
         if (found := folder_of(name)) is not None:
             return found  # another process was faster
         listing, files = chosen(name)
@@ -80,7 +80,7 @@ def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None
             return _begin_gguf(HubName(name.repository, Path(files[-1]).name), listing, files, progress)
 
         def fill(work: Path) -> dict[str, Any]:
-            held = _beginnings(name, listing, files, work, progress)
+            held = _download_headers(name, listing, files, work, progress)
             return {"format": FORMAT, "part_of": str(name), "commit": listing.commit, "held": held}
 
         place(target, fill)
@@ -90,12 +90,14 @@ def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None
 def _begin_gguf(name: HubName, listing: Listing, files: Sequence[str], progress: Progress) -> Path | None:
     def fill(work: Path) -> dict[str, Any]:
         remotes = {file: Remote(name, file, listing.commit, listing.sizes[file]).of_that_commit() for file in files}
-        return {"format": FORMAT, "part_of": str(name), "commit": listing.commit} | beginnings(remotes, work, progress)
+        return {"format": FORMAT, "part_of": str(name), "commit": listing.commit} | download_headers(
+            remotes, work, progress
+        )
 
     try:
         if mark_of(_folder(name)).get("part_of") != str(name):  # Otherwise it was started under another name.
             place(_folder(name), fill)
-    except NeededWhole:
+    except WholeFileRequired:
         return None
     return _folder(name)
 
@@ -107,8 +109,8 @@ def missing(folder: Path, part: range) -> dict[str, list[Span]]:
     """
     held, found = mark_of(folder).get("held", {}), {}
     for file, spans in _needed(folder, held, part):
-        there = _joined((low, high) for low, high in held[file]["ranges"])
-        found[file] = [gap for low, high in _joined(spans) if low < high for gap in gaps(low, high, there)]
+        there = _merge_spans((low, high) for low, high in held[file]["ranges"])
+        found[file] = [gap for low, high in _merge_spans(spans) if low < high for gap in gaps(low, high, there)]
     return {file: spans for file, spans in found.items() if spans}
 
 
@@ -132,7 +134,7 @@ def complete(folder: Path, part: range, progress: Progress, say: Say = silent) -
         return
     name = parse_name(mark_of(folder)["part_of"])
     assert name is not None
-    with _alone(folder), explained(name, folder):
+    with _folder_lock(folder), explained(name, folder):
         if lacking := missing(folder, part):  # another process may have downloaded them meanwhile
             bar = Bytes(progress, sum(map(_total, lacking.values())))
             check_space(f"{said(part.start, part.stop)} of {name}", bar.total, folder.parent, say=say)
@@ -168,12 +170,12 @@ def _fetch_piece(remote: Remote, folder: Path, file: str, span: Span, bar: Bytes
         finally:
             out.flush()
             os.fsync(out.fileno())
-            entry["ranges"] = _joined([*map(tuple, entry["ranges"]), (start, out.tell())])
+            entry["ranges"] = _merge_spans([*map(tuple, entry["ranges"]), (start, out.tell())])
             set_mark(folder, mark)
     bar.finish(end - start)
 
 
-def _beginnings(
+def _download_headers(
     name: HubName, listing: Listing, files: Sequence[str], work: Path, progress: Progress
 ) -> Mapping[str, Mapping[str, Any]]:
     """Download `files` into `work`, but only the headers of weight files. Return the metadata for the weight files."""
@@ -212,7 +214,7 @@ def _folder(name: HubName) -> Path:
     return home() / "models" / f"part-{hashlib.sha256(str(name).encode()).hexdigest()[:16]}"
 
 
-def _joined(spans: Iterable[Span]) -> list[Span]:
+def _merge_spans(spans: Iterable[Span]) -> list[Span]:
     """Return the spans sorted, with adjacent and overlapping ones merged."""
     found: list[Span] = []
     for low, high in sorted(spans):
@@ -223,7 +225,7 @@ def _joined(spans: Iterable[Span]) -> list[Span]:
 
 
 @contextmanager
-def _alone(folder: Path) -> Iterator[None]:
+def _folder_lock(folder: Path) -> Iterator[None]:
     """Hold a lock that allows only one process at a time to write to the folder."""
     from filelock import FileLock
 

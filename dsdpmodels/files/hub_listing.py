@@ -13,7 +13,7 @@ from typing import Any
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import from_json
 
-from ._hub_requests import PAGE, PLAIN_NAME, Remote, WrongAnswer, patiently
+from ._hub_requests import NOT_A_HUB_MESSAGE, PLAIN_NAME, Remote, UnexpectedResponse, with_retries
 from ._k_quants import K_QUANTS
 from .dense import FAMILIES, IN_GGUF
 from .gguf_reader import parts_of
@@ -89,12 +89,12 @@ def listing_of(name: HubName) -> Listing:
         try:
             found = HfApi().model_info(name.repository, files_metadata=True, timeout=constants.HF_HUB_ETAG_TIMEOUT)
         except (json.JSONDecodeError, UnicodeDecodeError, KeyError, TypeError) as error:
-            raise WrongAnswer(PAGE) from error
+            raise UnexpectedResponse(NOT_A_HUB_MESSAGE) from error
         if not PLAIN_NAME.fullmatch(found.sha or BRANCH):
-            raise WrongAnswer(PAGE)
+            raise UnexpectedResponse(NOT_A_HUB_MESSAGE)
         return found
 
-    info = patiently(name, ask)
+    info = with_retries(name, ask)
     sizes = {file.rfilename: file.size or 0 for file in info.siblings or () if not OUTSIDE.search(file.rfilename)}
     gguf = info.gguf or {}
     config = info.config or {}

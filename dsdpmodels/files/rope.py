@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-_AT_ONCE = 512
+_CHUNK_POSITIONS = 512
 """Positions per chunk. Computing all at once would temporarily take ten times the tables' memory."""
 _DIGITS = Context(prec=60)
 _HALF_PI = Fraction("1.570796326794896619231321691639751442098584699687552910487472296153908203143")
@@ -31,9 +31,9 @@ def tables(rope: Mapping[str, Any], head_dim: int, positions: int) -> tuple[np.n
     if rope["rope_type"] == "llama3":
         frequency = _llama3(frequency, rope)
     cosine, sine = (np.empty((positions, len(frequency)), np.float32) for _ in range(2))
-    for start in range(0, positions, _AT_ONCE):
-        some = np.arange(start, min(start + _AT_ONCE, positions), dtype=np.float64)
-        rows = slice(start, start + _AT_ONCE)
+    for start in range(0, positions, _CHUNK_POSITIONS):
+        some = np.arange(start, min(start + _CHUNK_POSITIONS, positions), dtype=np.float64)
+        rows = slice(start, start + _CHUNK_POSITIONS)
         sine[rows], cosine[rows] = _sine_and_cosine(some[:, None] * frequency[None, :])
     return cosine, sine
 

@@ -54,7 +54,7 @@ def read_json(path: Path) -> dict[str, Any]:
 _TYPES = {
     "BF16": np.uint16, "F16": np.float16, "F32": np.float32, "F64": np.float64, "I32": np.int32, "I64": np.int64,
 }  # fmt: skip
-_IDLE = ("BOOL", "U8", "I8", "I16", "U16", "U32", "U64")
+_SKIPPED_TYPES = ("BOOL", "U8", "I8", "I16", "U16", "U32", "U64")
 """Data types that never hold weights, only masks and counters in older checkpoints. Such tensors are skipped."""
 SAFETENSORS = "a readable safetensors file"
 _POINTER = b"version https://git-lfs"
@@ -114,7 +114,7 @@ def read_tensors(path: Path) -> dict[str, np.ndarray]:
         tensors = {}
         for name, entry in header.items():
             begin, end = entry["data_offsets"]
-            if entry["dtype"] in _IDLE:
+            if entry["dtype"] in _SKIPPED_TYPES:
                 continue
             if entry["dtype"] not in _TYPES:
                 raise ValueError(f"tensor {name} has dtype {entry['dtype']}; supported types are {', '.join(_TYPES)}")

@@ -14,7 +14,7 @@ from pathlib import Path
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import replace_file
 
-from ._own_models import noted_folder, own_models, path_of
+from ._own_models import own_models, path_of, recorded_folder
 from ._own_models import served_name as served_name
 from .converted import noted
 from .hub_cache import parse_name
@@ -27,12 +27,12 @@ def remember(name: str, digest: bytes, files: ModelFiles) -> None:
     whole = name.removesuffix(Q4)
     if files.path is None or whole in PULLABLE or parse_name(whole) is not None:
         return  # every machine can resolve these names
-    note = _note(name, digest)
+    note = _record_path(name, digest)
     text = json.dumps({"name": name, "path": str(files.path.absolute())}) + "\n"
     with suppress(OSError):
         note.parent.mkdir(parents=True, exist_ok=True)
         for old in note.parent.glob("*.json"):
-            if noted_folder(old) is None:
+            if recorded_folder(old) is None:
                 old.unlink(missing_ok=True)
         if not note.is_file() or note.read_text("utf-8") != text:
             replace_file(note, text.encode(), 0o644)
@@ -40,7 +40,7 @@ def remember(name: str, digest: bytes, files: ModelFiles) -> None:
 
 def recall(name: str, digest: bytes) -> ModelFiles | None:
     """Return the files with that model's tokenizer, or None if this machine never served it or they are gone."""
-    folder = noted_folder(_note(name, digest)) or noted_folder(_note(name.removesuffix(Q4), digest))
+    folder = recorded_folder(_record_path(name, digest)) or recorded_folder(_record_path(name.removesuffix(Q4), digest))
     return None if folder is None else ModelFiles("hf", name, folder)
 
 
@@ -53,7 +53,7 @@ def has_tokenizer(name: str) -> bool:
         with suppress(ModelError, UnsupportedModel, OSError):
             return ollama_file(whole.removeprefix(PREFIX)).is_file()
     notes = (home() / "models").glob("served/*.json")
-    return any(noted(note).get("name") in (whole, whole + Q4) and noted_folder(note) for note in notes)
+    return any(noted(note).get("name") in (whole, whole + Q4) and recorded_folder(note) for note in notes)
 
 
 def alias(model: str) -> str:
@@ -65,5 +65,5 @@ def alias(model: str) -> str:
     return name + Q4 * model.endswith(Q4) if name and path_of(name) else model
 
 
-def _note(name: str, digest: bytes) -> Path:
+def _record_path(name: str, digest: bytes) -> Path:
     return home() / "models" / "served" / f"{hashlib.sha256(digest + name.encode()).hexdigest()[:24]}.json"

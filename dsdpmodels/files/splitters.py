@@ -8,21 +8,21 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-_ENDINGS = r"'s|'t|'re|'ve|'m|'ll|'d"
+_CONTRACTIONS = r"'s|'t|'re|'ve|'m|'ll|'d"
 _SPACES = r"\s*[\r\n]+|\s+(?!\S)|\s+"
 _LETTERS = r"[^\r\n\p{L}\p{N}]?\p{L}+"
-_MARKS = r" ?[^\s\p{L}\p{N}]+"
+_PUNCTUATION = r" ?[^\s\p{L}\p{N}]+"
 _UPPER, _LOWER = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]", r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
-_ASCII_MARKS = r"""[!"#$%&'()*+,\-./:;<=>?@\[\\\]^_`{|}~]"""
+_ASCII_PUNCTUATION = r"""[!"#$%&'()*+,\-./:;<=>?@\[\\\]^_`{|}~]"""
 
 
 def _either(*parts: str) -> str:
     return "|".join(parts)
 
 
-def _words(numbers: str, letters: str = _LETTERS, marks: str = _MARKS + r"[\r\n]*", spaces: str = _SPACES) -> str:
+def _words(numbers: str, letters: str = _LETTERS, marks: str = _PUNCTUATION + r"[\r\n]*", spaces: str = _SPACES) -> str:
     """Return the pattern common since GPT-4: contractions such as 's, words, numbers, punctuation and whitespace."""
-    return _either(f"(?i:{_ENDINGS})", letters, numbers, marks, spaces)
+    return _either(f"(?i:{_CONTRACTIONS})", letters, numbers, marks, spaces)
 
 
 def _cased(ending: str, upper: str = _UPPER, lower: str = _LOWER) -> str:
@@ -31,17 +31,17 @@ def _cased(ending: str, upper: str = _UPPER, lower: str = _LOWER) -> str:
     return _either(f"{begin}{upper}*{lower}+{ending}", f"{begin}{upper}+{lower}*{ending}")
 
 
-_GPT2 = _either(_ENDINGS, r" ?\p{L}+", r" ?\p{N}+", _MARKS, r"\s+(?!\S)", r"\s+")
-_GPT2_SPACES = _either(_ENDINGS, r" ?\p{L}+", r" ?\p{N}+", _MARKS, r"\s+(?!\S)")
+_GPT2 = _either(_CONTRACTIONS, r" ?\p{L}+", r" ?\p{N}+", _PUNCTUATION, r"\s+(?!\S)", r"\s+")
+_GPT2_SPACES = _either(_CONTRACTIONS, r" ?\p{L}+", r" ?\p{N}+", _PUNCTUATION, r"\s+(?!\S)")
 _BLOOM = r" ?[^(\s|.,!?…。，、।۔،)]+"
 _LLAMA3 = _words(r"\p{N}{1,3}")
 _QWEN2 = _words(r"\p{N}")
-_AFTER_MARKS = _MARKS + r"[\r\n/]*"
+_AFTER_MARKS = _PUNCTUATION + r"[\r\n/]*"
 _CJK = "[一-龥぀-ゟ゠-ヿ]+"
-_GPT4O = _either(_cased(f"(?i:{_ENDINGS})?"), r"\p{N}{1,3}", _AFTER_MARKS, _SPACES)
+_GPT4O = _either(_cased(f"(?i:{_CONTRACTIONS})?"), r"\p{N}{1,3}", _AFTER_MARKS, _SPACES)
 _HAN = "[一-龥ࠀ-一가-퟿]+"
 _DEEPSEEK3 = _either(
-    _ASCII_MARKS + "[A-Za-z]+", r"[^\r\n\p{L}\p{P}\p{S}]?[\p{L}\p{M}]+", r" ?[\p{P}\p{S}]+[\r\n]*", _SPACES
+    _ASCII_PUNCTUATION + "[A-Za-z]+", r"[^\r\n\p{L}\p{P}\p{S}]?[\p{L}\p{M}]+", r" ?[\p{P}\p{S}]+[\r\n]*", _SPACES
 )
 _THOUSANDS = (r"\p{N}+", r"\A\p{N}{1,2}(?=(?:\p{N}{3})+\z)", r"\p{N}{3}")
 """Groups digits in threes from the right. A single pattern would take quadratic time in the number's length."""
@@ -53,9 +53,9 @@ _WITHOUT_SPACES = (
 """Chinese, Japanese, Thai, Lao, Khmer, Burmese and Korean."""
 _KIMI = _either(
     r"[\p{Han}]+",
-    _cased(f"(?i:{_ENDINGS})?", *(letters[:-1] + r"&&[^\p{Han}]]" for letters in (_UPPER, _LOWER))),
+    _cased(f"(?i:{_CONTRACTIONS})?", *(letters[:-1] + r"&&[^\p{Han}]]" for letters in (_UPPER, _LOWER))),
     r"\p{N}{1,3}",
-    _MARKS + r"[\r\n]*",
+    _PUNCTUATION + r"[\r\n]*",
     _SPACES,
 )
 _PHRASES = r"[^\r\n\p{L}\p{N}]?(?:\p{L}\p{M}*(?: \p{L}\p{M}*)*)+"
@@ -76,7 +76,7 @@ _KINDS: tuple[tuple[str, tuple[str, ...]], ...] = (
     ("kimi-k2", (_KIMI,)),
     ("laguna", (r"[^\n]+|[\n]+", _QWEN2)),
     ("afmoe", (*_THOUSANDS, _WITHOUT_SPACES, _DEEPSEEK3)),
-    ("exaone-moe", (_words(r"\p{N}", _PHRASES, _MARKS + r"[\r\n/]?", r"\s*[\r\n]|\s+(?!\S)|\s+"),)),
+    ("exaone-moe", (_words(r"\p{N}", _PHRASES, _PUNCTUATION + r"[\r\n/]?", r"\s*[\r\n]|\s+(?!\S)|\s+"),)),
     ("k2-horizon", (_words(r"\p{N}{1,3}", r"[^\r\n\p{L}\p{N}]?[\p{L}\p{M}\x{200c}\x{200d}]+"),)),
     ("deepseek-v3 hunyuan-dense hy_v4 joyai-llm", (r"\p{N}{1,3}", _CJK, _DEEPSEEK3)),
     (

@@ -23,9 +23,9 @@ LIMITS: dict[str, Any] = {
 """Limits in steps rather than seconds, so that they are the same on every machine."""
 STACK_BYTES = 64 << 20
 """llguidance compiles recursively, and 128 KiB of grammar can nest thousands deep. Only used pages take memory."""
-LONGEST = 600
+MAX_ERROR_CHARS = 600
 """Maximum characters in an error message."""
-NOTHING = "NoExtensionBias"
+NO_TOKEN_ERROR = "NoExtensionBias"
 """llguidance's error when no token can follow."""
 
 
@@ -46,7 +46,7 @@ def build(tokens: LLTokenizer, kind: int, grammar: bytes) -> LLMatcher:
 def fault_of(matcher: LLMatcher) -> str:
     """Return llguidance's error message as one line."""
     lines = [line.strip() for line in matcher.get_error().splitlines()]
-    return " ".join(line for line in lines if line and line != "<non-verbose/>")[:LONGEST]
+    return " ".join(line for line in lines if line and line != "<non-verbose/>")[:MAX_ERROR_CHARS]
 
 
 def _source(kind: int, text: str) -> str:
@@ -126,7 +126,7 @@ class LibraryMatcher:
             mask[self._stops] = not why and self._matcher.is_accepting()
             if why or not mask.any():
                 self._begin()
-                why = "the grammar allows no continuation" if why in ("", NOTHING) else why
+                why = "the grammar allows no continuation" if why in ("", NO_TOKEN_ERROR) else why
                 raise GrammarStuck(f"after {len(stream)} tokens: {why}")
             if self._digits is not None:
                 self._digits.bound(mask, self._stream, self._stops)

@@ -29,23 +29,23 @@ from typing import IO, Any, NamedTuple
 import numpy as np
 
 from dsdproto.sampling.grammar import GrammarError, GrammarStuck
-from dsdpsystem._processes import APART, FORKS
+from dsdpsystem._processes import CAN_FORK, NEW_PROCESS_GROUP
 
 BYTES = 257
 """Size of the byte vocabulary, which needs no tokenizer: one token per byte, plus a stop token."""
-OWN_BYTES = 96 << 20
+MAX_GRAMMAR_MEMORY = 96 << 20
 """Memory limit per grammar."""
-ALL_BYTES = 256 << 20
+MAX_POOL_MEMORY = 256 << 20
 """Memory limit for all workers of a vocabulary. Above it, the largest are stopped, and later rebuilt on demand."""
-BARE_BYTES = 3 << 20
+WORKER_BASE_BYTES = 3 << 20
 """Assumed memory use of a worker without a grammar."""
-IDLE = 2
+MAX_IDLE_WORKERS = 2
 """Maximum number of idle workers."""
-OPENING = 2
+MAX_COMPILING = 2
 """Maximum number of grammars that are compiled concurrently."""
 MASK_SECONDS, ENTRY_SECONDS = 0.05, 1e-6
 """Average CPU seconds allowed per token mask: the minimum, and the allowance per vocabulary entry."""
-SAVED = 10
+MASK_BURST = 10
 """Factor by which a single mask may exceed that average."""
 
 
@@ -57,7 +57,7 @@ class Source(NamedTuple):
     stop_tokens: tuple[int, ...]
 
 
-class Question(NamedTuple):
+class WorkerRequest(NamedTuple):
     """A request to a worker."""
 
     source: Source | None
@@ -97,13 +97,13 @@ class _Worker:
     source: Source | None = None
     """the most recent source that it was given"""
     owner: weakref.ref[WorkerMatcher] | None = None
-    size: int = BARE_BYTES
+    size: int = WORKER_BASE_BYTES
 
     @property
     def matcher(self) -> WorkerMatcher | None:
         return None if self.owner is None else self.owner()
 
-    def ask(self, question: Question) -> Reply | None:
+    def ask(self, question: WorkerRequest) -> Reply | None:
         """Return the reply, or None if the process died during the request. Raises OSError if it was already dead."""
         pickle.dump(question, self.writing)
         self.writing.flush()
@@ -133,11 +133,11 @@ class Workers:
         self.size, self.open_seconds = size, open_seconds
         self.mask_seconds = max(MASK_SECONDS, ENTRY_SECONDS * size)
         self._starter = _Starter(directory)
-        self._lock, self._opening = threading.Lock(), threading.Semaphore(OPENING)
+        self._lock, self._opening = threading.Lock(), threading.Semaphore(MAX_COMPILING)
         self._workers: list[_Worker] = []
         """the workers that are not busy, least recently used first"""
         weakref.finalize(self, _end, self._workers, self._starter)
-        self._shared = None if FORKS else _SharedWorker(self._starter, open_seconds)
+        self._shared = None if CAN_FORK else _SharedWorker(self._starter, open_seconds)
         if self._shared is not None:
             weakref.finalize(self, self._shared.end)
 
@@ -162,7 +162,7 @@ class Workers:
             source, seconds = (None, seconds) if known else (matcher.source, self.open_seconds)
             reply: Reply | None = None
             try:
-                reply = worker.ask(Question(source, forced, stream, seconds))
+                reply = worker.ask(WorkerRequest(source, forced, stream, seconds))
             except OSError:
                 continue  # The worker died before it got the request, so the grammar is not at fault.
             finally:
@@ -184,7 +184,7 @@ class Workers:
         if reply is None:
             worker.end()
             return
-        worker.owner, worker.source, worker.size = weakref.ref(matcher), matcher.source, BARE_BYTES + reply.grown
+        worker.owner, worker.source, worker.size = weakref.ref(matcher), matcher.source, WORKER_BASE_BYTES + reply.grown
         with self._lock:
             self._workers.append(worker)
         self._tidy()
@@ -202,11 +202,11 @@ class Workers:
     def _spare(self) -> list[_Worker]:
         """Return the workers to stop. An idle one that has grown would leave the next grammar less than its limit."""
         idle = [worker for worker in self._workers if worker.matcher is None]
-        kept = [worker for worker in idle if worker.size < OWN_BYTES // 4][-IDLE:]
+        kept = [worker for worker in idle if worker.size < MAX_GRAMMAR_MEMORY // 4][-MAX_IDLE_WORKERS:]
         gone = [worker for worker in idle if worker not in kept]
         left = [worker for worker in self._workers if worker not in gone]
-        while sum(worker.size for worker in left) > ALL_BYTES:
-            gone.append(max(left[:-1], key=lambda worker: worker.size // BARE_BYTES))
+        while sum(worker.size for worker in left) > MAX_POOL_MEMORY:
+            gone.append(max(left[:-1], key=lambda worker: worker.size // WORKER_BASE_BYTES))
             left.remove(gone[-1])
         return gone
 
@@ -222,9 +222,9 @@ class _Tenant:
 
 
 class _SharedWorker:
-    """One process for all matchers of a vocabulary, capped at :data:`ALL_BYTES` beyond its tokenizer.
+    """One process for all matchers of a vocabulary, capped at :data:`MAX_POOL_MEMORY` beyond its tokenizer.
 
-    It is restarted whenever less than :data:`OWN_BYTES` is left, so only a grammar over its own limit can hit the cap.
+    It is restarted when less than :data:`MAX_GRAMMAR_MEMORY` is left, so only a grammar over its limit hits the cap.
     After a restart the other matchers are rebuilt on demand.
     """
 
@@ -245,13 +245,13 @@ class _SharedWorker:
                 raise OverBudget("the open grammars take too much memory together, and this is one of the largest")
             reply = None
             try:
-                reply = self._exchange(Question(matcher.source, forced, stream, seconds, tenant.slot), first)
+                reply = self._exchange(WorkerRequest(matcher.source, forced, stream, seconds, tenant.slot), first)
             finally:
                 if reply is None:
                     self.end()
             return reply if reply is not None and self._charge(tenant, reply.grown) else None
 
-    def _exchange(self, question: Question, first: bool) -> Reply | None:
+    def _exchange(self, question: WorkerRequest, first: bool) -> Reply | None:
         while True:
             self._worker = self._worker or self._starter.start()
             loaded = question.slot in self._loaded
@@ -269,10 +269,10 @@ class _SharedWorker:
     def _charge(self, tenant: _Tenant, grown: int) -> bool:
         """Attribute the process's growth to ``tenant``, and return whether that is still within its limit."""
         tenant.size, self._grown = max(tenant.size + grown - self._grown, 0), grown
-        if tenant.size > OWN_BYTES:
+        if tenant.size > MAX_GRAMMAR_MEMORY:
             self.end()
             return False
-        if grown > (room := ALL_BYTES - OWN_BYTES):
+        if grown > (room := MAX_POOL_MEMORY - MAX_GRAMMAR_MEMORY):
             # Without some slack, rebuilding the same matchers would cause the next restart.
             tenants = sorted(self._tenants.values(), key=lambda each: each.size)
             while sum(each.size for each in tenants) > room * 3 // 4:
@@ -325,9 +325,9 @@ class WorkerMatcher:
             work = f"{workers.open_seconds:g} s of CPU time to compile"
             if self._last is not None:
                 work = f"{1000 * workers.mask_seconds:.0f} ms of CPU time per token"
-            self._refusal = f"the grammar takes more than {work}, or more than {OWN_BYTES >> 20} MiB of memory"
+            self._refusal = f"the grammar takes more than {work}, or more than {MAX_GRAMMAR_MEMORY >> 20} MiB of memory"
             raise OverBudget(self._refusal)
-        self._credit = min(self._credit - reply.seconds + workers.mask_seconds, SAVED * workers.mask_seconds)
+        self._credit = min(self._credit - reply.seconds + workers.mask_seconds, MASK_BURST * workers.mask_seconds)
         if isinstance(reply.found, GrammarError):
             raise reply.found
         return reply.found
@@ -345,7 +345,7 @@ class _Starter:
 
     def start(self) -> _Worker:
         """Start a worker and wait until it is ready. Raises OSError."""
-        worker = self._fork() if FORKS else self._spawn()
+        worker = self._fork() if CAN_FORK else self._spawn()
         with contextlib.suppress(ConnectionError):
             if worker.reading.read(1):
                 return worker
@@ -378,7 +378,9 @@ class _Starter:
         }
         # Workers are detached so that Ctrl-C does not reach them: the node needs them to finish its responses.
         quiet = subprocess.DEVNULL
-        return subprocess.Popen(self._command, stdin=stdin, stdout=stdout, stderr=quiet, env=environment, **APART)
+        return subprocess.Popen(
+            self._command, stdin=stdin, stdout=stdout, stderr=quiet, env=environment, **NEW_PROCESS_GROUP
+        )
 
     def end(self) -> None:
         if self._parent is not None:

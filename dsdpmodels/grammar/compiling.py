@@ -30,10 +30,10 @@ def compile_grammar(tokens: LLTokenizer, kind: int, grammar: bytes) -> LLMatcher
     Raises GrammarError with llguidance's message, which names the offending keyword.
     """
     check_grammar(kind, grammar)
-    return _deeply(lambda: build(tokens, kind, grammar))
+    return _with_large_stack(lambda: build(tokens, kind, grammar))
 
 
-def _deeply(work: Callable[[], Result]) -> Result:
+def _with_large_stack(work: Callable[[], Result]) -> Result:
     """Run ``work`` in a thread with a large stack."""
     found: list[Result] = []
     failed: list[BaseException] = []

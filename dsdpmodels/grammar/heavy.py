@@ -79,7 +79,7 @@ def _schemas(kind: int, text: str) -> Iterator[Any]:
 
 def lays_over(schema: Any) -> bool:
     """Return whether a value may have to match several parts of a schema at once."""
-    return any(_laid_over(node) for node in _objects(schema))
+    return any(_intersection(node) for node in _objects(schema))
 
 
 def _objects(schema: Any) -> Iterator[Mapping[str, Any]]:
@@ -111,10 +111,10 @@ def _reason(node: Mapping[str, Any]) -> str:
     for keyword, most in MANY.items():
         if isinstance(node.get(keyword), Mapping | list) and len(node[keyword]) > most:
             return f"{len(node[keyword])} entries of `{keyword}`"
-    return _laid_over(node)
+    return _intersection(node)
 
 
-def _laid_over(node: Mapping[str, Any]) -> str:
+def _intersection(node: Mapping[str, Any]) -> str:
     applied = [keyword for keyword in APPLIED if keyword in node]
     parts = node.get("allOf")
     if isinstance(parts, list) and len(parts) > 1:

@@ -25,11 +25,11 @@ import numpy as np
 
 from dsdpmodels.files.tokenizer_files import TokenizerFiles
 from dsdproto.sampling.grammar import GrammarError
-from dsdpsystem._limits import cap_memory, end_after
+from dsdpsystem._limits import cap_memory, limit_cpu_time
 from dsdpsystem._memory import writable
 
 from ._matcher import STACK_BYTES, LibraryMatcher, build
-from ._workers import ALL_BYTES, BYTES, OWN_BYTES, Question, Reply, Source
+from ._workers import BYTES, MAX_GRAMMAR_MEMORY, MAX_POOL_MEMORY, Reply, Source, WorkerRequest
 from .digits import Digits
 from .heavy import writes_json
 from .words import Words
@@ -69,7 +69,7 @@ def main() -> None:
     if stat.S_ISSOCK(os.fstat(0).st_mode):
         _fork_workers(vocabulary, socket.socket(fileno=0))
     else:
-        _work(vocabulary, sys.stdin.buffer, sys.stdout.buffer, ALL_BYTES)
+        _work(vocabulary, sys.stdin.buffer, sys.stdout.buffer, MAX_POOL_MEMORY)
 
 
 def _fork_workers(vocabulary: _Vocabulary, control: socket.socket) -> None:
@@ -81,7 +81,7 @@ def _fork_workers(vocabulary: _Vocabulary, control: socket.socket) -> None:
             if os.fork() == 0:
                 control.close()
                 try:
-                    _work(vocabulary, link.makefile("rb"), link.makefile("wb"), OWN_BYTES)
+                    _work(vocabulary, link.makefile("rb"), link.makefile("wb"), MAX_GRAMMAR_MEMORY)
                 finally:
                     os._exit(0)
 
@@ -102,11 +102,11 @@ def _serve(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes], max_
     with contextlib.suppress(EOFError):
         while True:
             writing.flush()
-            question: Question = pickle.load(reading)
+            question: WorkerRequest = pickle.load(reading)
             for slot in question.closed:
                 matchers.pop(slot, None)
             before = time.process_time()
-            end_after(question.seconds, PATIENCE)
+            limit_cpu_time(question.seconds, PATIENCE)
             found: Any
             try:
                 if question.source is not None:
@@ -114,11 +114,11 @@ def _serve(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes], max_
                 found = _answer(matchers[question.slot], question)
             except GrammarError as error:
                 found = error
-            end_after(0, PATIENCE)
+            limit_cpu_time(0, PATIENCE)
             pickle.dump(Reply(found, time.process_time() - before, max(writable() - begun, 0)), writing)
 
 
-def _answer(matcher: LibraryMatcher, question: Question) -> list[int] | bytes:
+def _answer(matcher: LibraryMatcher, question: WorkerRequest) -> list[int] | bytes:
     if question.forced:
         return matcher.forced(question.stream)
     return np.packbits(matcher.allowed(question.stream)).tobytes()

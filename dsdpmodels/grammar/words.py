@@ -48,7 +48,7 @@ class Words:
         for number in self.special_token_ids:
             self._ids.pop(self.tokens[number], None)
         self._longest = max(map(len, self._ids), default=0)
-        self._tokenizer = Tokenizer.from_str(json.dumps(_inside(raw)))
+        self._tokenizer = Tokenizer.from_str(json.dumps(_without_prefix(raw)))
         self._tokenizer.encode_special_tokens = True  # encode the text of a special token as ordinary text
 
     def __call__(self, text: str) -> list[int]:
@@ -70,7 +70,7 @@ class Words:
         return found
 
 
-def _inside(raw: Mapping[str, Any]) -> dict[str, Any]:
+def _without_prefix(raw: Mapping[str, Any]) -> dict[str, Any]:
     """Return the tokenizer's JSON adjusted for mid-text use, so that it prepends nothing."""
 
     def without(part: Any) -> Any:

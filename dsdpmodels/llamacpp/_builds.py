@@ -33,7 +33,7 @@ class Libraries(ctypes.CDLL):
         return super().__getitem__(name) if other is None else other[name]
 
 
-def file_named(path: Path) -> Path | None:
+def find_library_file(path: Path) -> Path | None:
     """Return the library at `path`, which may be the file itself or a folder, or None if there is none."""
     places = [path, *(path / folder / name for folder in FOLDERS for name in NAMES)]
     return next((place.absolute() for place in places if os.path.isfile(place)), None)
@@ -46,7 +46,7 @@ def open_build(file: Path) -> ctypes.CDLL:
     return Libraries(file, *(other for name in GGML if (other := file.with_name(name)).is_file()))
 
 
-def number_of(file: Path) -> int | None:
+def build_number(file: Path) -> int | None:
     """Return the llama.cpp build number from nearby file names, or None. The C API does not report it."""
     file = file.resolve()
     records = [record for folder in file.parents[:3] for record in folder.glob("conda-meta/llama.cpp-*.json")]
@@ -54,7 +54,7 @@ def number_of(file: Path) -> int | None:
 
 
 @cache
-def digest_of(library: ctypes.CDLL) -> str:
+def build_digest(library: ctypes.CDLL) -> str:
     """Return a hex digest of the loaded libllama, ggml and device backend files, wherever the OS found them."""
     addresses = [ctypes.cast(each, ctypes.c_void_p).value for each in (library.llama_decode, library.ggml_init)]
     addresses += [library.ggml_backend_reg_get(number) for number in range(library.ggml_backend_reg_count())]

@@ -7,7 +7,7 @@ Each session is a single sequence (a *chain*), and a draft tree is computed one 
 - **A sliding window** rolls back as far as its cells still exist. Its cache never wraps around, because attention sums
   in cell order: before the cache fills up, the window is moved to its front.
 
-To roll back further, a session restores a state checkpoint, called a *mark* in the code (see :class:`Marks`).
+To roll back further, a session restores a state checkpoint, called a *mark* in the code (see :class:`Checkpoints`).
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ import numpy as np
 
 from dsdpmodels.base import Counters, TreeRequest
 
-from ._marks import NEAR, Marks
+from ._marks import DIVERGENCE_MARGIN, Checkpoints
 from .engine import Engine, Forward, padded
 from .model import Context, Row
 from .sessions import Session, Sessions
 from .trees import closure, lay_out
 
-SPACING = 256
+CHECKPOINT_INTERVAL = 256
 """Positions after which a session always saves a checkpoint."""
-FAR = 64
+LONG_ROLLBACK = 64
 """A rollback that recomputes at least this many positions pins a checkpoint near the point of divergence."""
-BEHIND = 6
+MAX_RECOMPUTED_ROWS = 6
 """Without snapshots: committed rows to recompute each round before they get their own forward pass and checkpoint."""
-AHEAD = 16
+DRAFT_CHECKPOINT_INTERVAL = 16
 """Positions between the checkpoints of a drafter that runs ahead of the committed tokens."""
-DRAFTS = 64
+DRAFT_CELLS = 64
 """Cells kept free after the committed tokens in a sliding window's cache, so that it is not moved between drafts."""
 
 
@@ -67,7 +67,7 @@ class ChainEngine(Engine):
         return matching if matching - reach < self._forward.least else reach  # so few rows just replace padding
 
     def _rewind(self, session: Session[Context], length: int) -> None:
-        _go_back(session, length)
+        _roll_back(session, length)
 
     def logits(
         self, requests: Sequence[TreeRequest], wanted: Sequence[Collection[int]]
@@ -104,7 +104,7 @@ class ChainEngine(Engine):
         session = self._sessions.get(key)
         matching = 0 if session is None else session.matching(prefix)
         asked = [end - 1] if end == len(prefix) else []  # the next request needs these logits
-        self._advance(key, [*map(int, prefix[:end])], matching, end, asked, len(prefix) - NEAR)
+        self._advance(key, [*map(int, prefix[:end])], matching, end, asked, len(prefix) - DIVERGENCE_MARGIN)
 
     def _advance(
         self, key: Hashable, path: list[int], keep: int, firm: int, asked: Collection[int], prompt: int = 0
@@ -119,7 +119,7 @@ class ChainEngine(Engine):
             session = self._sessions.get(key)
             before = None if session is None else session.context
             if session is not None:
-                _go_back(session, keep)  # before its cache grows: a copy has no snapshots
+                _roll_back(session, keep)  # before its cache grows: a copy has no snapshots
             (session,) = self._sessions.reserve(need)
             if session.context is not before:
                 session.marks.pack(len(session.chain))
@@ -136,7 +136,7 @@ class ChainEngine(Engine):
         """Split rows into forward passes at pinned checkpoints, and before drafts that could not be rolled back."""
         start, end, context = rows[0].position, rows[-1].position + 1, session.context
         cuts = [session.marks.prompt, session.marks.fork]
-        crowded = end - start > context.snapshots + 1 if context.snapshots else firm - start > BEHIND
+        crowded = end - start > context.snapshots + 1 if context.snapshots else firm - start > MAX_RECOMPUTED_ROWS
         if context.model.recurrent and end > firm and crowded:
             cuts.append(firm - 1)
         done = 0
@@ -164,10 +164,15 @@ class ChainEngine(Engine):
         context, marks, start = session.context, session.marks, len(session.chain)
         behind, window = start - marks.before(start), context.model.window
         used = min(marks.packed, window) + start - marks.packed
-        full = window > 0 and used + max(rows, DRAFTS if start <= firm else 0) > context.window_cells
+        full = window > 0 and used + max(rows, DRAFT_CELLS if start <= firm else 0) > context.window_cells
         undone = not context.model.recurrent or start + rows <= firm or (start < firm and rows <= context.snapshots + 1)
         pinned = any(start - behind < at < start + self._forward.least for at in (marks.prompt, marks.fork))
-        if behind and (full or pinned or behind >= SPACING or (not undone and (start <= firm or behind >= AHEAD))):
+        if behind and (
+            full
+            or pinned
+            or behind >= CHECKPOINT_INTERVAL
+            or (not undone and (start <= firm or behind >= DRAFT_CHECKPOINT_INTERVAL))
+        ):
             marks.make_room(start, firm, self._marks)
             marks.states[start] = context.mark()
         if full:
@@ -194,13 +199,13 @@ class _Branches(Mapping[int, np.ndarray]):
         return len(self._wanted)
 
 
-def _go_back(session: Session[Context], keep: int) -> None:
+def _roll_back(session: Session[Context], keep: int) -> None:
     """Roll back to `keep` positions, or to the last checkpoint before that. A forward pass must follow."""
     context, marks = session.context, session.marks
     length = marks.reach(keep)
     if length == 0 and session.chain:  # An empty fork keeps `marks.fork`.
         context.clear()
-        session.marks = marks = Marks()
+        session.marks = marks = Checkpoints()
     elif length < marks.floor:
         context.restore(marks.states[length])  # restore first, so that no recurrent state needs truncating
         context.cut(0, length)
@@ -209,8 +214,8 @@ def _go_back(session: Session[Context], keep: int) -> None:
         context.cut(0, length)
     if context.model.recurrent and length < len(session.chain):
         marks.floor = length  # snapshots can be used only once
-    if keep - length >= FAR:
-        marks.fork = keep - NEAR
+    if keep - length >= LONG_ROLLBACK:
+        marks.fork = keep - DIVERGENCE_MARGIN
     marks.forget(length)
     del session.chain[length:]
     session.logits = {at: logits for at, logits in session.logits.items() if at < length}

@@ -17,48 +17,54 @@ from dsdpmodels.base import MAX_GUESSES, BackendError, Choose
 from .model import Context, Model, Row
 from .structs import BOOL, FLOAT, INT, POINTER
 
-KEEP, HIDDEN = (
+KEEP_HIDDEN_SYMBOL, GET_HIDDEN_SYMBOL = (
     "_Z26llama_set_embeddings_nextnP13llama_contextbb",
     "_Z30llama_get_embeddings_nextn_ithP13llama_contexti",
 )
 ROWS = 64
 """Maximum rows per forward pass of the head."""
-UNREAD = 256
+MAX_PENDING_STATES = 256
 """Hidden states that may queue up for the head while no drafts are requested."""
 log = logging.getLogger("dsdp.models")
 
 
 def has_heads(library: ctypes.CDLL) -> bool:
     """Return whether this build supports draft heads, and if so declare the functions for them."""
-    if not all(hasattr(library, name) for name in (KEEP, HIDDEN, "llama_model_n_embd_out")):
+    if not all(hasattr(library, name) for name in (KEEP_HIDDEN_SYMBOL, GET_HIDDEN_SYMBOL, "llama_model_n_embd_out")):
         return False
-    keep, hidden, width = getattr(library, KEEP), getattr(library, HIDDEN), library.llama_model_n_embd_out
+    keep, hidden, width = (
+        getattr(library, KEEP_HIDDEN_SYMBOL),
+        getattr(library, GET_HIDDEN_SYMBOL),
+        library.llama_model_n_embd_out,
+    )
     keep.restype, keep.argtypes = None, [POINTER, BOOL, BOOL]
     hidden.restype, hidden.argtypes = ctypes.POINTER(FLOAT), [POINTER, INT]
     width.restype, width.argtypes = INT, [POINTER]
     return True
 
 
-class _Telling(Context):
+class _HiddenStateContext(Context):
     """A context that keeps the hidden state of each row."""
 
     def _opened(self, handle: int | None) -> None:
         self._width: int = self._library.llama_model_n_embd_out(handle)
         # If limited to rows with logits, a head's context returns the first row instead of the last.
-        getattr(self._library, KEEP)(self._handle, True, False)
+        getattr(self._library, KEEP_HIDDEN_SYMBOL)(self._handle, True, False)
 
     def hidden(self, row: int) -> np.ndarray:
         """Return a copy of the hidden state of a row of the last forward pass: float32 [width]."""
-        return np.ctypeslib.as_array(getattr(self._library, HIDDEN)(self._handle, row), (self._width,)).copy()
+        return np.ctypeslib.as_array(
+            getattr(self._library, GET_HIDDEN_SYMBOL)(self._handle, row), (self._width,)
+        ).copy()
 
 
-class _Head(_Telling):
+class _Head(_HiddenStateContext):
     """The head's own KV cache."""
 
     of_head = True
 
 
-class HeadedContext(_Telling):
+class HeadedContext(_HiddenStateContext):
     """A target context that owns the draft head's context for the same session."""
 
     def _opened(self, handle: int | None) -> None:
@@ -98,12 +104,12 @@ class HeadedContext(_Telling):
     @property
     def behind(self) -> bool:
         """Whether so many hidden states have queued up that `read` should be called."""
-        return len(self._heard) > UNREAD
+        return len(self._heard) > MAX_PENDING_STATES
 
     def read(self, text: Sequence[int], guessing: bool = False) -> int:
         """Run the head over `text` and return the last row's batch index. With `guessing`, that row has logits."""
         head, limit = self.head(), min(len(self._read), len(text) - guessing)
-        known = limit if self._read[:limit] == list(text[:limit]) else _common(self._read, text)
+        known = limit if self._read[:limit] == list(text[:limit]) else _common_prefix_length(self._read, text)
         head.cut(0, known)
         del self._read[known:]
         nothing, rows = np.zeros(self._width, np.float32), []
@@ -131,7 +137,7 @@ class HeadedContext(_Telling):
         return guesses
 
 
-def _common(one: Sequence[int], other: Sequence[int]) -> int:
+def _common_prefix_length(one: Sequence[int], other: Sequence[int]) -> int:
     return next(at for at, (token, theirs) in enumerate(zip(one, other)) if token != theirs)
 
 

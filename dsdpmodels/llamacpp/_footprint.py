@@ -9,15 +9,24 @@ from typing import Any
 from dsdpmodels import memory
 from dsdpmodels.compute import CONTEXT
 
-SLACK = 256
+WINDOW_SLACK_CELLS = 256
 """Cells of a sliding window's cache beyond the window."""
-SPARE = 2
+CELLS_PER_POSITION = 2
 """Cache cells to budget per position, because session caches grow by doubling."""
-LEAST, MOST = (3, 4), (7, 8)
+MIN_SAVED_STATES, MAX_SAVED_STATES = (3, 4), (7, 8)
 """(snapshots, checkpoints) per session: when memory is scarce, and when it is plentiful."""
-SEVERAL = 4
+PREFERRED_SESSIONS = 4
 """Sessions that must fit before each gets more snapshots and checkpoints."""
-PERIODS = {"gemma2": 2, "gemma3": 6, "gemma3n": 5, "gpt-oss": 2, "cohere2": 4, "afmoe": 4, "laguna": 4, "lfm2": 0}
+FULL_ATTENTION_PERIODS = {
+    "gemma2": 2,
+    "gemma3": 6,
+    "gemma3n": 5,
+    "gpt-oss": 2,
+    "cohere2": 4,
+    "afmoe": 4,
+    "laguna": 4,
+    "lfm2": 0,
+}
 """Every n-th layer has full attention (0: none), unless the file says otherwise. Other families default to 1."""
 HALF, FLOAT = 2, 4
 """Bytes per element of a key or value, and of the recurrent state."""
@@ -41,12 +50,12 @@ class Footprint:
 
         For a sliding window this is optional, and is chosen if it saves half of those layers' cache.
         """
-        return self.state > 0 or context * self.sliding > 2 * self.session(*LEAST)
+        return self.state > 0 or context * self.sliding > 2 * self.session(*MIN_SAVED_STATES)
 
     def session(self, snapshots: int, marks: int) -> int:
         """Return the maximum bytes that such a session needs independently of its length."""
         mark = self.state + self.window * self.sliding
-        return (1 + marks) * mark + snapshots * self.state + SLACK * self.sliding
+        return (1 + marks) * mark + snapshots * self.state + WINDOW_SLACK_CELLS * self.sliding
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,17 +82,19 @@ def plan(footprint: Footprint, context: int, cells: int | None, free: int, snaps
     position = max(1, footprint.whole + (0 if chains else footprint.sliding))
     sessions, copies = None, (0, 0)
     if chains:
-        least, most = ((count * snapshots, marks) for count, marks in (LEAST, MOST))
+        least, most = ((count * snapshots, marks) for count, marks in (MIN_SAVED_STATES, MAX_SAVED_STATES))
         free = max(0, free - footprint.session(*least))  # one session is the minimum for serving anything
         share = int(free * memory.SHARE)
-        more = max(0, min(share // 2, share - position * (cells or SPARE * (context + memory.ROOM))))
-        copies = most if footprint.state and more >= SEVERAL * footprint.session(*most) else least
+        more = max(0, min(share // 2, share - position * (cells or CELLS_PER_POSITION * (context + memory.ROOM))))
+        copies = most if footprint.state and more >= PREFERRED_SESSIONS * footprint.session(*most) else least
         each, first = footprint.session(*copies), footprint.session(*least)
         sessions = min((first + more) // each, 2 * memory.MOST_CONTEXTS)  # half may be finished but still cached
         free -= int((sessions * each - first) / memory.SHARE)
     if cells is None:
-        cells = max(memory.cache_tokens(position, SPARE * context, free), SPARE * 2 * memory.ROOM)
-        context = min(context, cells // SPARE - memory.ROOM)
+        cells = max(
+            memory.cache_tokens(position, CELLS_PER_POSITION * context, free), CELLS_PER_POSITION * 2 * memory.ROOM
+        )
+        context = min(context, cells // CELLS_PER_POSITION - memory.ROOM)
     return Plan(cells, context, sessions, *copies)
 
 
@@ -99,7 +110,7 @@ def state_bytes(metadata: Mapping[str, Any]) -> tuple[int, int]:
     except (TypeError, ValueError, OverflowError):
         return 0, 0  # a key has the wrong type; loading the file reports which
     if footprint.chains(context):
-        return footprint.whole, footprint.session(*LEAST)
+        return footprint.whole, footprint.session(*MIN_SAVED_STATES)
     return footprint.whole + footprint.sliding, 0
 
 
@@ -113,7 +124,7 @@ def estimate(metadata: Mapping[str, Any]) -> Footprint:
 
     layers = min(said("block_count") - said("nextn_predict_layers") - said("attention.shared_kv_layers"), 4096)
     width, window = said("embedding_length"), said("attention.sliding_window")
-    pattern = metadata.get(f"{family}.attention.sliding_window_pattern", PERIODS.get(family, 1))
+    pattern = metadata.get(f"{family}.attention.sliding_window_pattern", FULL_ATTENTION_PERIODS.get(family, 1))
     inner, size, head = said("ssm.inner_size"), said("ssm.state_size"), said("kda.head_dim")
     if head:  # Kimi's delta attention
         inner, size, channels = head * said("attention.head_count"), head, 3 * head * said("attention.head_count")

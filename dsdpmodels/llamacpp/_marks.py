@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-NEAR = 16
+DIVERGENCE_MARGIN = 16
 """Positions between a checkpoint and where sequences diverge. Chat templates rewrite a prompt's last few tokens."""
 
 
 @dataclass(slots=True)
-class Marks:
+class Checkpoints:
     """The checkpoints of one session. All numbers are sequence lengths in tokens."""
 
     states: dict[int, np.ndarray] = field(default_factory=dict)
@@ -57,6 +57,6 @@ class Marks:
 
         def loss(index: int) -> tuple[bool, float]:
             before, at, after = places[index - 1 : index + 2]
-            return at in staying, (length - before + NEAR) / (length - after + NEAR)
+            return at in staying, (length - before + DIVERGENCE_MARGIN) / (length - after + DIVERGENCE_MARGIN)
 
         del self.states[places[min(range(1, len(places) - 1), key=loss)]]

@@ -11,17 +11,17 @@ from dsdpmodels.base import unreadable
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.gguf_reader import parts_of, read_gguf
 
-from ._footprint import SPARE, state_bytes
+from ._footprint import CELLS_PER_POSITION, state_bytes
 
-BUFFERS = 1 << 29
+COMPUTE_BUFFER_BYTES = 1 << 29
 """Bytes of GPU memory to reserve for compute buffers."""
-POSITIONS = 8192
+DEFAULT_CACHE_POSITIONS = 8192
 """KV cache positions to reserve on a GPU unless the user sets a context length. More would displace layers."""
 
 
-def cache_bytes(position: int, session: int, compute: Compute, usual: int = POSITIONS) -> int:
+def cache_bytes(position: int, session: int, compute: Compute, usual: int = DEFAULT_CACHE_POSITIONS) -> int:
     """Return the bytes to reserve for the cache, given a model's `state_bytes` per position and per session."""
-    return (compute.cache_tokens or SPARE * (compute.max_context or usual)) * position + session
+    return (compute.cache_tokens or CELLS_PER_POSITION * (compute.max_context or usual)) * position + session
 
 
 def layers_fitting(gguf: Path, free: int, compute: Compute) -> int | None:
@@ -41,5 +41,5 @@ def layers_fitting(gguf: Path, free: int, compute: Compute) -> int | None:
     cache = cache_bytes(*state_bytes(parts[0][0]), compute) // max(1, len(layers))
     each = [layers[str(number)] + cache for number in reversed(range(len(layers)))]
     head = sizes.get("output.weight", sizes.get("token_embd.weight", 0))  # a tied head is copied to the GPU
-    count = sum(total <= free - BUFFERS for total in accumulate([head, *each]))
+    count = sum(total <= free - COMPUTE_BUFFER_BYTES for total in accumulate([head, *each]))
     return None if count > len(each) else count

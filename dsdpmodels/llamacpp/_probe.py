@@ -17,25 +17,25 @@ import numpy as np
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import NoHome, home, replace_file
 
-from ._footprint import MOST
+from ._footprint import MAX_SAVED_STATES
 from .model import MAX_SEQUENCES, Model, Row
 
 PREFIX = 16
 """Positions before the rows that are compared."""
-SEEN = 12
+MIN_COMPARED_ROWS = 12
 """Minimum rows to compare per batch size, because a different kernel can produce identical bits for some rows."""
-FULLER = 256
+ATTENTION_STEP_CELLS = 256
 """The step, in cells, by which llama.cpp widens its attention."""
 REPEATED = 3
 """Every n-th row repeats the same token, so that mixture-of-experts models compute groups of unequal sizes."""
-LARGE = 1 << 28
+MIN_CACHED_MODEL_BYTES = 1 << 28
 """Minimum bytes of weights for the result to be cached."""
-CLOSE = 0.1
+TOLERANCE = 0.1
 """Tolerance in standard deviations of the logits. Other kernels differ by less on average, a wrong state by more."""
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class ProbeResult:
     """The result of the probe."""
 
     floor: int | None
@@ -46,28 +46,28 @@ class Found:
     """Hex digest of the first forward pass's logits. Machines with different digests compute different functions."""
 
 
-def probe(model: Model, threads: int, most: int, name: str = "") -> Found:
+def probe(model: Model, threads: int, most: int, name: str = "") -> ProbeResult:
     """Probe batches of up to `most` rows, comparing one thread with `threads`.
 
     `name` is the cache key, and must cover everything else that the logits depend on; "" disables caching. Computes
     about 600 rows in 65 forward passes. Raises UnsupportedModel if the recurrent state cannot be restored.
     """
-    trial = _Chains(model, most) if model.recurrent else _Trees(model, most)
+    trial = _ChainProbe(model, most) if model.recurrent else _TreeProbe(model, most)
     answers = hashlib.sha256(trial.first.tobytes()).hexdigest()[:16]
     file = None
-    if name and model.size >= LARGE:
+    if name and model.size >= MIN_CACHED_MODEL_BYTES:
         with contextlib.suppress(NoHome, OSError, ValueError, TypeError):
             file = home() / "probes" / hashlib.sha256(f"{name} {threads} {most} {answers}".encode()).hexdigest()[:32]
-            return Found(**json.loads(file.read_bytes()))
+            return ProbeResult(**json.loads(file.read_bytes()))
     trial.context.set_threads(threads)
     floor = None
     for size in range(most, 0, -1):
         if not trial.agrees(size):
             break
         floor = size
-    if floor is not None and model.offloaded and isinstance(trial, _Trees) and not trial.agrees_in_a_fuller_cache():
+    if floor is not None and model.offloaded and isinstance(trial, _TreeProbe) and not trial.agrees_in_a_fuller_cache():
         floor = None
-    found = Found(floor, isinstance(trial, _Chains) and trial.goes_back(floor), answers)
+    found = ProbeResult(floor, isinstance(trial, _ChainProbe) and trial.goes_back(floor), answers)
     if file is not None:
         with contextlib.suppress(OSError):  # the next start tries again
             file.parent.mkdir(parents=True, exist_ok=True)
@@ -80,7 +80,7 @@ def _prefix(model: Model) -> list[Row]:
     return [Row(token, position, (0,), False) for position, token in enumerate(tokens)]
 
 
-class _Trees:
+class _TreeProbe:
     """Probe batches in which half of the rows form a chain, and each other row directly follows the prefix."""
 
     def __init__(self, model: Model, most: int) -> None:
@@ -102,7 +102,7 @@ class _Trees:
 
     def agrees(self, size: int) -> bool:
         chain = self._tokens[: size // 2]
-        for _ in range(0, SEEN, size):
+        for _ in range(0, MIN_COMPARED_ROWS, size):
             asked = self._rng.choice(self._tokens, size - len(chain), replace=False)
             asked[::REPEATED] = asked[-1]
             twigs = self._rng.permutation(asked).tolist()
@@ -115,16 +115,16 @@ class _Trees:
     def agrees_in_a_fuller_cache(self) -> bool:
         """Repeat the test with more cells in use. A GPU splits attention by used cells, so drafts can change a row."""
         most = len(self._tokens)
-        for start in range(0, FULLER, most):
+        for start in range(0, ATTENTION_STEP_CELLS, most):
             self.context.decode([Row(0, at, (MAX_SEQUENCES - 1,), False) for at in range(start, start + most)])
         return self.agrees(most)
 
 
-class _Chains:
+class _ChainProbe:
     """Probe batches for recurrent models: one sequence after a checkpoint, split into batches of each size."""
 
     def __init__(self, model: Model, most: int) -> None:
-        self.context = model.open(512, 1, most, snapshots=MOST[0])
+        self.context = model.open(512, 1, most, snapshots=MAX_SAVED_STATES[0])
         self.context.decode(_prefix(model))
         self._mark = self.context.mark()
         self._text = np.random.default_rng(1).integers(0, model.vocab_size, most).tolist()
@@ -139,14 +139,14 @@ class _Chains:
 
     def _right(self, start: int, size: int, exactly: bool = True) -> bool:
         found, known = self._forward(start, size), self.first[start : start + size]
-        return found.tobytes() == known.tobytes() if exactly else np.abs(found - known).mean() < CLOSE * known.std()
+        return found.tobytes() == known.tobytes() if exactly else np.abs(found - known).mean() < TOLERANCE * known.std()
 
     def agrees(self, size: int) -> bool:
-        return all(self._right(start, size) for start in range(0, SEEN, size))
+        return all(self._right(start, size) for start in range(0, MIN_COMPARED_ROWS, size))
 
     def goes_back(self, floor: int | None) -> bool:
         """Return whether snapshots roll back correctly. Raises UnsupportedModel if checkpoints do not."""
-        if floor is None and not self._right(0, SEEN, exactly=False):
+        if floor is None and not self._right(0, MIN_COMPARED_ROWS, exactly=False):
             raise UnsupportedModel(
                 f"{self.context.model.description}: this llama.cpp cannot restore the model's recurrent state, which "
                 "is needed after a rejected draft. A newer build may work: set DSDP_LIBLLAMA to its library"

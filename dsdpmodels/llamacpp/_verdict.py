@@ -18,7 +18,7 @@ from dsdpmodels.files.gguf_tokenizer import tokenizer_refusal
 
 from .library import LibraryError, about, complaint, load_library
 
-NEWER = f"Get a newer build of llama.cpp, and set {OWN_BUILD}=/path/to/libllama.so"
+NEWER_BUILD_ADVICE = f"Get a newer build of llama.cpp, and set {OWN_BUILD}=/path/to/libllama.so"
 
 
 def refusal(metadata: Mapping[str, Any]) -> str:
@@ -34,9 +34,9 @@ def refusal(metadata: Mapping[str, Any]) -> str:
     except LibraryError as error:
         return str(error)
     keys: dict[str, str | list[str]] = {"general.architecture": family, "tokenizer.ggml.model": "no_vocab"}
-    writes = _writes(library, keys)
+    writes = _is_autoregressive(library, keys)
     if writes is None:
-        return f"llama.cpp in {about()} does not know the architecture {family!r}. {NEWER}"
+        return f"llama.cpp in {about()} does not know the architecture {family!r}. {NEWER_BUILD_ADVICE}"
     if not writes:
         return f"the architecture {family!r} does not generate text token by token. {CHAT}"
     if "tokenizer.ggml.model" not in metadata:
@@ -47,12 +47,12 @@ def refusal(metadata: Mapping[str, Any]) -> str:
         name = str(metadata["tokenizer.ggml.pre"])
         tokens = [*string.ascii_letters, "ab"]  # the library assumes that id 11 exists
         words: dict[str, str | list[str]] = {"model": "gpt2", "pre": name, "tokens": tokens, "merges": ["a b"]}
-        if _writes(library, keys | {f"tokenizer.ggml.{key}": value for key, value in words.items()}) is None:
-            return f"llama.cpp in {about()} does not know the pre-tokenizer {name!r}. {NEWER}"
+        if _is_autoregressive(library, keys | {f"tokenizer.ggml.{key}": value for key, value in words.items()}) is None:
+            return f"llama.cpp in {about()} does not know the pre-tokenizer {name!r}. {NEWER_BUILD_ADVICE}"
     return ""
 
 
-def _writes(library: ctypes.CDLL, keys: Mapping[str, str | list[str]]) -> bool | None:
+def _is_autoregressive(library: ctypes.CDLL, keys: Mapping[str, str | list[str]]) -> bool | None:
     """Return whether the library treats a file with these keys as autoregressive, or None if it cannot load the file.
 
     `keys` must be synthetic, never the user's: the library aborts the process on unexpected values.

@@ -21,7 +21,7 @@ from dsdpmodels.base import BackendError
 from dsdpmodels.compute import OWN_BUILD, PINNED_BUILD
 from dsdpsystem._install import install_command
 
-from ._builds import digest_of, file_named, number_of, open_build
+from ._builds import build_digest, build_number, find_library_file, open_build
 from .structs import BOOL, CONTEXT_LAYOUTS, FLOAT, INT, MODEL_LAYOUTS, OLDEST, POINTER, UINT, Batch, fits
 
 PACKAGE = "xllamacpp"
@@ -31,7 +31,7 @@ TILED = "GGML_CPU_TILED_MM"
 reads it once, at the first matmul in the process."""
 _PROCESSOR = 0  # GGML_BACKEND_DEVICE_TYPE_CPU
 _ERROR = 4  # GGML_LOG_LEVEL_ERROR
-_said: deque[str] = deque(maxlen=3)
+_recent_errors: deque[str] = deque(maxlen=3)
 
 
 class LibraryError(BackendError):
@@ -42,13 +42,13 @@ class LibraryError(BackendError):
 def _log(level: int, text: bytes, user_data: int | None) -> None:
     """Save error messages for the next exception, and discard the hundreds of lines that would go to stderr."""
     if level == _ERROR:
-        _said.append(text.decode("utf-8", "replace").strip())
+        _recent_errors.append(text.decode("utf-8", "replace").strip())
 
 
 def complaint() -> str:
     """Return and clear the library's most recent error messages; "" if there are none."""
-    text = "; ".join(filter(None, _said))
-    _said.clear()
+    text = "; ".join(filter(None, _recent_errors))
+    _recent_errors.clear()
     return text
 
 
@@ -68,13 +68,13 @@ def load_library() -> ctypes.CDLL:
     if named:
         what = f"{OWN_BUILD}={named}"
         instead = f"Use a build of llama.cpp from {OLDEST} to {PINNED_BUILD}, or unset {OWN_BUILD}"
-        file = file_named(Path(named).expanduser())
+        file = find_library_file(Path(named).expanduser())
         if file is None:
             raise LibraryError(f"{what} is not a file or a folder with libllama.so, .dylib or llama.dll. {instead}")
-        if number := number_of(file):
+        if number := build_number(file):
             what += f" (build {number})"
     else:
-        file = _packaged()
+        file = _packaged_library()
         what, instead = about(), f"Install the pinned version: {INSTALL}"
     os.environ[TILED] = "0"
     try:
@@ -93,7 +93,7 @@ def load_library() -> ctypes.CDLL:
     return library
 
 
-def _packaged() -> Path:
+def _packaged_library() -> Path:
     spec = importlib.util.find_spec(PACKAGE)
     if spec is None:
         raise LibraryError(f"llama.cpp is not installed; run: {INSTALL}")
@@ -178,7 +178,7 @@ def about() -> str:
     A user-supplied build does not report its number, so it is identified by a digest of its files.
     """
     if os.environ.get(OWN_BUILD):
-        return f"libllama {digest_of(load_library())}"
+        return f"libllama {build_digest(load_library())}"
     return f"{PACKAGE} {importlib.metadata.version(PACKAGE)}"
 
 

@@ -19,9 +19,9 @@ from dsdpmodels.probe import Probed
 
 from ._chains import ChainEngine
 from ._draft_head import has_heads, use_head
-from ._footprint import SPARE, plan
+from ._footprint import CELLS_PER_POSITION, plan
 from ._offload import layers_fitting
-from ._probe import Found, probe
+from ._probe import ProbeResult, probe
 from .devices import PROCESSOR, choose_device, free_bytes_of
 from .draft import LlamaCppDraft
 from .engine import Engine, Forward
@@ -55,17 +55,17 @@ def load_target(
     """
     gguf = gguf_of(files, say)
     read = mark_of(files.directory if gguf == files.gguf else gguf.parent).get("gguf_sha256")  # hashed earlier
-    return open_target(gguf, files.name, compute, cache_tokens, max_context, _entries(files), read)
+    return open_target(gguf, files.name, compute, cache_tokens, max_context, _vocab_size(files), read)
 
 
 def load_draft(
     files: ModelFiles, compute: Compute, cache_tokens: int | None, max_context: int, say: Say = silent
 ) -> DraftBackend:
     """Load a draft model from the same kinds of files as :func:`load_target`."""
-    return open_draft(gguf_of(files, say), files.name, compute, cache_tokens, max_context, _entries(files))
+    return open_draft(gguf_of(files, say), files.name, compute, cache_tokens, max_context, _vocab_size(files))
 
 
-def _entries(files: ModelFiles) -> int:
+def _vocab_size(files: ModelFiles) -> int:
     assert files.path is not None
     return vocabulary(files.path)[0]
 
@@ -138,7 +138,7 @@ def _has_float_matrices(gguf: Path) -> bool:
     return any(kind in FLOATS and "conv" not in name and "norm" not in name for name, kind in kinds.items())
 
 
-def _probed(model: Model, threads: int, name: str) -> tuple[int, Found]:
+def _probed(model: Model, threads: int, name: str) -> tuple[int, ProbeResult]:
     """Return the maximum batch size and the probe's result for it."""
     found = probe(model, threads, TARGET_ROWS, name)
     # From 32 rows on, matmuls of CPU layers go to BLAS or the GPU, if the build has either.
@@ -189,7 +189,7 @@ def _engine(
     cache_tokens: int | None,
     max_context: int,
     vocab_size: int | None,
-    found: Found | None = None,
+    found: ProbeResult | None = None,
 ) -> Engine:
     """Create the engine. `found` is a target's probe result; None for a drafter, whose steps snapshots cannot undo."""
     size = model.vocab_size if vocab_size is None else vocab_size
@@ -206,7 +206,7 @@ def _engine(
         return model.open(positions, threads, forward.most, forward.bulk, room.snapshots if room.marks else None)
 
     sessions = Sessions(opens, room.cells, counters, room.sessions, room.context + memory.ROOM)
-    shared = (sessions, forward, size, room.context, counters, room.cells // SPARE)
+    shared = (sessions, forward, size, room.context, counters, room.cells // CELLS_PER_POSITION)
     return ChainEngine(*shared, marks=room.marks, walks=found is not None) if room.marks else Engine(*shared)
 
 

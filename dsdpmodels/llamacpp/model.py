@@ -12,7 +12,7 @@ import numpy as np
 from dsdpmodels.base import BackendError, UnsupportedModel
 from dsdpmodels.files.gguf_config import other_purpose
 
-from ._footprint import SLACK, Footprint
+from ._footprint import WINDOW_SLACK_CELLS, Footprint
 from .devices import Device
 from .library import complaint
 from .structs import FLASH_ATTENTION_AUTO, FLASH_ATTENTION_OFF, FLASH_ATTENTION_ON, INT, SPLIT_NONE, Batch
@@ -168,7 +168,7 @@ class Context:
         params.n_ctx, params.n_seq_max, params.kv_unified = positions, MAX_SEQUENCES if trees else 1, True
         params.ctx_type = int(self.of_head)
         params.n_rs_seq = (snapshots or 0) if model.recurrent else 0
-        params.n_batch = params.n_ubatch = max(rows, bulk, 0 if trees or not model.window else SLACK)
+        params.n_batch = params.n_ubatch = max(rows, bulk, 0 if trees or not model.window else WINDOW_SLACK_CELLS)
         self.window_cells = model.window + params.n_ubatch
         """Minimum cells in a sliding window's cache, unless the context has fewer."""
         params.n_outputs_max_per_seq = rows

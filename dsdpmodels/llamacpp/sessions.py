@@ -14,7 +14,7 @@ import numpy as np
 
 from dsdpmodels.base import CacheFull, Counters
 
-from ._marks import Marks
+from ._marks import Checkpoints
 
 STEP = 256  # cells; the library rounds up to it
 LEAST = 512
@@ -42,7 +42,7 @@ class Session(Generic[C]):
     """The tokens in sequence 0. Token i is at position i, in cell i."""
     logits: dict[int, np.ndarray] = field(default_factory=dict)
     """Cached logits by position."""
-    marks: Marks = field(default_factory=Marks)
+    marks: Checkpoints = field(default_factory=Checkpoints)
     """Rollback checkpoints, for models whose cache cannot be truncated at any position."""
 
     def matching(self, path: Sequence[int]) -> int:

@@ -38,16 +38,16 @@ class ModelParams(ctypes.Structure):
     _fields_ = _model_fields("load_mode lazy_mode")
 
 
-def _earlier(fields: list[tuple[str, Any]]) -> type[ctypes.Structure]:
+def _model_params(fields: list[tuple[str, Any]]) -> type[ctypes.Structure]:
     return type("ModelParams", (ctypes.Structure,), {"_fields_": fields})
 
 
 OLDEST = 6999
 """The oldest llama.cpp build that has been tested."""
 MODEL_LAYOUTS = (
-    _earlier(_model_fields(flags="use_mmap use_mlock", last="")),
-    _earlier(_model_fields(flags="use_mmap use_direct_io use_mlock")),  # from build 7668 on
-    _earlier(_model_fields("load_mode")),  # 10105
+    _model_params(_model_fields(flags="use_mmap use_mlock", last="")),
+    _model_params(_model_fields(flags="use_mmap use_direct_io use_mlock")),  # from build 7668 on
+    _model_params(_model_fields("load_mode")),  # 10105
     ModelParams,
 )
 """All known layouts of llama_model_params, oldest first."""

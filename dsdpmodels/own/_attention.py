@@ -21,9 +21,9 @@ AHEAD = 24
 """Prefetch distance for keys and values, in positions."""
 SPAN = 16
 """Positions whose values all rows of a bundle process before moving on, so that they stay in the L1 cache."""
-OWN = 32
+MAX_UNSHARED = 32
 """Maximum positions of a bundle's first row that another row in the bundle may not share."""
-LINE = 64
+CACHE_LINE_BYTES = 64
 
 
 def _length(e: Emitter, positions: ir.Value, row: ir.Value) -> ir.Value:
@@ -51,7 +51,7 @@ class _Cells:
         """Prefetch the vectors `part` of the position that is `AHEAD` positions after this one."""
         e, b = self._e, self._e.b
         cell = self._at(least(b, b.add(position, i64(AHEAD)), b.sub(self._length, i64(1))))
-        in_line = LINE // (2 if self._short else 4)
+        in_line = CACHE_LINE_BYTES // (2 if self._short else 4)
         for line in sorted({j * LANES // in_line for j in part}):
             e.prefetch(e.at(cell, line * in_line))
 
@@ -228,7 +228,7 @@ class Attention:
                     top = b.load(e.at(self._tops, last))
                     most = least(b, b.load(e.at(self._shared, last)), _length(e, positions, r))
                     e.set(same, self._common(e.at(paths, b.mul(top, ldp)), e.at(paths, b.mul(r, ldp)), most))
-                    alike = b.icmp_signed(">=", b.add(e.get(same), i64(OWN)), _length(e, positions, top))
+                    alike = b.icmp_signed(">=", b.add(e.get(same), i64(MAX_UNSHARED)), _length(e, positions, top))
                     e.set(joins, b.and_(alike, b.icmp_signed("<", b.sub(r, top), i64(self._most))))
             with b.if_else(e.get(joins)) as (then, otherwise):
                 with then:

@@ -22,7 +22,7 @@ class ComputesGuesses(Protocol):
         ...
 
 
-class Guessing:
+class DraftHeadRunner:
     """Runs a draft head alongside its target's engine."""
 
     def __init__(self, engine: Engine, head: ComputesGuesses, logits: Callable[[np.ndarray], np.ndarray]) -> None:

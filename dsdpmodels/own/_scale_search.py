@@ -23,7 +23,7 @@ LEVELS = 15.0
 STARTS = ((0, 0), (0.35, 0), (0, 0.35), (0.35, 0.35), (0.8, 0), (0, 0.8), (0.8, 0.8), (-0.3, -0.3))
 """Per lane, how far the ends of its starting grid lie inside the group's range, in steps. More starts gain < 2%."""
 ROUNDS = 2
-EXACT = 1 / 16
+REQUANTIZED_RMS = 1 / 16
 """RMS error, in steps, below which a group is assumed to be already quantized and is not searched."""
 MAX_IMPORTANCE = 256.0
 """Maximum importance relative to an ordinary channel. It bounds the cost of a wrong estimate."""
@@ -70,7 +70,7 @@ def search(
     before, after = np.empty((2, *step.shape), np.float32)
     _run("errors", weight, shares, steps, lows, before)
     with np.errstate(over="ignore", invalid="ignore"):  # such a fit loses the comparison
-        steps[before < np.square(EXACT * steps)] = 0
+        steps[before < np.square(REQUANTIZED_RMS * steps)] = 0
         _run("fit", weight, shares, steps, lows)
         new_step, new_low = steps.astype(np.float16), lows.astype(np.float16)
     _run("errors", weight, shares, new_step.astype(np.float32), new_low.astype(np.float32), after)

@@ -27,7 +27,7 @@ TAPE = 64
 """Tape rows per session, equal to the largest draft tree of a request."""
 GRID = 64
 """Positions between spaced marks near the end of a sequence. They get sparser further back."""
-PIECE = 32
+RECOMPUTE_ROWS = 32
 """Rows recomputed per forward pass."""
 
 Compute = Callable[["Route", np.ndarray, np.ndarray, np.ndarray, np.ndarray], np.ndarray]
@@ -183,8 +183,8 @@ class Trail:
         """
         gaps = (at for at in range(_nearest(known, path), len(path)) if path[at] not in self.tape)
         first = next(gaps, len(path))
-        for start in range(first, len(path), PIECE):
-            end = min(start + PIECE, len(path))
+        for start in range(first, len(path), RECOMPUTE_ROWS):
+            end = min(start + RECOMPUTE_ROWS, len(path))
             slots, positions = path[start:end], np.arange(start, end, dtype=np.int32)
             route = self._route([path[: at + 1] for at in positions], [path[:start]] if start else [], known)
             route.marks = {int(slots[-1]): Mark(end)}
@@ -232,11 +232,11 @@ class Trail:
                 kinds[found[0]][slot] = mark
         for path in wanted[STAYING].values():
             # Evict a chat's earlier turns before other chats. Its system prompt and its latest turn keep their rank.
-            turns = sorted(_on(kinds[STAYING], path), key=lambda slot: kinds[STAYING][slot].length)[1:-2]
+            turns = sorted(_marks_on_path(kinds[STAYING], path), key=lambda slot: kinds[STAYING][slot].length)[1:-2]
             kinds[STAYING] = {slot: kinds[STAYING][slot] for slot in turns} | kinds[STAYING]
         for path in wanted[FOLLOWING].values():
-            if left := _on(kinds[FOLLOWING], path[:-1]):
-                for slot in _on(kinds[PASSED], path):
+            if left := _marks_on_path(kinds[FOLLOWING], path[:-1]):
+                for slot in _marks_on_path(kinds[PASSED], path):
                     if (mark := kinds[PASSED].pop(slot)).length % GRID == 0:
                         kinds[SPACED][slot] = mark
                 kinds[PASSED] |= {slot: kinds[FOLLOWING].pop(slot) for slot in left}
@@ -281,11 +281,11 @@ def _by_end(paths: Sequence[np.ndarray]) -> dict[int, np.ndarray]:
     return {int(path[-1]): path for path in paths if len(path)}
 
 
-def _on(marks: dict[int, Mark], path: np.ndarray) -> list[int]:
+def _marks_on_path(marks: dict[int, Mark], path: np.ndarray) -> list[int]:
     """Return the slots of the marks that lie on a path."""
     return [slot for slot, mark in marks.items() if mark.length <= len(path) and path[mark.length - 1] == slot]
 
 
 def _nearest(marks: dict[int, Mark], path: np.ndarray) -> int:
     """Return the length of a path up to its last mark, or 0."""
-    return max((marks[slot].length for slot in _on(marks, path)), default=0)
+    return max((marks[slot].length for slot in _marks_on_path(marks, path)), default=0)

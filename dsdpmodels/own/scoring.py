@@ -12,7 +12,7 @@ import numpy as np
 
 from dsdpmodels.base import CacheLayout, Choose, NumericProfile, Rows, TreeRequest
 
-from ._guessing import ComputesGuesses, Guessing
+from ._guessing import ComputesGuesses, DraftHeadRunner
 from .engine import Engine, Tree
 from .rows import ComputesRows, TakesRows
 
@@ -98,7 +98,7 @@ class TreeTarget:
         self.has_head = draft_head is not None
         self.remembers = self.has_head or not isinstance(model, TakesRows)
         self._engine, self._head = Engine(model, vocab_size, max_rows, self.has_head), head
-        self._guessing = draft_head and Guessing(self._engine, draft_head, self.head_logits)
+        self._guessing = draft_head and DraftHeadRunner(self._engine, draft_head, self.head_logits)
         self.counters = self._engine.counters
         self.max_sessions = self._engine.max_sessions
         """Maximum sessions whose recurrent states are cached at once; None if the model has no such states."""

@@ -69,7 +69,7 @@ def share(
 
 def _share(module: ir.Module) -> ir.Function:
     """Emit a function that posts a job, runs parts until none is left, and waits for those that others took."""
-    take, rest = _take(module), _rest(module)
+    take, rest = _take(module), _spin_wait(module)
     e = Emitter(module, "share", [i64p, i64, i64p, i64])
     team, work, arguments, count = e.fn.args
     b = e.b
@@ -126,7 +126,7 @@ def _take(module: ir.Module) -> ir.Function:
     return e.finish()
 
 
-def _rest(module: ir.Module) -> ir.Function:
+def _spin_wait(module: ir.Module) -> ir.Function:
     """Emit the spin-wait step: a CPU pause hint, and after many iterations a yield to other processes."""
     e = Emitter(module, "rest", [i64])
     b = e.b
@@ -144,7 +144,7 @@ def _rest(module: ir.Module) -> ir.Function:
 def _helper() -> Library:
     """Compile `help(team, worker)`, which runs parts of any posted job until the team is closed."""
     module = ir.Module("dsdp_team")
-    take, rest = _take(module), _rest(module)
+    take, rest = _take(module), _spin_wait(module)
     e = Emitter(module, "help", [i64p, i64], public=True)
     team, worker = e.fn.args
     b = e.b
@@ -188,9 +188,9 @@ class Team:
         for number, gate in enumerate(self._gates, 1):
             gate.acquire()
             threading.Thread(
-                target=_stand_by, args=(gate, ended, self._state, number), name=f"dsdp-product-{number}", daemon=True
+                target=_worker_loop, args=(gate, ended, self._state, number), name=f"dsdp-product-{number}", daemon=True
             ).start()
-        weakref.finalize(self, _send_home, self._gates, ended)
+        weakref.finalize(self, _stop_workers, self._gates, ended)
 
     def run(self, function: Callable[..., None], *arguments: int) -> None:
         """Call a compiled function whose last argument is the team."""
@@ -207,7 +207,7 @@ class Team:
             self._state[TICKET] = CLOSED
 
 
-def _stand_by(gate: threading.Lock, ended: threading.Event, state: np.ndarray, number: int) -> None:
+def _worker_loop(gate: threading.Lock, ended: threading.Event, state: np.ndarray, number: int) -> None:
     library = _helper()
     help_with = library.function("help")
     while True:
@@ -217,7 +217,7 @@ def _stand_by(gate: threading.Lock, ended: threading.Event, state: np.ndarray, n
         help_with(state.ctypes.data, number)
 
 
-def _send_home(gates: Sequence[threading.Lock], ended: threading.Event) -> None:
+def _stop_workers(gates: Sequence[threading.Lock], ended: threading.Event) -> None:
     ended.set()
     for gate in gates:
         if gate.locked():

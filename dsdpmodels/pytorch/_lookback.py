@@ -15,7 +15,7 @@ from ._recurrent import Recurrence
 from .attention import ByDistance, Plan
 
 
-def lead(decoder: Any, recurrence: Recurrence) -> None:
+def patch_lookback_modules(decoder: Any, recurrence: Recurrence) -> None:
     """Patch the decoder's modules that are listed in `MODULES`, so that they follow draft tree paths."""
     for module in decoder.modules():
         if (adapt := MODULES.get(type(module).__name__)) is not None:

@@ -14,7 +14,7 @@ from transformers.quantizers.quantizer_finegrained_fp8 import FineGrainedFP8HfQu
 from dsdpmodels.base import UnsupportedModel
 
 FP8 = "dsdp_fp8"
-WIDENED = {"mxfp4": "mxfp4", "fp8": FP8, "mxfp8": FP8}
+DEQUANTIZERS = {"mxfp4": "mxfp4", "fp8": FP8, "mxfp8": FP8}
 """By `quant_method`: the quantizer that converts such weights to the model's precision while loading."""
 
 
@@ -47,8 +47,8 @@ def quantisation(config: Any) -> Any:
     return next(filter(None, (getattr(place, "quantization_config", None) for place in places)), None)
 
 
-def widen(config: Any) -> None:
-    """Configure `WIDENED` formats to be dequantized on load, as their kernels are rare and none is batch-invariant.
+def dequantize_on_load(config: Any) -> None:
+    """Dequantize the formats in `DEQUANTIZERS` on load, as their kernels are rare and none is batch-invariant.
 
     Other methods are left to transformers. Raises UnsupportedModel if transformers cannot load them on this machine.
     """
@@ -57,8 +57,8 @@ def widen(config: Any) -> None:
         return
     method = told.get("quant_method") if isinstance(told, Mapping) else None
     try:
-        if method in WIDENED:
-            told = config.quantization_config = {**told, "quant_method": WIDENED[method], "dequantize": True}
+        if method in DEQUANTIZERS:
+            told = config.quantization_config = {**told, "quant_method": DEQUANTIZERS[method], "dequantize": True}
         AutoHfQuantizer.from_config(told).validate_environment(device_map=None, weights_only=True)
     except Exception as error:  # a missing package or device, or an unknown method
         how = f"with {method}" if method else "without a quant_method, as in MLX models"

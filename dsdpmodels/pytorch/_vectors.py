@@ -11,12 +11,12 @@ from torch.overrides import TorchFunctionMode
 ELEMENTWISE = frozenset({torch.sigmoid, torch.Tensor.sigmoid, F.silu, F.softplus, F.gelu})
 PRODUCTS = frozenset({torch.matmul, torch.Tensor.matmul, torch.Tensor.__matmul__})
 VECTORS = 64  # elements; a multiple of every CPU's SIMD width
-UNSHARED = 1 << 14  # elements that run on one thread; more are split among threads at arbitrary offsets
+SINGLE_THREAD_ELEMENTS = 1 << 14  # elements that run on one thread; more are split among threads at arbitrary offsets
 ROWS = 32  # rows per float32 matmul in a 16-bit model
 SMALL = 16**3  # multiplications up to which a 16-bit matmul uses a special kernel
 
 
-class WholeVectors(TorchFunctionMode):  # type: ignore[misc]  # torch's types are not read
+class BatchInvariantMode(TorchFunctionMode):  # type: ignore[misc]  # torch's types are not read
     """A thread-local mode in which elementwise functions and small matmuls compute every element in the same way.
 
     By default, the elements after the last full SIMD vector get different bits. Gates and routers have only a few
@@ -32,7 +32,7 @@ class WholeVectors(TorchFunctionMode):  # type: ignore[misc]  # torch's types ar
         named = named or {}
         if function in ELEMENTWISE:
             count = given[0].numel()
-            pieces = F.pad(given[0].reshape(-1), (0, -count % VECTORS)).split(UNSHARED)
+            pieces = F.pad(given[0].reshape(-1), (0, -count % VECTORS)).split(SINGLE_THREAD_ELEMENTS)
             return torch.cat([function(piece, *given[1:], **named) for piece in pieces])[:count].view(given[0].shape)
         if function in PRODUCTS and given[1].ndim == 2 and self._rounds:
             function, given = F.linear, (given[0], given[1].T)

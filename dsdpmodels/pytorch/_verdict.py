@@ -54,7 +54,7 @@ def refusal(config: Mapping[str, Any]) -> str:
 
     Assumes that the files are intact. The first call takes a few seconds for a large model.
     """
-    found = _tried(json.dumps(config, sort_keys=True))
+    found = _dry_run(json.dumps(config, sort_keys=True))
     return found if isinstance(found, str) else ""
 
 
@@ -78,14 +78,14 @@ def weight_bytes(config: Mapping[str, Any], compute: Compute = ANY) -> int:
 
 def _sizes(config: Mapping[str, Any], compute: Compute) -> tuple[_Sizes, int]:
     """Return the model's sizes, and the bytes per element on the chosen device."""
-    found = _tried(json.dumps(config, sort_keys=True))
+    found = _dry_run(json.dumps(config, sort_keys=True))
     if isinstance(found, str):
         raise UnsupportedModel(found)
     return found, precision(found.stored, find_device(compute)).itemsize
 
 
 @lru_cache(maxsize=64)
-def _tried(text: str) -> _Sizes | str:
+def _dry_run(text: str) -> _Sizes | str:
     try:
         with TemporaryDirectory() as folder:  # transformers treats a file differently from a mapping
             Path(folder, "config.json").write_text(text, "utf-8")

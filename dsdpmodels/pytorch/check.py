@@ -119,7 +119,7 @@ def continuations(model: PathModel) -> Compute:
 
 def settle(compute: Compute, vocab_size: int, most: int, cpu: bool) -> tuple[Probed, int]:
     """Return the probe result and the maximum batch size: `most`, or less if only that keeps padding cheap."""
-    floor, most = _cheap(lambda rows: probe(compute, vocab_size, rows).floor, most, cpu)
+    floor, most = _affordable_floor(lambda rows: probe(compute, vocab_size, rows).floor, most, cpu)
     return Probed(floor, answers(compute, vocab_size, most)), most
 
 
@@ -127,12 +127,12 @@ def settle_chains(model: PathModel, most: int, cpu: bool) -> tuple[Probed, int]:
     """Like :func:`settle`, but with chains at every batch size. Only one forward pass runs all layers."""
     with model.shallow(PROBED):
         compute = chains(model, most)
-        floor, most = _cheap(lambda rows: probe_chains(compute, model.vocab_size, rows), most, cpu)
+        floor, most = _affordable_floor(lambda rows: probe_chains(compute, model.vocab_size, rows), most, cpu)
     # The floor is part of the numeric profile. Round it up to a size that earlier versions tried, so profiles match.
     floor = floor and min(size for size in sizes(most) if size >= floor)
     return Probed(floor, answers(continuations(model), model.vocab_size, most)), most
 
 
-def _cheap(floor_of: Callable[[int], int | None], most: int, cpu: bool) -> tuple[int | None, int]:
+def _affordable_floor(floor_of: Callable[[int], int | None], most: int, cpu: bool) -> tuple[int | None, int]:
     floor = floor_of(most)
     return (floor_of(DEAR), DEAR) if cpu and floor is not None and floor > DEAR else (floor, most)

@@ -14,7 +14,7 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._unsupported import unsupported_setting
 from dsdpmodels.files.hf_files import read_json
 
-from ._published import widen
+from ._published import dequantize_on_load
 from .experts import NAME as EXPERTS
 from .quiet import quietly
 
@@ -63,7 +63,7 @@ def config_of(raw: Mapping[str, Any], directory: Path) -> Any:
         raise UnsupportedModel(f"{family} has layers that can't follow a draft tree: {', '.join(sorted(others))}")
     if not kind._can_set_attn_implementation():
         raise UnsupportedModel(f"the attention of {family} does not go through transformers' AttentionInterface")
-    widen(config)
+    dequantize_on_load(config)
     return config
 
 

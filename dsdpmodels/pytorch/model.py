@@ -11,9 +11,9 @@ import torch
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.own._trail import Compute, Route, Trail, session_bytes
 
-from ._lookback import lead
+from ._lookback import patch_lookback_modules
 from ._recurrent import Recurrence
-from ._vectors import WholeVectors
+from ._vectors import BatchInvariantMode
 from .attention import NAME, Cache, Plan
 from .devices import reads_in_place
 from .families import recurs, shallow
@@ -79,7 +79,7 @@ class PathModel:
         whole.set_submodule(place, self._known)
         self._recurrence, self._recurs = Recurrence(), recurs(type(whole), whole.config)
         self._recurrence.adapt(self._decoder)
-        lead(self._decoder, self._recurrence)
+        patch_lookback_modules(self._decoder, self._recurrence)
         self._hidden_bytes = 0
         self.reserve(FIRST)
 
@@ -132,7 +132,7 @@ class PathModel:
         return shallow(self._decoder, share)
 
     def _evenly(self) -> Any:
-        return WholeVectors(self.dtype) if self.device.type == "cpu" else nullcontext()
+        return BatchInvariantMode(self.dtype) if self.device.type == "cpu" else nullcontext()
 
     @torch.inference_mode()
     def logits(self, hidden: np.ndarray) -> np.ndarray:

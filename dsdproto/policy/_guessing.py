@@ -19,7 +19,7 @@ CAUTION_SIGMAS = 1.0
 
 
 @dataclass(slots=True)
-class Guessing:
+class DraftHeadStats:
     """Statistics of one target's draft head on one verifier, across all sessions."""
 
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)

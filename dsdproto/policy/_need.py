@@ -1,9 +1,11 @@
 """Estimate how many verifiers and drafters the current load needs. An autoscaler rounds the result up.
 
 Utilization is no guide, because a batching verifier is as busy with one session as with twenty. Instead, a verifier
-counts as full when a round takes :data:`SLACK` times as long as for a single session. Suppose a forward pass takes
-a + b * rows seconds, N verifiers share sessions with R rows in total, and prefill takes U seconds per second. A round
-then takes (a + b R / N) / (1 - U / N), which is at most L seconds for N = (b R + L U) / (L - a).
+counts as full when a round takes :data:`MAX_ROUND_SLOWDOWN` times as long as for a single session.
+
+Suppose a forward pass takes a + b * rows seconds, N verifiers share sessions with R rows in total, and prefill takes U
+seconds per second. A round then takes (a + b R / N) / (1 - U / N), which is at most L seconds for
+N = (b R + L U) / (L - a).
 
 The estimate is proportional to the load and independent of the current number of verifiers. Scaling therefore causes
 no feedback loop, and the estimates of several leaders can be added.
@@ -19,19 +21,19 @@ from statistics import median
 
 from dsdproto.policy.batching import PREFILL_CHUNK
 
-SLACK = 1.25
+MAX_ROUND_SLOWDOWN = 1.25
 """Maximum duration of a round, as a multiple of its duration for a single session."""
-LEAST = 0.01
+MIN_VERIFIERS = 0.01
 """Minimum estimate. A leader with no verifier refuses all sessions, so it would never observe any load."""
-DRAFTED = 8
+SESSIONS_PER_DRAFTER = 8
 """Sessions that share one forward pass of a drafter. Additional sessions have to take turns."""
-SPAN = 30.0
+PREFILL_WINDOW_S = 30.0
 """Seconds over which the prefill rate is averaged."""
-KEPT = 15
+SAMPLES_PER_BUCKET = 15
 """Forward pass timings stored for each batch size bucket."""
-APART = 1.5
+MIN_SIZE_RATIO = 1.5
 """Minimum ratio of two batch sizes for their timings to be used in estimating the cost per row."""
-GUESS = 1 / 16
+DEFAULT_ROW_COST = 1 / 16
 """Assumed cost of one row, as a fraction of a forward pass, until two such batch sizes have been observed."""
 
 
@@ -47,7 +49,7 @@ class Load:
 
 
 @dataclass(slots=True)
-class Need:
+class CapacityModel:
     """Capacity model of one verifier of a target. It is learned from all replicas, which are assumed identical."""
 
     forwards: dict[int, deque[tuple[int, float]]] = field(default_factory=dict)
@@ -65,29 +67,29 @@ class Need:
 
     def forward(self, rows: int, seconds: float) -> None:
         """Record a forward pass that a verdict reported."""
-        seen = self.forwards.setdefault(rows.bit_length(), deque(maxlen=KEPT))
+        seen = self.forwards.setdefault(rows.bit_length(), deque(maxlen=SAMPLES_PER_BUCKET))
         if not seen or seen[-1] != (rows, seconds):  # Every session in a batch reports the same pass.
             seen.append((rows, seconds))
 
     def read(self, positions: int, now: float) -> None:
         """Record that ``positions`` prompt positions were prefilled."""
-        self._positions, self._at = self._reading(now) + positions / SPAN, now
+        self._positions, self._at = self._reading(now) + positions / PREFILL_WINDOW_S, now
 
     def verifiers(self, load: Load, now: float) -> float:
-        """Return the verifiers needed to keep rounds within :data:`SLACK` without queueing, at most one per session."""
+        """Return the verifiers needed to meet :data:`MAX_ROUND_SLOWDOWN` without queueing, at most one per session."""
         needed = load.sessions / self.places
         if self.full is not None:
             # It is unknown whether session slots or the KV cache ran out. The next wait corrects a low estimate.
             needed = max(needed, min(load.sessions / self.full.sessions, load.tokens / self.full.tokens))
         if self.forwards:
             a, b = self._line()
-            longest, rows = SLACK * (a + b * load.rows), load.sessions * load.rows
+            longest, rows = MAX_ROUND_SLOWDOWN * (a + b * load.rows), load.sessions * load.rows
             prompts = self._reading(now) * (a / PREFILL_CHUNK + b)
             needed = max(needed, rows / self.widest, (b * rows + longest * prompts) / (longest - a))
         return min(needed, load.sessions)
 
     def _reading(self, now: float) -> float:
-        return self._positions * exp(min(self._at - now, 0.0) / SPAN)
+        return self._positions * exp(min(self._at - now, 0.0) / PREFILL_WINDOW_S)
 
     def _line(self) -> tuple[float, float]:
         """Return the fixed and per-row seconds of a forward pass. The fit uses medians (Theil-Sen), so that a warm-up
@@ -97,6 +99,6 @@ class Need:
             (median([rows for rows, _ in seen]), median([seconds for _, seconds in seen]))
             for seen in self.forwards.values()
         )
-        slopes = [(y1 - y0) / (x1 - x0) for (x0, y0), (x1, y1) in combinations(points, 2) if x1 >= APART * x0]
-        b = max(median(slopes), 0.0) if slopes else points[0][1] / (points[0][0] - 1 + 1 / GUESS)
+        slopes = [(y1 - y0) / (x1 - x0) for (x0, y0), (x1, y1) in combinations(points, 2) if x1 >= MIN_SIZE_RATIO * x0]
+        b = max(median(slopes), 0.0) if slopes else points[0][1] / (points[0][0] - 1 + 1 / DEFAULT_ROW_COST)
         return max(median([y - b * x for x, y in points]), 1e-9), b

@@ -20,7 +20,7 @@ def worth_assisting(positions: int, position_s: float | None) -> bool:
     return positions >= MIN_POSITIONS and (position_s is None or positions * position_s >= MIN_PREFILL_S)
 
 
-def balanced(layers: int, holdings: Sequence[Holding]) -> tuple[float, list[Holding]]:
+def balance_layers(layers: int, holdings: Sequence[Holding]) -> tuple[float, list[Holding]]:
     """Split the last layers among helpers so that the slowest machine is as fast as possible.
 
     The verifier holds all layers and computes the remaining first ones, at least one.

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
 from dsdproto.policy.acceptance import AcceptanceEstimator
 
-MOST_TOKENS = 8192
+MAX_OWNER_TOKENS = 8192
 """Maximum tokens per owner. A few hundred suffice to learn a format, and all are searched for each draft token."""
-MOST_OWNERS = 64
-KEPT = 3600.0
+MAX_OWNERS = 64
+RESPONSE_TTL_S = 3600.0
 """Seconds after which a stored response expires."""
 
 Owner = tuple[bytes, bytes]
@@ -23,7 +23,7 @@ Owner = tuple[bytes, bytes]
 
 
 @dataclass(slots=True)
-class Shelf:
+class OwnerHistory:
     """The stored responses of one owner."""
 
     answers: deque[tuple[float, tuple[int, ...]]] = field(default_factory=deque)
@@ -33,20 +33,20 @@ class Shelf:
 
 
 @dataclass(slots=True)
-class Remembered:
+class ResponseHistory:
     """Stored responses of all owners. Times are in seconds."""
 
-    shelves: dict[Owner, Shelf] = field(default_factory=dict)
+    shelves: dict[Owner, OwnerHistory] = field(default_factory=dict)
 
     def keep(self, owner: Owner, answer: tuple[int, ...], acceptance: AcceptanceEstimator, now: float) -> None:
         """Store a response, evicting the owner's oldest. Ignore a new owner if its leader is at its quota of owners."""
-        held, free = sum([leader == owner[0] for leader, _ in self.shelves]), MOST_OWNERS - len(self.shelves)
+        held, free = sum([leader == owner[0] for leader, _ in self.shelves]), MAX_OWNERS - len(self.shelves)
         if not answer or not (owner in self.shelves or within_share(held, free, GATEWAY_RATIO)):
             return
-        answers = self.shelves.setdefault(owner, Shelf(acceptance=acceptance)).answers
-        answers.append((now + KEPT, answer[:MOST_TOKENS]))
+        answers = self.shelves.setdefault(owner, OwnerHistory(acceptance=acceptance)).answers
+        answers.append((now + RESPONSE_TTL_S, answer[:MAX_OWNER_TOKENS]))
         size = sum([len(tokens) for _, tokens in answers])
-        while size > MOST_TOKENS:
+        while size > MAX_OWNER_TOKENS:
             size -= len(answers.popleft()[1])
 
     def expire(self, now: float) -> float | None:

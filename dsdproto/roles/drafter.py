@@ -38,7 +38,7 @@ from dsdproto.effects import (
     TimerFired,
 )
 from dsdproto.errors import LocalError, PeerError
-from dsdproto.policy._remembered import Owner, Remembered, Shelf
+from dsdproto.policy._remembered import Owner, OwnerHistory, ResponseHistory
 from dsdproto.policy.acceptance import AcceptanceEstimator, probability_of
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.flush import FlushPolicy
@@ -163,7 +163,7 @@ class Drafter(Speaker):
     _jobs: int = 0
     _turn: int = 0
     cache: DraftCache = field(default_factory=DraftCache)
-    remembered: Remembered = field(default_factory=Remembered)
+    remembered: ResponseHistory = field(default_factory=ResponseHistory)
     _leaders: dict[int, bytes] = field(default_factory=dict)
     """node ids by link"""
 
@@ -226,7 +226,7 @@ class Drafter(Speaker):
         )
         self.cache.clear()
         self.admission, self.acceptance = Admission(self.config.max_sessions, positions), AcceptanceEstimator()
-        self.remembered = Remembered()
+        self.remembered = ResponseHistory()
         return self.taken()
 
     # ------------------------------------------------------------ messages
@@ -369,7 +369,7 @@ class Drafter(Speaker):
 
     def _recall(self, session: _Session, owner: Owner) -> None:
         """The session is drafted from its own owner's answers, and from no others (clause RM-2)."""
-        shelf = self.remembered.shelves.get(owner) or Shelf()
+        shelf = self.remembered.shelves.get(owner) or OwnerHistory()
         session.owner, session.acceptance = owner, shelf.acceptance
         session.remembered = tuple([tokens for _, tokens in shelf.answers])
 

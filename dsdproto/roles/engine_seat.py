@@ -32,7 +32,7 @@ UNKNOWN_MARGIN = 0
 
 
 @dataclass(slots=True)
-class _Seat:
+class _EngineSession:
     """State of one session that the leader has assigned to the engine."""
 
     key: Key
@@ -61,7 +61,7 @@ class EngineSeats:
     """draft tokens that matched the engine's output, whether or not they reached the engine in time"""
     _applied: dict[bytes, bytes | None] = field(default_factory=dict)
     """parameters of a contract that the engine applies by itself, by session"""
-    _seats: dict[bytes, _Seat] = field(default_factory=dict)
+    _seats: dict[bytes, _EngineSession] = field(default_factory=dict)
     _by_key: dict[Key, bytes] = field(default_factory=dict)
 
     # ------------------------------------------------------------ the engine's side
@@ -149,7 +149,7 @@ class EngineSeats:
         chain = prefix_of(assign, self.offer.max_context)
         if list(assign.committed) != stream[: len(assign.committed)]:
             raise PeerError(ErrorCode.PREFIX_UNKNOWN, "V-19", "`committed` does not match the engine's output")
-        self._seats[assign.session] = _Seat(key, assign.contract, chain)
+        self._seats[assign.session] = _EngineSession(key, assign.contract, chain)
         self._by_key[key] = assign.session
         answer = Assigned(
             model=self.offer.name,

@@ -106,7 +106,9 @@ class Group(Speaker):
         ranges = " and ".join([said(*gap) for gap in gaps(*self._others, held)])
         if not ranges:
             return ""
-        others = [_named(up) for up in self._links.values() if any(unlike(self.config.own, x) for x in up.peer.models)]
+        others = [
+            _peer_name(up) for up in self._links.values() if any(unlike(self.config.own, x) for x in up.peer.models)
+        ]
         text = f"no connected machine has {ranges} of {self.config.own.name!r}"
         if told := self._other_files:
             return "; ".join([text, *told])
@@ -116,7 +118,7 @@ class Group(Speaker):
     def _other_files(self) -> list[str]:
         """A warning about machines that have a different model of the same name, or an empty list."""
         own = self.config.own
-        found = [_named(up) for up in self._links.values() if any(of_other_files(own, x) for x in up.peer.models)]
+        found = [_peer_name(up) for up in self._links.values() if any(of_other_files(own, x) for x in up.peer.models)]
         return [about_other_files(own.name, found)] if found else []
 
     @property
@@ -242,7 +244,7 @@ class Group(Speaker):
         link, first, last = holding.machine, holding.first, holding.last
         up = self._links[link]
         most = min(PIECE, up.peer.limits.max_payload // 2, self.config.payload // 2)
-        seat = StageSeat((link, self.open_channel(link)), _named(up), first, last, most, now)
+        seat = StageSeat((link, self.open_channel(link)), _peer_name(up), first, last, most, now)
         self.seats[seat.key] = part, seat
         part.seats = sorted([*part.seats, seat], key=lambda each: each.first)
         slots, context = self.layout.slots, self.layout.max_context
@@ -390,7 +392,7 @@ class Group(Speaker):
             self.out.append(SetTimer((GROUP, None), due))
 
 
-def _named(up: LinkUp) -> str:
+def _peer_name(up: LinkUp) -> str:
     """Return a human-readable name for a link's peer."""
     return node_id_text(up.peer.node_id)[:13] + (f" at {up.place}" if up.place else "")
 

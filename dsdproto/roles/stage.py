@@ -38,7 +38,7 @@ from dsdproto.wire.messages import Error, Kept, ModelOffer, Passed, Rows, Seat, 
 
 
 @dataclass(slots=True)
-class _Tenant:
+class _Reservation:
     """The head that has reserved this stage."""
 
     key: Key
@@ -78,13 +78,13 @@ class Stage(Speaker):
 
     offers: tuple[ModelOffer, ...]
     counters: StageCounters = field(default_factory=StageCounters)
-    tenant: _Tenant | None = None
+    tenant: _Reservation | None = None
     _nodes: dict[int, bytes] = field(default_factory=dict)
     """peer's node id, by link"""
     _parts: dict[int, int] = field(default_factory=dict)
     """maximum bytes per KEPT message, for each link that supports them"""
     _jobs: int = 0
-    _job: tuple[int, _Tenant | None] | None = None
+    _job: tuple[int, _Reservation | None] | None = None
     """number and owner of the job in flight; a job without an owner only frees memory"""
     _vacates: bool = False
     """whether the model still holds state of a previous head"""
@@ -146,9 +146,9 @@ class Stage(Speaker):
                 raise PeerError(ErrorCode.OVERLOADED, "LY-2", "another head has these layers")
             self.out.append(Send(*tenant.key, Vacate()))
             self._vacate()
-        self.tenant = _Tenant(key, node, SeatWork(seat.first, seat.last, seat.slots, seat.max_context))
+        self.tenant = _Reservation(key, node, SeatWork(seat.first, seat.last, seat.slots, seat.max_context))
 
-    def _rows(self, tenant: _Tenant, rows: Rows) -> None:
+    def _rows(self, tenant: _Reservation, rows: Rows) -> None:
         """Validate and queue a ROWS message. Raises PeerError if it is invalid (clauses LY-4 and LY-5)."""
         if not tenant.seated or tenant.unanswered >= UNANSWERED_ROWS:
             when = f"while {tenant.unanswered} are unanswered" if tenant.seated else "before SEATED"
@@ -222,7 +222,7 @@ class Stage(Speaker):
             self.counters.heads += 1
             self.out.append(Send(*tenant.key, Seated()))
 
-    def _answer(self, tenant: _Tenant) -> None:
+    def _answer(self, tenant: _Reservation) -> None:
         """Send queued responses. After a KEPT, wait until it has been written to the link (clause LY-8)."""
         while tenant.answers and not tenant.sending:
             answer = tenant.answers.popleft()

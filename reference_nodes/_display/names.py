@@ -16,18 +16,18 @@ from dsdpmodels.disk import from_json
 from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.registry import Role
 from dsdproto.wire.messages import DrafterEntry
-from reference_nodes._display.status_view import StatusView, attributed, believed, names_in
+from reference_nodes._display.status_view import StatusView, attributed, names_in, trusted_fields
 from reference_nodes.network._link_limits import prune_names
 from reference_nodes.network.link import Link
 from reference_nodes.paths import DEFAULT_NAME, name_of_host
 from reference_nodes.running import Node
 from reference_nodes.trust.certificates import certificate_name
 
-LONGEST = 48
+MAX_NAME_CHARS = 48
 """Maximum characters of a name to display. DSDP's own certificate authority issues no longer names."""
-SPOKEN = 13
+NODE_ID_PREFIX_CHARS = 13
 """Length of the node ID prefix that :mod:`dsdproto.roles.group` uses in its messages."""
-PATIENCE = 1.0
+STATUS_TIMEOUT_S = 1.0
 """Seconds to wait for a peer's status document."""
 
 
@@ -47,14 +47,14 @@ def machine_name(node: Node, node_id: bytes) -> str:
         namesakes.discard(node.node_id)
     if node.link_to(node_id) is not None:  # A reinstalled machine takes over its old name.
         namesakes = {other for other in namesakes if node.link_to(other) is not None}
-    shown = StatusView(name).text[:LONGEST]
+    shown = StatusView(name).text[:MAX_NAME_CHARS]
     return f"{shown} ({short_node_id(node_id)})" if namesakes else shown
 
 
 def with_names(node: Node, text: str) -> str:
     """Replace the node ID prefixes in a message from the role state machines with machine names."""
     for node_id in node.peers.names:
-        text = text.replace(node_id_text(node_id)[:SPOKEN], machine_name(node, node_id))
+        text = text.replace(node_id_text(node_id)[:NODE_ID_PREFIX_CHARS], machine_name(node, node_id))
     return text
 
 
@@ -69,14 +69,14 @@ async def peer_status(link: Link) -> StatusView:
 async def learn_name(node: Node, link: Link, *others: bytes) -> None:
     """Ask a peer for its name, unless its certificate has it, and for the names of any unknown nodes in ``others``.
 
-    Waits at most :data:`PATIENCE` seconds, but a later response is still recorded.
+    Waits at most :data:`STATUS_TIMEOUT_S` seconds, but a later response is still recorded.
     """
     names, answered = node.peers.names, trio.Event()
     unknown = [each for each in others if names.get(each, DEFAULT_NAME) == DEFAULT_NAME]
 
     async def ask() -> None:
         if document := await peer_status(link):
-            told = names_in(believed(document))
+            told = names_in(trusted_fields(document))
             names.update({each: name for each in unknown if (name := told.get(node_id_text(each)))})
             if names.get(link.peer_id) == DEFAULT_NAME:
                 names[link.peer_id] = name_of_host(document["machine"].text)
@@ -84,7 +84,7 @@ async def learn_name(node: Node, link: Link, *others: bytes) -> None:
 
     if unknown or names.get(link.peer_id) == DEFAULT_NAME:
         node.nursery.start_soon(ask)
-        with trio.move_on_after(PATIENCE):
+        with trio.move_on_after(STATUS_TIMEOUT_S):
             await answered.wait()
 
 

@@ -6,14 +6,14 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from reference_nodes._display.status_view import StatusView, believed, is_limited, knows_cluster, names_in, short
+from reference_nodes._display.status_view import StatusView, is_limited, knows_cluster, names_in, short, trusted_fields
 
-NOBODY = "Run `dsdp up` on a machine of the cluster. If it is already running, run `dsdp doctor` to diagnose."
+NO_NODES_HINT = "Run `dsdp up` on a machine of the cluster. If it is already running, run `dsdp doctor` to diagnose."
 NO_LEADER = "No leader is reachable. Run `dsdp up` on a machine that has the model."
 GETTING_READY = "The machines that hold its layers are still starting. Try again in a moment."
-HEALING = "A machine with enough free memory will load it automatically. Try again in a minute."
-NOTHING = StatusView(None)
-NOTICEABLE = 1.05
+RECOVERING = "A machine with enough free memory will load it automatically. Try again in a minute."
+EMPTY_VIEW = StatusView(None)
+MIN_REPORTED_SPEEDUP = 1.05
 """The smallest speedup that is reported as one."""
 QUORUM = 3
 """Number of voters that a commit group needs to survive the loss of one."""
@@ -27,7 +27,7 @@ class _Machine:
     name: str
     roles: set[str]
     targets: list[str]
-    document: StatusView = NOTHING
+    document: StatusView = EMPTY_VIEW
     """Its status document; empty if it was not queried."""
     linked: set[str] = field(default_factory=set)
 
@@ -53,8 +53,8 @@ class Overview:
         has_tokenizer: Callable[[str], bool] = lambda model: True,
     ) -> None:
         self._members, self._has_tokenizer = members or {}, has_tokenizer
-        told = [believed(StatusView(each)) for each in documents]
-        self._errors = [_unread(each) for each in told if not each["node"].text]
+        told = [trusted_fields(StatusView(each)) for each in documents]
+        self._errors = [_query_error(each) for each in told if not each["node"].text]
         self._documents = list({each["node"].text: each for each in told if each["node"].text}.values())
         self._machines = _machines(self._documents)
         leaders = {each.node for each in self._machines if "leader" in each.roles}
@@ -82,12 +82,12 @@ class Overview:
         """Return a headline that says whether the model is available, then each problem with its remedy."""
         troubles = list(dict.fromkeys(self._troubles()))
         if not self._machines:
-            return ["No node of this cluster reported its status.", *troubles, NOBODY]
+            return ["No node of this cluster reported its status.", *troubles, NO_NODES_HINT]
         if not any(map(knows_cluster, self._documents)):
             return ["Unknown: only machines with limited roles responded.", *troubles, "Query a leader with --peer."]
         says = [
-            _said(self.answering, "is available", "are available"),
-            _said(self.down, "is unavailable", "are unavailable"),
+            _with_verb(self.answering, "is available", "are available"),
+            _with_verb(self.down, "is unavailable", "are unavailable"),
         ]
         state = "; ".join(filter(None, says)) or "no model is available"
         if not self.ready:
@@ -136,7 +136,7 @@ class Overview:
         if groups:
             return [] if any(group["missing"] for group in groups) else [GETTING_READY]
         if kept := [each["up"] for each in self._documents if each["up"]["model"].text in self.down]:
-            return [] if any(section["trouble"] for section in kept) else [HEALING]
+            return [] if any(section["trouble"] for section in kept) else [RECOVERING]
         if not self._leads:
             return [NO_LEADER]
         model = self.down[0] if self.down else "MODEL"
@@ -205,9 +205,9 @@ class Overview:
         paces = {pace["verifier"].text: pace for pace in measured}
         lines = []
         for machine in self._serving:
-            pace = paces.get(machine.node, NOTHING)
+            pace = paces.get(machine.node, EMPTY_VIEW)
             speedup, rate = pace["speedup"].number, pace["tokens_per_s"].number
-            if speedup >= NOTICEABLE:
+            if speedup >= MIN_REPORTED_SPEEDUP:
                 lines.append(f"Drafts make {machine.name} {speedup:.1f} times as fast: {rate:.1f} tokens/s.")
             elif speedup:
                 paused = ", so its draft models are paused" if pace["resting"] else ""
@@ -223,7 +223,7 @@ class Overview:
             if other is verifier or "stage" in other.roles or ("drafter" in other.roles and not gain):
                 continue
             gain /= max(1.0, *(speedups[each.node].number for each in self._machines if each is not other))
-            if gain >= NOTICEABLE:
+            if gain >= MIN_REPORTED_SPEEDUP:
                 yield f"{other.name} makes responses on {verifier.name} an estimated {100 * (gain - 1):.0f} % faster."
             else:
                 spare = " It can serve other requests at the same time." if other.computes else ""
@@ -260,7 +260,7 @@ def share_text(share: float) -> str:
     return "under 1 %" if 0 < share < 0.01 else f"{100 * min(share, 1):.0f} %"
 
 
-def _unread(document: StatusView) -> str:
+def _query_error(document: StatusView) -> str:
     """Return why a queried node provided no usable status document."""
     foreign = f"{document['asked_at'].text} sent its status in an unknown format: see `dsdp status --json`."
     return document["error"]["text"].text or foreign
@@ -299,7 +299,7 @@ def _targets(link: StatusView) -> list[str]:
     return [] if "verifier" not in roles else models[:-1] if "drafter" in roles else models
 
 
-def _said(names: list[str], one: str, several: str) -> str:
+def _with_verb(names: list[str], one: str, several: str) -> str:
     return f"{' and '.join(names)} {one if len(names) == 1 else several}" if names else ""
 
 

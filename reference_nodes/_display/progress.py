@@ -15,7 +15,7 @@ REDRAW_SECONDS = 0.1
 LOG_SECONDS = 15.0
 """Seconds between progress lines for one stage, when the output is not a terminal."""
 SILENCE_SECONDS = 10.0
-_heard = [0.0]
+_last_output_at = [0.0]
 """Monotonic time of the last message or progress update."""
 
 
@@ -30,7 +30,7 @@ class Progress:
         self._open = False
 
     def __call__(self, stage: str, done: int, total: int) -> None:
-        _heard[0] = time.monotonic()
+        _last_output_at[0] = time.monotonic()
         new, self._stage = stage != self._stage, stage
         now = time.monotonic()
         if not self._stream.isatty():
@@ -65,13 +65,13 @@ class Progress:
 
 def say(text: str) -> None:
     """Print a status line to stderr, so that it never mixes with results."""
-    _heard[0] = time.monotonic()
+    _last_output_at[0] = time.monotonic()
     print(coloured(text), file=sys.stderr, flush=True)
 
 
 def say_in_silence(text: str) -> None:
     """Call :func:`say`, unless there was other output in the last :data:`SILENCE_SECONDS`."""
-    if time.monotonic() - _heard[0] > SILENCE_SECONDS:
+    if time.monotonic() - _last_output_at[0] > SILENCE_SECONDS:
         say(text)
 
 

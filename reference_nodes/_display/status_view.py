@@ -1,6 +1,6 @@
 """The only parser of other nodes' status documents, which may be of any version and hold anything (clause C-12).
 
-Pass each received document through :func:`attributed`, and display only the fields that :func:`believed` returns.
+Pass each received document through :func:`attributed`, and display only the fields that :func:`trusted_fields` returns.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dsdproto.registry import Role
 from reference_nodes.paths import DEFAULT_NAME, name_of_host
 from reference_nodes.plain import plain
 
-LARGEST = 1 << 63
+MAX_NUMBER = 1 << 63
 """Upper bound on accepted numbers. No counter gets this large, and sums of smaller numbers still fit a float."""
 MAX_TEXT_CHARS = 2000
 UNPRINTABLE = re.compile("[\ud800-\udfff\u202a-\u202e\u2066-\u2069]")
@@ -58,7 +58,7 @@ class StatusView:
     @property
     def number(self) -> float:
         """The value if it is a finite, non-negative number; otherwise 0."""
-        return self.value if isinstance(self.value, int | float) and 0 <= self.value < LARGEST else 0
+        return self.value if isinstance(self.value, int | float) and 0 <= self.value < MAX_NUMBER else 0
 
 
 def attributed(document: object, sender: bytes, certified: Collection[Role] | None) -> dict[str, Any]:
@@ -83,13 +83,13 @@ def knows_cluster(document: StatusView) -> bool:
     return not is_limited(document) or any(role.text == "leader" for role in document["certified_roles"])
 
 
-def believed(document: StatusView) -> StatusView:
+def trusted_fields(document: StatusView) -> StatusView:
     """Return the fields that the sender may assert. A role-restricted node reports only on its own roles."""
     if not is_limited(document):
         return document
     roles = {role.text for role in document["certified_roles"]}
     keys = [*OWN_FIELDS, *(key for role in roles for key in ROLE_FIELDS.get(role, ()))]
-    name = document["machine_name"].text or _released_name(document)
+    name = document["machine_name"].text or _legacy_name(document)
     return StatusView({
         **{key: document[key].value for key in keys},
         "machine_name": re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-")[:48],  # Keeps a name from faking a message.
@@ -113,13 +113,13 @@ def names_in(*documents: StatusView) -> dict[str, str]:
     lists = [(*each["leader"]["totals"]["drafters"], *each["departed"], *each["links"]) for each in documents]
     entries = [entry for each in lists for entry in each]
     found = [(entry["node"].text, entry["machine"].text) for entry in entries]
-    found += [(each["node"].text, each["machine_name"].text or _released_name(each)) for each in documents]
+    found += [(each["node"].text, each["machine_name"].text or _legacy_name(each)) for each in documents]
     names = {node: name for node, name in found if node and name not in ("", DEFAULT_NAME)}
     called = list(names.values())
     return {node: f"{name} ({short(node)})" if called.count(name) > 1 else name for node, name in names.items()}
 
 
-def _released_name(document: StatusView) -> str:
+def _legacy_name(document: StatusView) -> str:
     """Return the name in a version 0.3.0 document, which has an identity name and a host name."""
     name = document["name"].text
     return name_of_host(document["machine"].text) if name == DEFAULT_NAME else name

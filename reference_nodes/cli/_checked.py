@@ -14,12 +14,12 @@ from reference_nodes.receipts.signatures import NO_LIMIT
 from reference_nodes.text.figures import finish_name
 from reference_nodes.text.vocabulary import Vocabulary
 
-ENDS = {
+FINISH_LABELS = {
     "stop_token": "by a stop token",
     "length": "cut off at the request's token limit",
     "unfinished": "cut off early by a stop string, a full context, or the client",
 }
-BOUNDS = {
+CONSTRAINT_LABELS = {
     "grammar": "a grammar",
     "logit_bias": "a logit bias",
     "penalties": "penalties",
@@ -101,7 +101,9 @@ def content_lines(report: dict[str, Any]) -> Iterator[str]:
     """Yield the result of :func:`content_of` as human-readable lines."""
     yield from _quoted("prompt", report["prompt"])
     yield from _quoted("response", report["answer"])
-    yield f"ended: {ENDS[report['finish']]}" + (f", {last['text']!r}" if (last := report["stop_token"]) else "")
+    yield f"ended: {FINISH_LABELS[report['finish']]}" + (
+        f", {last['text']!r}" if (last := report["stop_token"]) else ""
+    )
     yield f"sampling: {_listed(report['sampling'])}"
     yield f"stop tokens: {', '.join(repr(each['text']) for each in report['stop_tokens']) or 'none'}"
     if grammar := report["grammar"]:
@@ -119,7 +121,7 @@ def same_text(report: dict[str, Any]) -> str:
     model, tokens = report["model"], report["tokens"]
     if not report["bound_by"]:
         return f"the same: {model} reproduces all {tokens} tokens on this machine"
-    bound = " and ".join(BOUNDS[name] for name in report["bound_by"])
+    bound = " and ".join(CONSTRAINT_LABELS[name] for name in report["bound_by"])
     forced = f" ({report['forced_tokens']} of {tokens} tokens were forced)" if report["grammar"] else ""
     return f"the same, but constrained by {bound}{forced}: this does not show what {model} generates on its own"
 

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from reference_nodes.cli.diagnose import Finding
     from reference_nodes.node import Node
 
-NO_BITS = (
+NOT_IDENTICAL_WARNING = (
     "output is not guaranteed to be bit-identical to the target alone: logits depend slightly on the batch, "
     "so drafts can flip a near tie. Every token is still the target's own choice. Receipts cannot be checked"
 )
@@ -32,7 +32,7 @@ def engine_rows(model: str | None, compute: Compute, in_part: bool = False) -> d
     return {"engine": f"{choice.engine}: {choice.why}"} | ({"gpu": gpu} if gpu else {})
 
 
-def promise_text(node: Node) -> str:
+def determinism_warning(node: Node) -> str:
     """Return a warning if the node's target does not guarantee bit-identical output, or else an empty string."""
     from dsdpmodels.base import promises_bits
 
@@ -40,9 +40,9 @@ def promise_text(node: Node) -> str:
     if all(map(promises_bits, texts)):
         return ""
     if node.config.layers is not None or node.config.compute.device == "cpu":
-        return f"{NO_BITS}. `--engine own` restores the guarantee for Llama-type models"
+        return f"{NOT_IDENTICAL_WARNING}. `--engine own` restores the guarantee for Llama-type models"
     tried = f", and {EQUAL_BITS}=1 attempts it on the GPU" if any("kernels=torch " in text for text in texts) else ""
-    return f"{NO_BITS}. `--device cpu` restores the guarantee{tried}"
+    return f"{NOT_IDENTICAL_WARNING}. `--device cpu` restores the guarantee{tried}"
 
 
 def gpu_findings() -> list[Finding]:
@@ -55,9 +55,9 @@ def gpu_findings() -> list[Finding]:
         return []
     names = ", ".join(map(str, gpus))
     try:
-        from dsdpmodels._gpu_advice import what_to_type
+        from dsdpmodels._gpu_advice import gpu_setup_advice
 
-        advice = what_to_type(gpus[0])
+        advice = gpu_setup_advice(gpus[0])
     except ImportError:
         advice = f"run {install_command()}, then `dsdp doctor` again"
     if advice:

@@ -18,7 +18,7 @@ def context_of(node: Node) -> int | None:
 
 def context_text(node: Node) -> str:
     """Describe the context length and its limit; empty if :func:`context_of` returns None."""
-    from dsdpmodels.files._context import own_context
+    from dsdpmodels.files._context import max_context_of
     from dsdpmodels.files.models_store import locate_some
 
     config, context = node.config, context_of(node)
@@ -28,7 +28,7 @@ def context_text(node: Node) -> str:
     text, directory = f"{context:,} tokens", locate_some(config.target).path if config.target else None
     if directory is None:
         return text
-    own, asked = own_context(directory), config.compute.max_context
+    own, asked = max_context_of(directory), config.compute.max_context
     if own is not None and context >= own:
         return f"{text}, the model's own limit"
     wanted = min(asked or CONTEXT, own or asked or CONTEXT)

@@ -12,7 +12,7 @@ _CITED = re.compile(rf" \(clause ({_CLAUSE})\)|\b[A-Z_]+ \(({_CLAUSE})\): ")
 """A clause reference in a local error message, or in a :class:`dsdproto.errors.PeerError`."""
 
 
-def in_words(text: str) -> str:
+def without_clauses(text: str) -> str:
     """Return the text without its clause references."""
     return _CITED.sub("", text)
 
@@ -20,4 +20,4 @@ def in_words(text: str) -> str:
 def with_details(text: str) -> str:
     """Return the text with its clause references moved to a last line."""
     clauses = dict.fromkeys(ours or peers for ours, peers in _CITED.findall(text))
-    return in_words(text) + (f"\n  details: clause {', '.join(clauses)} of the protocol" if clauses else "")
+    return without_clauses(text) + (f"\n  details: clause {', '.join(clauses)} of the protocol" if clauses else "")

@@ -14,7 +14,7 @@ from reference_nodes.joining.join import JoinBroken, JoinError, JoinUnreachable,
 from reference_nodes.renewal import authority_of
 from reference_nodes.trust import NodeIdentity, TrustError, load_identity
 
-AGAIN = (0.5, 5.0)
+RETRY_BACKOFF_S = (0.5, 5.0)
 """Initial and maximum seconds between attempts to join."""
 
 
@@ -23,7 +23,7 @@ def token_in_environment() -> str | None:
     return os.environ.get("DSDP_TOKEN", "").strip() or None
 
 
-def good_identity(home: Path, name: str, token: str) -> NodeIdentity | None:
+def valid_identity(home: Path, name: str, token: str) -> NodeIdentity | None:
     """Return the named identity if it is valid and in the token's cluster, or else None. Raises IdentityError."""
     cluster = JoinToken.parse(token).cluster
     try:
@@ -41,7 +41,7 @@ async def enrol(home: Path, name: str, token: str) -> NodeIdentity:
 
     Raises what :func:`~reference_nodes.joining.join.join` raises.
     """
-    known, pause, said = good_identity(home, name, token), AGAIN[0], ""
+    known, pause, said = valid_identity(home, name, token), RETRY_BACKOFF_S[0], ""
     if known is not None and (not known.in_fleet or authority_of(known) is not None):
         return known
     while True:
@@ -55,7 +55,7 @@ async def enrol(home: Path, name: str, token: str) -> NodeIdentity:
             if error.text != said:
                 say(f"waiting to join: {(said := error.text)}")
         await trio.sleep(pause)
-        pause = min(2 * pause, AGAIN[1])
+        pause = min(2 * pause, RETRY_BACKOFF_S[1])
 
 
 def fleet_peers(identity: NodeIdentity, token: str | None) -> tuple[str, ...]:

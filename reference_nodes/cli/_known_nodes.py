@@ -14,7 +14,7 @@ from reference_nodes.cli.asking import ask_status
 from reference_nodes.config import parse_address
 from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
-from reference_nodes.network._known import known_here, recall_all
+from reference_nodes.network._known import known_here, load_all_known
 from reference_nodes.paths import cluster_dir
 from reference_nodes.trust import NodeIdentity, load_cluster
 from reference_nodes.trust.members import members
@@ -57,7 +57,7 @@ def known_members(identity: NodeIdentity) -> dict[str, str]:
 
     Keys are node ids. Values are names, which only the machine with the certificate authority has; otherwise empty.
     """
-    found = {node: "" for known in recall_all(identity) for node in known.nodes}
+    found = {node: "" for known in load_all_known(identity) for node in known.nodes}
     with suppress(NodeError, OSError):
         cluster = load_cluster(cluster_dir(identity.directory.parent.parent))
         if cluster.cluster_id == identity.cluster_id:
@@ -72,7 +72,9 @@ def _linked(document: StatusView) -> set[str]:
 
 
 @asynccontextmanager
-async def answering(addresses: Iterable[str], identity: NodeIdentity) -> AsyncIterator[dict[bytes, tuple[str, int]]]:
+async def probe_addresses(
+    addresses: Iterable[str], identity: NodeIdentity
+) -> AsyncIterator[dict[bytes, tuple[str, int]]]:
     """Probe all addresses while the block runs. Yields a dict that fills with (host, port) by node ID."""
     found: dict[bytes, tuple[str, int]] = {}
 

@@ -12,7 +12,7 @@ from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.files.models_store import Q4, locate
 from dsdpmodels.files.served import served_name
 from dsdproto.identity import node_id_text
-from reference_nodes._display.status_view import StatusView, believed, names_in, short
+from reference_nodes._display.status_view import StatusView, names_in, short, trusted_fields
 from reference_nodes.cli.options import asking_name, home_of
 from reference_nodes.cli.status_command import nodes_found
 from reference_nodes.errors import NodeError
@@ -34,7 +34,7 @@ class LoadedModel(NamedTuple):
 
 def loaded_models(documents: Iterable[dict[str, Any]]) -> list[LoadedModel]:
     """Return the models in these status documents, sorted. All text is safe to print."""
-    nodes = [believed(StatusView(document)) for document in documents]
+    nodes = [trusted_fields(StatusView(document)) for document in documents]
     names = names_in(*nodes)
     return sorted(
         LoadedModel(

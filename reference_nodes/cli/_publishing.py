@@ -14,7 +14,7 @@ import trio
 from dsdproto.identity import IdentityError, node_id_text, parse_node_id, short_node_id
 from dsdproto.registry import Role
 from reference_nodes.cli.network import client_config
-from reference_nodes.network._known import known_here, recall_known
+from reference_nodes.network._known import known_here, load_known
 from reference_nodes.node import open_node
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
 from reference_nodes.plain import plain
@@ -70,7 +70,7 @@ def known_machines(cluster: Cluster) -> list[Member]:
             found.setdefault(seat.node_id, Member(seat.node_id, None, seat.name, seat.address, f"fleet {token.id}"))
     own = local_identities(cluster.directory.parent, cluster.cluster_id)
     for identity in own if (cluster.directory / EPOCH_FILE).exists() else ():
-        for text, addresses in recall_known(identity.directory).nodes.items():
+        for text, addresses in load_known(identity.directory).nodes.items():
             with suppress(IdentityError):
                 node = parse_node_id(text)
                 found.setdefault(node, Member(node, None, "unknown", ", ".join(addresses), "not in backup"))

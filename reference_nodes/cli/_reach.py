@@ -29,7 +29,7 @@ def add_advertise(parser: argparse._ActionsContainer) -> None:
 
 
 def _advertisable(text: str) -> str:
-    found = _place(text, 1)
+    found = _parse_host_port(text, 1)
     if found is None or split_way(found[0])[0] == EACH or not _IN_TOKEN.fullmatch(into_token(address_text(*found))):
         raise argparse.ArgumentTypeError(f"{text!r} is not an address; use HOST, HOST:PORT, [IPV6]:PORT or wss://NAME")
     if found[0] in ("0.0.0.0", "::"):
@@ -37,14 +37,14 @@ def _advertisable(text: str) -> str:
     return text
 
 
-def _place(text: str, port: int) -> tuple[str, int] | None:
+def _parse_host_port(text: str, port: int) -> tuple[str, int] | None:
     bare = text.count(":") > 1 and not text.startswith(("[", EACH)) and "/" not in text
     return peer_address(f"[{text}]:{port}") if bare else peer_address(text) or peer_address(f"{text}:{port}")
 
 
 def advertised(given: Iterable[str], port: int) -> tuple[str, ...]:
     """Return the values of ``--advertise`` as addresses, with ``port`` as the default port."""
-    return tuple(address_text(*place) for text in given if (place := _place(text, port)))
+    return tuple(address_text(*place) for text in given if (place := _parse_host_port(text, port)))
 
 
 def unused_vpns(hosts: Sequence[str]) -> list[tuple[Interface, list[Interface]]]:
@@ -56,5 +56,5 @@ def unused_vpns(hosts: Sequence[str]) -> list[tuple[Interface, list[Interface]]]
     return [(item, used) for item in present if item.skip.startswith("tunnel") and item not in used]
 
 
-def tell_of_vpn(vpn: Interface, command: str) -> None:
+def print_vpn_hint(vpn: Interface, command: str) -> None:
     say(f"note: machines in the VPN of {vpn.name} ({vpn.addresses[0]}) cannot reach this one. To allow it: {command}")

@@ -12,15 +12,15 @@ from typing import TextIO
 from reference_nodes._display.progress import COLOUR
 from reference_nodes.text.waiting import CLEAR
 
-UNCERTAIN = re.compile("[^ -~\xa1-\xac\xae-\u02ff\u0370-\u0482\u2010-\u2027]")
+UNKNOWN_WIDTH = re.compile("[^ -~\xa1-\xac\xae-\u02ff\u0370-\u0482\u2010-\u2027]")
 """Characters that may not be one column wide: all except Latin, Greek, Cyrillic and punctuation."""
 BELOW = "\x1bD\x1b[A\x1b7\x1b[B\r{}\x1b8"
 """Escape codes to write on the next row and return. The row is created first: scrolling breaks a saved position."""
 ERASE_BELOW = "\x1b[J"
-USUAL_WIDTH = 80
+DEFAULT_WIDTH = 80
 
 
-def same_place(out: TextIO, err: TextIO) -> bool:
+def share_output(out: TextIO, err: TextIO) -> bool:
     """Return whether both streams may appear in one place. A pipe may end on the terminal, as with `tee`."""
     if out.isatty() and err.isatty():
         return True
@@ -43,7 +43,7 @@ class Screen(io.TextIOBase):
 
     def __init__(self, out: TextIO, err: TextIO) -> None:
         self._out, self._err = out, err
-        self._shared = same_place(out, err)
+        self._shared = share_output(out, err)
         self._lock = threading.RLock()
         self.begun = False
         """Whether part of the response has been written, and its last line is still open."""
@@ -102,7 +102,7 @@ class Screen(io.TextIOBase):
     def _advance(self, text: str) -> None:
         _, end, line = text.rpartition("\n")
         before = 0 if end else self._column
-        known = self._out.isatty() and not UNCERTAIN.search(line)
+        known = self._out.isatty() and not UNKNOWN_WIDTH.search(line)
         self._column = before + len(line) if known and before is not None else None
 
     def _status(self, text: str) -> None:
@@ -110,7 +110,7 @@ class Screen(io.TextIOBase):
         if text and self.isatty():
             width = self._width()
             # A status that wraps could not be erased.
-            text = UNCERTAIN.sub("?", COLOUR.sub("", text))[: (width or USUAL_WIDTH) - 1]
+            text = UNKNOWN_WIDTH.sub("?", COLOUR.sub("", text))[: (width or DEFAULT_WIDTH) - 1]
             if self._column == 0:
                 erase, draw, self._erase = CLEAR, text, CLEAR
             elif width and self._column and self._column % width:

@@ -26,13 +26,13 @@ from reference_nodes.process_file import Elsewhere, process_of
 from reference_nodes.trust import read_identity
 from reference_nodes.up._options import FILE, change_options, read_options
 
-NEVER = ("help", "name", "home", "json", "forget")
+NEVER_SAVED = ("help", "name", "home", "json", "forget")
 """Options that are never saved, because they select the options file or apply to only one start."""
-RIVALS = (("http", "no-http"), ("api-key", "api-key-file"), ("public-url", "no-http"), ("remember", "no-http"))
+CONFLICTS = (("http", "no-http"), ("api-key", "api-key-file"), ("public-url", "no-http"), ("remember", "no-http"))
 """Pairs of conflicting options. Passing one removes the other from the saved options."""
-OF_THE_CLUSTER = ("model", "draft-model", "roles", "peer", "advertise")
+CLUSTER_OPTIONS = ("model", "draft-model", "roles", "peer", "advertise")
 """Options that are dropped when the machine joins another cluster."""
-TO_THE_CLUSTER = ("peer", "interface", "no-mdns")
+DISCOVERY_OPTIONS = ("peer", "interface", "no-mdns")
 """Options that a machine may need to find its cluster again. Saved after a join even if the start then fails."""
 RENAMED = {"read-prompts": "assist-prefill"}
 """Maps old option names to current ones. Files, ``--forget`` and readers of ``--json`` may still use the old."""
@@ -55,10 +55,10 @@ class Options:
         self._args = args
         self._directory = node_dir(home_of(args), args.name)
         self._path = self._directory / FILE
-        self._actions = keepable(args.parser)
+        self._actions = savable_options(args.parser)
         self._command = "dsdp up" + ("" if args.name == DEFAULT_NAME else f" --name {args.name}")
         self._command += "" if args.home is None else f" --home {quoted(str(args.home))}"
-        self._cluster, self._runs = _cluster_of(self._directory), _runs(self._directory)
+        self._cluster, self._runs = _cluster_of(self._directory), _is_running(self._directory)
         self._taken = False
         args.typed = _typed(args)
         self._typed = {
@@ -69,9 +69,9 @@ class Options:
         self._anew = "all" in args.forget
         found = {} if self._anew else self._saved()
         self._dropped = [self._to_forget(name, found) for name in args.forget if name != "all"]
-        self._dropped += [one for pair in RIVALS for one, other in (pair, pair[::-1]) if other in self._typed]
+        self._dropped += [one for pair in CONFLICTS for one, other in (pair, pair[::-1]) if other in self._typed]
         if args.token is not None and self._cluster not in (None, JoinToken.parse(args.token).cluster):
-            self._dropped += OF_THE_CLUSTER
+            self._dropped += CLUSTER_OPTIONS
         self._earlier = {
             key: self._lay(key, self._parsed(key, value), self._directory)
             for key, value in found.items()
@@ -96,7 +96,7 @@ class Options:
             raise
         finally:
             if not self._taken and self._args.token is not None and _cluster_of(self._directory) != self._cluster:
-                way = {key: value for key, value in self._typed.items() if key in TO_THE_CLUSTER}
+                way = {key: value for key, value in self._typed.items() if key in DISCOVERY_OPTIONS}
                 self._keep(way)
                 if rest := self._words({key: value for key, value in self._typed.items() if key not in way}):
                     say(f"note: not saved, because the start failed: {rest}")
@@ -149,12 +149,12 @@ class Options:
 
     def _check(self, check: Check) -> None:
         """Validate the options. An error is blamed on a saved option if resetting that option changes or fixes it."""
-        fault = _fault(check, vars(self._args))
+        fault = _validation_error(check, vars(self._args))
         if fault is None:
             return
         for key in self._earlier:
             action = self._actions[key]
-            if str(_fault(check, vars(self._args) | {action.dest: action.default})) != str(fault):
+            if str(_validation_error(check, vars(self._args) | {action.dest: action.default})) != str(fault):
                 raise self._wrong(key, str(fault)) from fault
         raise fault
 
@@ -213,12 +213,12 @@ class Options:
             print(plain(f"{what:14}{words}"), flush=True)
 
 
-def keepable(parser: argparse.ArgumentParser) -> dict[str, argparse.Action]:
+def savable_options(parser: argparse.ArgumentParser) -> dict[str, argparse.Action]:
     """Return the options that can be saved, by their keys in the file."""
     return {
         max(action.option_strings, key=len).removeprefix("--"): action
         for action in parser._actions
-        if action.option_strings and action.dest not in NEVER
+        if action.option_strings and action.dest not in NEVER_SAVED
     }
 
 
@@ -254,7 +254,7 @@ def _is_path(folder: Path, model: str) -> bool:
     return name.startswith(".") or os.path.exists(_absolute(folder, name))
 
 
-def _fault(check: Check, values: Mapping[str, Any]) -> DsdpError | None:
+def _validation_error(check: Check, values: Mapping[str, Any]) -> DsdpError | None:
     try:
         check(argparse.Namespace(**values))
     except DsdpError as error:
@@ -268,7 +268,7 @@ def _cluster_of(directory: Path) -> bytes | None:
     return None
 
 
-def _runs(directory: Path) -> bool:
+def _is_running(directory: Path) -> bool:
     try:
         return process_of(directory) is not None
     except Elsewhere:

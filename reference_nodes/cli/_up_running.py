@@ -23,7 +23,7 @@ from reference_nodes.runtime.patience import still
 from reference_nodes.textfiles import from_json
 from reference_nodes.trust import read_identity
 from reference_nodes.up._cluster_view import desired_of, machines_of
-from reference_nodes.up._controller import LIMITED
+from reference_nodes.up._controller import LIMITED_ROLES_ERROR
 from reference_nodes.up._desired import REQUEST_FILE, write_request
 from reference_nodes.up._events import Source
 from reference_nodes.up._local_models import identify
@@ -69,7 +69,7 @@ async def talk_to_node(args: argparse.Namespace, settings: UpSettings, directory
 
 async def _request(settings: UpSettings, directory: Path, limited: bool) -> Source:
     if limited:
-        raise NotChanged(f"{LIMITED}.")
+        raise NotChanged(f"{LIMITED_ROLES_ERROR}.")
     compute = settings.compute if recall(directory).keeps else None
     source = await trio.to_thread.run_sync(identify, settings.model or "", compute, abandon_on_cancel=True)
     write_request(directory, source.location)

@@ -8,9 +8,9 @@ import sys
 import textwrap
 
 from dsdpsystem._processes import quoted
-from reference_nodes.cli._computing import promise_text
+from reference_nodes.cli._computing import determinism_warning
 from reference_nodes.cli._context import context_text
-from reference_nodes.cli._reach import tell_of_vpn, unused_vpns
+from reference_nodes.cli._reach import print_vpn_hint, unused_vpns
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line, json_ready
 from reference_nodes.http import HttpSide
@@ -53,7 +53,7 @@ def tell_ready(
     better = advice and advice.better
     named = "" if args.name == DEFAULT_NAME else f" --name {args.name}"
     command = f"dsdp up{named} --model {better.name}" if better else None
-    if promise := promise_text(node):
+    if promise := determinism_warning(node):
         rows = rows | {"promise": promise}
     if args.json:
         more = {} if side is None else {"page": page}
@@ -73,7 +73,7 @@ def tell_ready(
             **rows,
         )
         return
-    tell_news(part, False)
+    print_update(part, False)
     for name, text in rows.items():
         print_row({"gpu": "GPU", "promise": "note"}.get(name, name), text)
     if context := context_text(node):
@@ -98,12 +98,12 @@ def tell_ready(
     if all(map(is_loopback, where)):
         say("note: listening on loopback only, so other machines cannot connect")
     for vpn, used in unused_vpns(where) if place.cluster and not args.interface else ():
-        tell_of_vpn(vpn, f"dsdp up{named}" + "".join(f" --interface {quoted(item.name)}" for item in (vpn, *used)))
+        print_vpn_hint(vpn, f"dsdp up{named}" + "".join(f" --interface {quoted(item.name)}" for item in (vpn, *used)))
     if place.cluster is None or args.unattended:
         print(STOP_HINT, flush=True)
 
 
-def tell_news(news: str | Part | tuple[bool, str], as_json: bool) -> None:
+def print_update(news: str | Part | tuple[bool, str], as_json: bool) -> None:
     """Print a message, the machine's new roles and models, or whether responses survive the loss of a machine."""
     if isinstance(news, str):
         say(plain(news))

@@ -18,8 +18,8 @@ from reference_nodes.cli._enrolling import token_in_environment
 from reference_nodes.cli._reach import advertised
 from reference_nodes.cli._up_phone import GuestUrls
 from reference_nodes.cli._up_running import talk_to_node
-from reference_nodes.cli._up_screen import tell_news, tell_ready
-from reference_nodes.cli._up_tokens import await_newcomers, suggest_backup
+from reference_nodes.cli._up_screen import print_update, tell_ready
+from reference_nodes.cli._up_tokens import issue_join_tokens, suggest_backup
 from reference_nodes.cli.network import multicast_fault, serving_places
 from reference_nodes.cli.options import UsageError, compute_of, home_of
 from reference_nodes.cli.output import say, say_in_silence
@@ -31,10 +31,10 @@ from reference_nodes.paths import DEFAULT_NAME, cluster_dir, node_dir
 from reference_nodes.process_file import Elsewhere, process_of
 from reference_nodes.runtime.patience import still
 from reference_nodes.trust._limits import check_roles
-from reference_nodes.up._addresses import keep_in_touch
+from reference_nodes.up._addresses import maintain_addresses
 from reference_nodes.up._controller import Controller, with_part
 from reference_nodes.up._first_part import Preparation, prefetch
-from reference_nodes.up._local_models import lasting
+from reference_nodes.up._local_models import absolute_name
 from reference_nodes.up._settings import UpSettings
 from reference_nodes.up.admission import Place, enter
 from reference_nodes.up.advice import advise
@@ -47,7 +47,7 @@ def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[],
     settings = settings_of(args)
     if settings.joining:
         JoinToken.parse(args.token)
-    elif _runs(directory):
+    elif _is_running(directory):
         run_trio(talk_to_node, args, settings, directory)
         took()
         return 0
@@ -57,8 +57,8 @@ def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[],
 
 def settings_of(args: argparse.Namespace) -> UpSettings:
     return UpSettings(
-        model=args.model and lasting(args.model),
-        draft_model=args.draft_model and lasting(args.draft_model),
+        model=args.model and absolute_name(args.model),
+        draft_model=args.draft_model and absolute_name(args.draft_model),
         roles=args.roles,
         read_prompts=getattr(args, "read_prompts", False),
         compute=compute_of(args),
@@ -69,7 +69,7 @@ def settings_of(args: argparse.Namespace) -> UpSettings:
     )
 
 
-def _runs(directory: Path) -> bool:
+def _is_running(directory: Path) -> bool:
     try:
         return process_of(directory) is not None
     except Elsewhere:
@@ -108,16 +108,16 @@ async def _up(
     async def beside(node: Node) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(controller.run, node)
-            nursery.start_soon(keep_in_touch, node, place.identity.directory, args.peer, args.interface)
+            nursery.start_soon(maintain_addresses, node, place.identity.directory, args.peer, args.interface)
             if place.cluster is not None:
                 nursery.start_soon(suggest_backup, place.cluster, node)
             if place.cluster is not None and not args.unattended:
-                nursery.start_soon(await_newcomers, place, args, node, page)
+                nursery.start_soon(issue_join_tokens, place, args, node, page)
 
     try:
         with still("choosing this machine's roles", say_in_silence):
             config = await _network(args, place)
-            controller = Controller(place.identity, settings, partial(tell_news, as_json=args.json))
+            controller = Controller(place.identity, settings, partial(print_update, as_json=args.json))
             part = await controller.prepare(Preparation(settings, place.identity, config.peers, config.interfaces).run)
             config = with_part(config, part)
             if args.audit and Role.LEADER not in part.roles:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from reference_nodes.up.admission import Place
 
 
-async def await_newcomers(place: Place, args: argparse.Namespace, node: Node, page: str | None = None) -> None:
+async def issue_join_tokens(place: Place, args: argparse.Namespace, node: Node, page: str | None = None) -> None:
     """Issue join tokens until cancelled. ``page`` is the web UI's URL, repeated below each later token."""
     from dsdproto.identity import node_id_text
     from dsdpsystem._install import install_elsewhere

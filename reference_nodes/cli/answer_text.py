@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from reference_nodes._display.overview import share_text
-from reference_nodes.cli._details import in_words
+from reference_nodes.cli._details import without_clauses
 from reference_nodes.cli.output import Painter, figures, say
 from reference_nodes.plain import plain
 from reference_nodes.text.pieces import Piece, Pieces
@@ -23,7 +23,7 @@ STOPPED = "stop_string"
 def tell_stall(stall: Stall) -> None:
     """Report an interrupted stream, and its recovery, on stderr."""
     if stall.resumed is None:
-        say(f"\nnote: interrupted after {stall.position} tokens: {in_words(stall.reason)}; trying to resume")
+        say(f"\nnote: interrupted after {stall.position} tokens: {without_clauses(stall.reason)}; trying to resume")
     elif stall.seconds is None:
         who = f"a voter took over in view {stall.view}" if stall.view else "reconnected"
         say(f"note: {who} after {stall.resumed:.2f} s")

@@ -64,7 +64,7 @@ def run(args: argparse.Namespace) -> int:
     signers = check_signatures(receipt)
     own = _own_cluster(args, receipt)
     if not args.json:
-        _tell_signers(receipt, signers, own)
+        _print_signers(receipt, signers, own)
     check_profile(receipt)
     if compute.device == "auto" and not re.search(r"kernels=(llama\.cpp|torch) ", receipt.profile_text):
         compute = replace(compute, device="cpu")  # A GPU would select a different engine than the receipt's.
@@ -79,7 +79,11 @@ def run(args: argparse.Namespace) -> int:
     if args.json:
         print(json.dumps(report))
     else:
-        verdict = same_text(report) if difference is None else _told(receipt, target.offer.name, difference, vocabulary)
+        verdict = (
+            same_text(report)
+            if difference is None
+            else _difference_text(receipt, target.offer.name, difference, vocabulary)
+        )
         print(plain("\n".join([*content_lines(report), verdict])))
     return int(difference is not None)
 
@@ -105,7 +109,7 @@ def _own_cluster(args: argparse.Namespace, receipt: Receipt) -> bool | None:
         return None
 
 
-def _tell_signers(receipt: Receipt, signers: list[Signer], own: bool | None) -> None:
+def _print_signers(receipt: Receipt, signers: list[Signer], own: bool | None) -> None:
     from dsdproto.identity import node_id_text
     from reference_nodes.trust import cluster_id_of
 
@@ -116,7 +120,7 @@ def _tell_signers(receipt: Receipt, signers: list[Signer], own: bool | None) -> 
     print(f"cluster {cluster_id_of(receipt.authority).hex()}: {whose}")
 
 
-def _told(receipt: Receipt, model: str, found: Difference, vocabulary: Vocabulary) -> str:
+def _difference_text(receipt: Receipt, model: str, found: Difference, vocabulary: Vocabulary) -> str:
     from reference_nodes.cli._checked import token_text
 
     unit = "bits" if receipt.contract.sampling.temperature else "of a logit"

@@ -22,7 +22,7 @@ from dsdproto.wire.frames import FrameDecoder
 from dsdproto.wire.messages import Error, Hello
 from dsdpsystem._network import firewall_hint as firewall_hint
 from dsdpsystem._network import permission_hint
-from reference_nodes.cli._known_nodes import answering
+from reference_nodes.cli._known_nodes import probe_addresses
 from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
 from reference_nodes.network._known import known_here
@@ -113,7 +113,7 @@ async def diagnose(
     found: list[PeerAddress] = []
     answered: dict[bytes, tuple[str, int]] = {}
     if identity is not None and chosen:
-        async with answering(() if peers else known, identity) as answered:
+        async with probe_addresses(() if peers else known, identity) as answered:
             found, more = await check_announcements(identity, chosen, seconds=seconds)
         by_address = answered.keys() - {identity.node_id}
         findings += [BY_ADDRESS if by_address and item.code == "no-peer" else item for item in more]

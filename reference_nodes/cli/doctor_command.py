@@ -8,7 +8,7 @@ import json
 import re
 from typing import TYPE_CHECKING, Any
 
-from reference_nodes._display.status_view import StatusView, believed, names_in, short
+from reference_nodes._display.status_view import StatusView, names_in, short, trusted_fields
 from reference_nodes.cli._computing import gpu_findings
 from reference_nodes.cli._details import with_details
 from reference_nodes.cli.commands import COMMANDS
@@ -79,7 +79,7 @@ async def _notices(args: argparse.Namespace, host: str, port: int, documents: li
     where = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     name = CLIENT_NAME if node_dir(home_of(args), CLIENT_NAME).exists() else args.name
     try:
-        document = believed(StatusView(await ask_status(where, load_identity(home_of(args), name))))
+        document = trusted_fields(StatusView(await ask_status(where, load_identity(home_of(args), name))))
     except NodeError:
         return []
     documents.append(document)

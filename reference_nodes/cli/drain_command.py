@@ -47,7 +47,7 @@ def run(args: argparse.Namespace) -> int:
     return run_trio(_drain, args)
 
 
-async def _ask(directory: Path, process: int) -> None:
+async def _request_drain(directory: Path, process: int) -> None:
     """Request a drain through a file. Fall back to a signal, which is all that nodes up to version 0.3.0 support.
 
     The node must never get both, because a second request stops it immediately.
@@ -76,7 +76,7 @@ async def _drain(args: argparse.Namespace) -> int:
         )
     begin = time.monotonic()
     try:
-        await _ask(directory, process)
+        await _request_drain(directory, process)
     except PermissionError as error:
         raise NotRunning(f"the node (process {process}) belongs to another user.", "Drain it as that user.") from error
     if not args.json:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dsdpmodels.base import BackendError
-from dsdpmodels.files._context import remedy
+from dsdpmodels.files._context import context_advice
 from dsdpmodels.files.models_store import ModelError, meant
 from dsdpmodels.files.served import alias
 from dsdproto.registry import ErrorCode, Role
@@ -32,7 +32,7 @@ from reference_nodes.cli.question import gather_voters, request_of
 from reference_nodes.client import Started, make_contract, open_session
 from reference_nodes.node import open_node
 from reference_nodes.sessions import SessionFailed
-from reference_nodes.text._asking import cluster_model, have_loaded
+from reference_nodes.text._asking import cluster_model, load_on_demand
 from reference_nodes.text._reasons import explain
 from reference_nodes.text.answer import open_answer, prompt_of
 from reference_nodes.text.catalogue import Target, engine_of
@@ -97,7 +97,7 @@ class Leader:
                 raise UsageError(f"{served} ({error.failure.text}): omit --model, or use another --peer") from error
             if error.failure.code == ErrorCode.CONTEXT_TOO_LONG:
                 tokens = len(prompt_of(self._target(), request))
-                error.args = (f"{error}. {remedy(self.vocabulary.files.path, tokens, tokens)}",)
+                error.args = (f"{error}. {context_advice(self.vocabulary.files.path, tokens, tokens)}",)
             await explain(self.node, error, name)
             raise
         delivery = None if done.stalls else wire_bytes(self.node, link.number) - before
@@ -159,7 +159,7 @@ async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: 
         return {offer.name: offer.vocabulary_digest for offer in offers}
 
     text = await trio.to_thread.run_sync(_served_name, args.model) if args.model else await cluster_model(node)
-    name = text and (meant(text, served()) or await have_loaded(node, text, served, _silent if args.quiet else say))
+    name = text and (meant(text, served()) or await load_on_demand(node, text, served, _silent if args.quiet else say))
     if not name:
         return link, served(link)
     leaders = node.nearest(Role.LEADER, *([Role.VOTER] if voting else []))

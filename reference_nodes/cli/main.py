@@ -145,7 +145,7 @@ def show_anything(stream: TextIO) -> None:
     """
     from dsdpsystem import _console  # here, where a clone that was installed without it is told so
 
-    _console.show_anything(stream)
+    _console.configure_stream(stream)
 
 
 def _failed(args: argparse.Namespace, text: str, code: object, status: int) -> int:

@@ -140,7 +140,7 @@ def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]
     if gpu := gpu_text(files, compute):
         found["gpu"] = gpu
     if found.get("chat_template"):
-        found |= _forms(files)
+        found |= _output_formats(files)
     if fetched:
         return found
     size = size_of_files(files)
@@ -149,7 +149,7 @@ def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]
     return found | {"fetched": False, "parameters": counted, "path": None if files.gguf else found["path"]}
 
 
-def _forms(files: ModelFiles) -> dict[str, Any]:
+def _output_formats(files: ModelFiles) -> dict[str, Any]:
     """Return the tool-call format ("unknown" if unparsable, None without tools) and whether the model reasons."""
     from dsdpmodels.base import UnsupportedModel
     from dsdpmodels.files.tokens import Text

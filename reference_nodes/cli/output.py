@@ -18,7 +18,7 @@ from reference_nodes._display.progress import Progress as Progress
 from reference_nodes._display.progress import coloured
 from reference_nodes._display.progress import say as say
 from reference_nodes._display.progress import say_in_silence as say_in_silence
-from reference_nodes.cli._screen import Screen, same_place
+from reference_nodes.cli._screen import Screen, share_output
 from reference_nodes.plain import plain
 
 RESET = "\x1b[0m"
@@ -73,7 +73,7 @@ class Painter:
 
 def one_file() -> bool:
     """Whether stdout and stderr lead to the same file or program, as after ``2>&1``; not so on a terminal."""
-    return not sys.stderr.isatty() and same_place(sys.stdout, sys.stderr)
+    return not sys.stderr.isatty() and share_output(sys.stdout, sys.stderr)
 
 
 class WholeAnswer:

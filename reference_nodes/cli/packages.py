@@ -18,8 +18,8 @@ def missing_extra(package: str) -> str | None:
     from dsdpsystem._copy import requirements  # Deferred, because this may be the missing package.
 
     top = package.partition(".")[0]
-    wanted = _plain(BROUGHT_BY.get(top, top))
-    bringing = [extra for extra, listed in requirements().items() if wanted in map(_plain, listed)]
+    wanted = _package_name(BROUGHT_BY.get(top, top))
+    bringing = [extra for extra, listed in requirements().items() if wanted in map(_package_name, listed)]
     # Prefer an extra: a default install omits packages that have no wheel for this platform.
     return next((extra for extra in bringing if extra), USUAL) if bringing else None
 
@@ -36,6 +36,6 @@ def missing_text(package: str) -> str | None:
     return extra and f"{top} is not installed: {install_command('' if extra == USUAL else extra)}"
 
 
-def _plain(requirement: str) -> str:
+def _package_name(requirement: str) -> str:
     """Return the normalized package name of a requirement."""
     return re.sub(r"[-_.]+", "-", re.split(r"[^\w.-]", requirement)[0]).lower()

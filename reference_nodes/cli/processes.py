@@ -18,7 +18,7 @@ from typing import Any
 
 import trio
 
-from dsdpsystem._processes import APART, ask_to_end
+from dsdpsystem._processes import NEW_PROCESS_GROUP, ask_to_end
 from reference_nodes.errors import NodeError
 
 READY_SECONDS = 180.0
@@ -103,7 +103,7 @@ class Nursery:
                 stderr=file,
                 env={**os.environ, **(ONE_THREAD if shares else {})},
                 # Ctrl-C is for us; we tell the children.
-                **APART,
+                **NEW_PROCESS_GROUP,
             )
         child = Child(name, process, log)
         self.children.append(child)

@@ -19,7 +19,7 @@ from reference_nodes.cli.runner import run_trio
 if TYPE_CHECKING:
     from reference_nodes.cli._publishing import Delivery
     from reference_nodes.trust import Cluster
-    from reference_nodes.trust._tokens import Kept
+    from reference_nodes.trust._tokens import StoredToken
     from reference_nodes.trust.members import Member
 
 SHORTEST = 6
@@ -82,7 +82,7 @@ def run(args: argparse.Namespace) -> int:
     affected = [each for each in joined if each.name == args.node and (each.node in store.entries) == args.undo]
     nodes = find(args.node, affected or joined)
     if not args.undo:
-        _spare_this_machine(args, nodes)
+        _reject_own_identity(args, nodes)
     delivery = run_trio(publish, args, cluster, lambda: revoke_nodes(cluster, nodes, time.time(), undo=args.undo))
     delivery.unreached.pop(nodes[0], None)  # A machine that is being reinstated has stopped.
     name = next((member.name for member in joined if member.node == nodes[0]), "node")
@@ -90,7 +90,7 @@ def run(args: argparse.Namespace) -> int:
     return _report(args, cluster, f"{name} ({short_node_id(nodes[0])})", delivery, fields)
 
 
-def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[Kept]) -> int:
+def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[StoredToken]) -> int:
     from reference_nodes.cli._publishing import publish
     from reference_nodes.trust._lists import fleet_entry
     from reference_nodes.trust.revoked import read_revoked, revoke_fleet
@@ -105,7 +105,7 @@ def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[K
         raise UsageError(f"{args.fleet!r} matches {len(matches)} fleets; `dsdp revoke` lists them")
     elif not args.force and fleet_entry(fleet) not in read_revoked(cluster.directory).nodes:
         raise UsageError(f"this machine has no record of fleet {fleet}; if the id is right, add --force")
-    _spare_this_machine(args, [fleet_entry(fleet)])
+    _reject_own_identity(args, [fleet_entry(fleet)])
     delivery = run_trio(publish, args, cluster, lambda: revoke_fleet(cluster, fleet, time.time()))
     if unlisted := set(nodes) - set(read_revoked(cluster.directory).nodes):
         say(f"note: {len(unlisted)} of its machines do not fit in the list; nodes up to 0.4.0 still accept them")
@@ -166,7 +166,7 @@ def find(text: str, joined: Sequence[Member]) -> list[bytes]:
         ) from error
 
 
-def _spare_this_machine(args: argparse.Namespace, entries: Sequence[bytes]) -> None:
+def _reject_own_identity(args: argparse.Namespace, entries: Sequence[bytes]) -> None:
     from reference_nodes.trust._home import local_identities
     from reference_nodes.trust._store import entries_for
 
@@ -175,7 +175,7 @@ def _spare_this_machine(args: argparse.Namespace, entries: Sequence[bytes]) -> N
             raise UsageError(f"cannot revoke {identity.name}: it is on this machine, which has the cluster's CA")
 
 
-def _list(joined: Sequence[Member], fleets: Sequence[Kept], revoked: frozenset[bytes], as_json: bool) -> int:
+def _list(joined: Sequence[Member], fleets: Sequence[StoredToken], revoked: frozenset[bytes], as_json: bool) -> int:
     rows = [
         (member.name, node_id_text(member.node), member.address, member.joined, member.node in revoked)
         for member in joined
@@ -199,7 +199,7 @@ def _list(joined: Sequence[Member], fleets: Sequence[Kept], revoked: frozenset[b
     return 0
 
 
-def _fleet_row(kept: Kept) -> dict[str, Any]:
+def _fleet_row(kept: StoredToken) -> dict[str, Any]:
     roles = kept.terms.roles
     return {
         "id": kept.id,

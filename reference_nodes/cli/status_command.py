@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from reference_nodes._display.overview import Overview
-from reference_nodes._display.status_view import StatusView, believed, is_limited, names_in
-from reference_nodes.cli._details import in_words
+from reference_nodes._display.status_view import StatusView, is_limited, names_in, trusted_fields
+from reference_nodes.cli._details import without_clauses
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_network, add_node, client_name, home_of
 from reference_nodes.cli.output import figures, say
@@ -98,7 +98,7 @@ def overview_text(nodes: list[dict[str, Any]]) -> str:
 def _summary(overview: Overview) -> str:
     closing = filter(None, (*overview.speed(), overview.survival()))
     blocks = "\n  ".join(overview.lines()), figures(overview.parts()), "\n".join(closing)
-    return in_words("\n\n".join(filter(None, blocks)))
+    return without_clauses("\n\n".join(filter(None, blocks)))
 
 
 async def nodes_found(args: argparse.Namespace, identity: NodeIdentity) -> list[dict[str, Any]]:
@@ -194,7 +194,7 @@ def _text(document: dict[str, Any]) -> str:
         rows[f"notice {number}"] = f"{notice['text'].text} {notice['advice'].text}"
     if why := node["up"]["why"].text:
         rows["why these roles"] = why
-    name = names_in(believed(node)).get(node["node"].text, short(node["node"].text))
+    name = names_in(trusted_fields(node)).get(node["node"].text, short(node["node"].text))
     return f"\n{name} at {address}\n{figures(rows)}"
 
 

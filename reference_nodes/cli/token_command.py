@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsdproto.registry import Role
 from reference_nodes.cli._home_option import add_home
-from reference_nodes.cli._reach import add_advertise, advertised, tell_of_vpn, unused_vpns
+from reference_nodes.cli._reach import add_advertise, advertised, print_vpn_hint, unused_vpns
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import UsageError, add_command, add_json, count, home_of
 from reference_nodes.cli.output import say
@@ -114,13 +114,13 @@ def _node_here(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str, ..
     """Addresses of the node of ``dsdp up`` on this machine: (those to advertise, its own). Either may be empty."""
     from reference_nodes.cli.up_command import PORT
     from reference_nodes.config import parse_address
-    from reference_nodes.network._known import recall_known, texts
+    from reference_nodes.network._known import load_known, texts
     from reference_nodes.network.interfaces import is_loopback
     from reference_nodes.paths import node_dir
     from reference_nodes.up._options import read_options
 
     directory = node_dir(home_of(args))
-    own = recall_known(directory).own
+    own = load_known(directory).own
     kept = read_options(directory).get("advertise") if not (args.advertise or args.host or args.port) else None
     given = args.advertise or texts([kept] if isinstance(kept, str) else kept)
     outer = tuple(address for address in own if not is_loopback(parse_address(address)[0]))
@@ -131,13 +131,13 @@ def _fleet(args: argparse.Namespace, cluster: Cluster) -> int:
     from reference_nodes.addresses import into_token
     from reference_nodes.cli.up_command import PORT
     from reference_nodes.network.interfaces import choose_interfaces
-    from reference_nodes.trust._tokens import FLEET_LIFETIME, Terms, keep_token, new_token
+    from reference_nodes.trust._tokens import FLEET_LIFETIME, TokenPolicy, new_token, store_token
 
     outside, own = _node_here(args)
     addresses = outside or own or advertised((item.addresses[0] for item in choose_interfaces()), PORT)
     token = new_token(cluster, [*map(into_token, addresses)], time.time() + (args.ttl or FLEET_TTL))
     lifetime = timedelta(seconds=args.lifetime) if args.lifetime else FLEET_LIFETIME
-    kept = keep_token(cluster, token, Terms(args.roles, args.fleet, lifetime), time.time())
+    kept = store_token(cluster, token, TokenPolicy(args.roles, args.fleet, lifetime), time.time())
     if args.json:
         print(json.dumps(_token_line(token) | {"fleet": kept.id}))
         return 0
@@ -163,7 +163,7 @@ async def _offer(args: argparse.Namespace, cluster: Cluster) -> int:
         if not hosts:
             raise UsageError("this machine has no address that others could reach; name one with --host")
         for vpn, _ in () if args.host or outside else unused_vpns(hosts):
-            tell_of_vpn(vpn, f"dsdp token --host {vpn.addresses[0]}")
+            print_vpn_hint(vpn, f"dsdp token --host {vpn.addresses[0]}")
         one = partial(offer, cluster, hosts, port=args.port, advertised=outside)
         note = "" if args.port else "behind a firewall, choose an open port with --port"
     show = partial(_show, args=args, note=note)

@@ -119,17 +119,17 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from reference_nodes.cli._enrolling import good_identity, token_in_environment
+    from reference_nodes.cli._enrolling import token_in_environment, valid_identity
     from reference_nodes.cli._up_options import Options
 
     begin_log("WARNING", "%(levelname)s %(name)s: %(message)s")
     # $DSDP_TOKEN is present at every start, so ignore it once the machine has joined.
     standing = token_in_environment()
-    if args.token is None and standing is not None and not good_identity(home_of(args), args.name, standing):
+    if args.token is None and standing is not None and not valid_identity(home_of(args), args.name, standing):
         args.token = standing
     options = Options(args, _check)
     with options.tried():
-        _tell_unused_key(args)
+        _warn_unused_key(args)
         return start(args, _http(args), options.took)
 
 
@@ -156,7 +156,7 @@ def _check(args: argparse.Namespace) -> None:
         http_options(argparse.Namespace(**vars(args) | {"http": args.http or str(HTTP_PORT)}))
 
 
-def _tell_unused_key(args: argparse.Namespace) -> None:
+def _warn_unused_key(args: argparse.Namespace) -> None:
     """Warn if a saved API key overrides the environment's, since the user would assume the old key is invalid."""
     from reference_nodes.http.options import KEY_VARIABLE
 

@@ -64,7 +64,7 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
             return
         candidate = Candidate(name, its, **more)
         right = acceptance(its, size, same_words=candidate.same_words, itself=itself)
-        found[name] = _reckoned(candidate, size, AGREEMENT.get((published(served or target), name), right))
+        found[name] = _with_estimates(candidate, size, AGREEMENT.get((published(served or target), name), right))
 
     if not options and served in ("", target) and text is not None and judged(text).kind == "llama":
         add(target + Q4, size_of(target + Q4), fetched=is_here(target))
@@ -83,10 +83,10 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
         add(ANY, size_of(ANY), fetched=is_here(ANY), same_words=False)
     ranked = sorted(found.values(), key=lambda each: (not each.same_words, -each.expected))
     right = acceptance(None, size, same_words=True)
-    return [*ranked, *(_reckoned(Candidate(name), size, right) for name in REPEATS)]
+    return [*ranked, *(_with_estimates(Candidate(name), size, right) for name in REPEATS)]
 
 
-def _reckoned(candidate: Candidate, target: Size | None, right: float) -> Candidate:
+def _with_estimates(candidate: Candidate, target: Size | None, right: float) -> Candidate:
     """Return ``candidate`` with its speedups estimated from the acceptance rate ``right``."""
     apart, together = (
         estimate(candidate.size, target, right, same_words=candidate.same_words, shared=shared)

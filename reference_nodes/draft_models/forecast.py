@@ -51,7 +51,7 @@ def forecast(target: ModelFiles, size: Size | None, compute: Compute) -> Forward
     Raises ModelError or BackendError if the target cannot run on this machine.
     """
     if target.path is None:  # the test model has no weights to download
-        return _measured(load_target(target, compute=compute))
+        return _measure(load_target(target, compute=compute))
     choice = choice_for(target, size, compute)
     if size is None or not size.layers:
         raise ModelError(f"{target.name}: cannot determine the model's size from its configuration")
@@ -65,7 +65,7 @@ def forecast(target: ModelFiles, size: Size | None, compute: Compute) -> Forward
         files = dummy_for(engine, Path(folder), four)
         for device, share in ((compute.device, on_gpu), ("cpu", 1 - on_gpu)):
             if share:
-                found = _measured(_loaded(files, replace(compute, engine=engine, device=device)))
+                found = _measure(_load_dummy(files, replace(compute, engine=engine, device=device)))
                 seconds += share * found.seconds * np.array(found.rows)
     read = replace(size, bits=min(size.bits, HALF)).read if on_gpu else size.read
     return Forward(float(seconds[0]) * read / computed, tuple((seconds / seconds[0]).tolist()))
@@ -81,12 +81,12 @@ def choice_for(target: ModelFiles, size: Size | None, compute: Compute) -> Choic
     return choose(judged(target), compute, {kind: round(size.parameters * min(size.bits, HALF) / bits)})
 
 
-def _loaded(files: ModelFiles, compute: Compute) -> TargetBackend:
+def _load_dummy(files: ModelFiles, compute: Compute) -> TargetBackend:
     """Load the dummy model on exactly the given engine and device, which were chosen for the real target."""
     return engine_for(files, compute.engine).load_target(LoadRequest(files, compute, 4096, 256))
 
 
-def _measured(backend: TargetBackend) -> Forward:
+def _measure(backend: TargetBackend) -> Forward:
     one = _seconds(backend, 0)
     some = {0: 1.0} | {count: max(_seconds(backend, count) / one, 1.0) for count in ROWS}
     return Forward(one, curve(some))

@@ -71,7 +71,7 @@ def rows_of(text: ModelFiles | None) -> int:
 def relatives(text: ModelFiles | None) -> Iterator[str]:
     """Yield the names of local models with the target's vocabulary, including the target itself."""
     if text is not None and text.path is not None:
-        yield from _with_words(_digest(text.path))
+        yield from _models_with_vocabulary(_digest(text.path))
 
 
 def speaking(digest: bytes, name: str) -> str | None:
@@ -83,7 +83,7 @@ def speaking(digest: bytes, name: str) -> str | None:
     family = family_of(name)
     alike = [member for member in (() if family is None else family.members) if member.same_words]
     members = [form.removesuffix(Q4) for member in alike for form in (member.name, member.gguf) if form]
-    for known in [*PULLABLE, *_with_words(digest), *members]:
+    for known in [*PULLABLE, *_models_with_vocabulary(digest), *members]:
         try:
             path = locate_text(known).path
             if path is not None and _digest(path) == digest:
@@ -93,7 +93,7 @@ def speaking(digest: bytes, name: str) -> str | None:
     return None
 
 
-def _with_words(digest: bytes) -> Iterator[str]:
+def _models_with_vocabulary(digest: bytes) -> Iterator[str]:
     for model in stored():
         try:
             path = locate(model.name).path

@@ -64,7 +64,7 @@ def survey(
     found = candidates(target, served)
     known = {candidate.name for candidate in found if candidate.fetched}
     names = [*shortlist(found), *(name for name in besides if name in known)]
-    names[:0] = _fetched(worth_fetching(found), say, fetch)
+    names[:0] = _download_first(worth_fetching(found), say, fetch)
     return try_all(names, target, said, compute, say)
 
 
@@ -108,7 +108,7 @@ def _smallest(some: Sequence[Candidate]) -> Candidate:
     return min(near, key=lambda each: each.size.parameters if each.size else 0)
 
 
-def _fetched(missing: Sequence[Candidate], say: Say, fetch: Fetch) -> list[str]:
+def _download_first(missing: Sequence[Candidate], say: Say, fetch: Fetch) -> list[str]:
     """Download the first candidate that is available. Return a list with its name, or an empty list."""
     for candidate in missing:
         say(f"downloading {candidate.name}, which is likely to draft better than the local models")

@@ -216,14 +216,14 @@ class Cluster:
 _ALL: WeakSet[Cluster] = WeakSet()
 
 
-def _start_anew() -> None:
+def _reset_after_fork() -> None:
     """Reset every cluster after a fork: the child has no node thread, and an inherited lock would stay held."""
     for cluster in list(_ALL):
         cluster._unopened()
 
 
 if hasattr(os, "register_at_fork"):  # Not available on Windows.
-    os.register_at_fork(after_in_child=_start_anew)
+    os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 def _tool(given: Mapping[str, Any]) -> Tool:

@@ -63,14 +63,14 @@ def _waiter() -> tuple[Callable[[], Awaitable[object]], Callable[[], object]]:
         import trio
 
         came = trio.Event()
-        return came.wait, partial(_unless_over, trio.lowlevel.current_trio_token().run_sync_soon, came.set)
+        return came.wait, partial(_wake_unless_closed, trio.lowlevel.current_trio_token().run_sync_soon, came.set)
     import asyncio
 
     arrived = asyncio.Event()
-    return arrived.wait, partial(_unless_over, asyncio.get_running_loop().call_soon_threadsafe, arrived.set)
+    return arrived.wait, partial(_wake_unless_closed, asyncio.get_running_loop().call_soon_threadsafe, arrived.set)
 
 
-def _unless_over(soon: Callable[[Callable[[], object]], object], wake: Callable[[], object]) -> None:
+def _wake_unless_closed(soon: Callable[[Callable[[], object]], object], wake: Callable[[], object]) -> None:
     """Schedule ``wake`` in the reader's event loop, unless that loop has already closed."""
     try:
         soon(wake)

@@ -30,7 +30,7 @@ def fill(held: Collection[Span], rooms: Mapping[str, Room], layers: int) -> dict
             heads.append((span[1], {name: span}))
     for behind, taken in heads:
         stages = [name for name in names if name not in taken and rooms[name].stage]
-        found = _stages(_behind(missing, behind), tuple([rooms[name].stage for name in stages]))
+        found = _stages(_gaps_from(missing, behind), tuple([rooms[name].stage for name in stages]))
         if found is not None:
             for size, span in found:
                 taken[next(name for name in stages if rooms[name].stage == size and name not in taken)] = span
@@ -50,7 +50,7 @@ def _stages(missing: Gaps, sizes: tuple[int, ...]) -> tuple[tuple[int, Span], ..
         return None
     for at, size in enumerate(sizes):
         span = _reach(missing, size)
-        rest = _stages(_behind(missing, span[1]), sizes[:at] + sizes[at + 1 :])
+        rest = _stages(_gaps_from(missing, span[1]), sizes[:at] + sizes[at + 1 :])
         if rest is not None:
             return ((size, span), *rest)
     return None
@@ -62,5 +62,5 @@ def _reach(missing: Gaps, size: int) -> Span:
     return begin, max(min(last, begin + size) for first, last in missing if first < begin + size)
 
 
-def _behind(missing: Gaps, layer: int) -> Gaps:
+def _gaps_from(missing: Gaps, layer: int) -> Gaps:
     return tuple([(max(first, layer), last) for first, last in missing if last > layer])

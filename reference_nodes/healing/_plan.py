@@ -15,14 +15,14 @@ from math import inf
 from reference_nodes.healing._filling import fill
 from reference_nodes.healing._machines import Machine, Room, Span, answers, copies
 
-FASTER, STILL_FASTER = 1.3, 1.1
+FASTER, KEEP_SPEEDUP = 1.3, 1.1
 """Factors by which a machine must be faster than all others to load the model, and to keep it. The gap between the two
 is wider than the measurement noise."""
 SLOWEST = 4.0
 """Maximum forward pass time of a verifier, relative to the fastest. A slower one would not reduce anyone's wait."""
 MIN_SHARED_FORWARD_S = 0.025
 """A drafter loads the target too only if a forward pass takes this long. With a quicker one, users hardly wait."""
-QUORUM = 3
+MIN_QUORUM_MACHINES = 3
 """Minimum number of machines with which a session can survive the loss of one."""
 
 
@@ -60,9 +60,11 @@ def plan(machines: Iterable[Machine], layers: int) -> Plan:
             shares[each.id] = Share(whole, Reason.OWN)
     free = [each for each in known if not each.fixed]
     able = [each for each in free if each.id not in shares and (_room(each).whole or each.holds == whole)]
-    shares |= _helping(able, [each for each in known if each.id in shares and shares[each.id].layers == whole], whole)
-    shares = _copied(shares, able, 2 if len(known) >= QUORUM else 1, layers)
-    return shares if _copies(shares, layers) else _mended(shares, free, layers)
+    shares |= _assign_for_speed(
+        able, [each for each in known if each.id in shares and shares[each.id].layers == whole], whole
+    )
+    shares = _add_replicas(shares, able, 2 if len(known) >= MIN_QUORUM_MACHINES else 1, layers)
+    return shares if _copies(shares, layers) else _fill_missing_layers(shares, free, layers)
 
 
 def preferred(machines: Iterable[Machine]) -> list[str]:
@@ -76,7 +78,7 @@ def preferred(machines: Iterable[Machine]) -> list[str]:
     def order(each: Machine) -> tuple[float, bool, str]:
         # A drafter is needed for drafting, so it must be clearly faster to be preferred as the verifier.
         own = each.keeps or each.fixed
-        return (each.seconds or (0.0 if own else inf)) * (1.0 if own else STILL_FASTER), not own, each.id
+        return (each.seconds or (0.0 if own else inf)) * (1.0 if own else KEEP_SPEEDUP), not own, each.id
 
     return [each.id for each in sorted(holders, key=order) if (each.seconds or 0.0) <= SLOWEST * best]
 
@@ -94,7 +96,7 @@ def _copies(shares: Mapping[str, Share], layers: int) -> int:
     return copies([share.layers for share in shares.values()], layers)
 
 
-def _helping(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -> Plan:
+def _assign_for_speed(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -> Plan:
     """Assign the whole model to the machines in ``able`` that would speed up responses alongside ``holders``."""
     times = [each.seconds for each in holders if each.seconds is not None]
     best = min(times) if holders and len(times) == len(holders) else None
@@ -106,7 +108,7 @@ def _helping(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -
     def shares_load(each: Machine) -> bool:
         margin = FASTER if each.holds == whole else 1.0  # Noise near a threshold must not unload the model again.
         worthwhile = (best or 0.0) * margin >= MIN_SHARED_FORWARD_S and (each.seconds or inf) <= limit * margin
-        # Only the second machine downloads the model for this. From three on, `_copied` provides a second copy.
+        # Only the second machine downloads the model for this. From three on, `_add_replicas` provides a second copy.
         available = each.stored or len(able) == len(holders) == 1
         return available and worthwhile and (measured or each.holds == whole)
 
@@ -119,7 +121,7 @@ def _helping(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -
             shares[each.id] = Share(whole, Reason.STANDS_BY)  # Keep the model until it is known not to help.
 
     def needs(each: Machine) -> float:
-        return (each.seconds or inf) * (STILL_FASTER if each.holds == whole or each.id in shares else FASTER)
+        return (each.seconds or inf) * (KEEP_SPEEDUP if each.holds == whole or each.id in shares else FASTER)
 
     rivals = [each for each in able if measured or each.holds == whole or each.id in shares]
     if rivals and best is not None and needs(fastest := min(rivals, key=needs)) < best:
@@ -127,7 +129,7 @@ def _helping(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -
     return shares
 
 
-def _copied(shares: Plan, able: Sequence[Machine], wanted: int, layers: int) -> Plan:
+def _add_replicas(shares: Plan, able: Sequence[Machine], wanted: int, layers: int) -> Plan:
     """Return ``shares`` plus whole-model assignments to machines in ``able``, until there are ``wanted`` copies."""
     shares, whole = dict(shares), (0, layers)
     # When deciding whether a current holder keeps the model, ignore copies on drafters, which may be temporary.
@@ -139,7 +141,7 @@ def _copied(shares: Plan, able: Sequence[Machine], wanted: int, layers: int) -> 
     return shares
 
 
-def _mended(own: Plan, free: Sequence[Machine], layers: int) -> Plan:
+def _fill_missing_layers(own: Plan, free: Sequence[Machine], layers: int) -> Plan:
     """Complete a plan ``own`` that lacks layers when no idle machine can hold the whole model.
 
     As many machines as possible keep their layers, and the others take the rest. If that is not enough, nothing moves.

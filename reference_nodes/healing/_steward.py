@@ -15,11 +15,11 @@ GRACE = 15.0
 """Seconds to wait before taking over a lost machine's layers, since it may only be restarting."""
 SETTLE = 30.0
 """Seconds to wait before unloading layers that are no longer needed, since a new machine may leave again."""
-UNKNOWN = 60.0
+CAPACITY_TIMEOUT_S = 60.0
 """Seconds to wait for a machine that has not yet reported its capacity."""
-AGAIN, LATER = 20.0, 3600.0
+REMEASURE_UNSTABLE_S, REMEASURE_STABLE_S = 20.0, 3600.0
 """Seconds between speed measurements: while they disagree, and once two agree."""
-ALIKE = 1.15
+MAX_AGREEMENT_RATIO = 1.15
 """Maximum ratio between two measurements that count as agreeing."""
 
 
@@ -82,7 +82,7 @@ class Steward:
         if me.keeps and me.holds is None and me.room is not None and me.room.whole:
             return self._since  # A permanent holder loads the model regardless of the other machines.
         unknown = any(each.room is None for each in machines)
-        return max(self._since + (UNKNOWN if unknown else AGREE), self.lost + GRACE)
+        return max(self._since + (CAPACITY_TIMEOUT_S if unknown else AGREE), self.lost + GRACE)
 
 
 @dataclass(slots=True)
@@ -99,13 +99,13 @@ class Speed:
         """Record a measurement and schedule the next."""
         last, self._last = self._last, seconds
         if last is None or not _alike(last, seconds):
-            self.due = now + AGAIN
+            self.due = now + REMEASURE_UNSTABLE_S
             return
-        self.due = now + LATER
+        self.due = now + REMEASURE_STABLE_S
         # Ignore small changes, or noise would eventually push the machine across one of the plan's thresholds.
         if self.seconds is None or not _alike(self.seconds, min(last, seconds)):
             self.seconds = min(last, seconds)
 
 
 def _alike(one: float, other: float) -> bool:
-    return max(one, other) <= ALIKE * min(one, other)
+    return max(one, other) <= MAX_AGREEMENT_RATIO * min(one, other)

@@ -19,12 +19,12 @@ from reference_nodes.running import Node
 
 API = re.compile(r"http://(?:([A-Za-z0-9._-]{1,253})|\[([0-9A-Fa-f:.]{2,45})\]):[0-9]{1,5}/v1")
 """The API URL format that nodes publish. URLs come from peers and go into headers and links, so they are validated."""
-MOST_LINKS = 8
+MAX_LINKS = 8
 """Maximum links in the ``Link`` header, because proxies limit header size."""
 
 
 @dataclass(frozen=True, slots=True)
-class Other:
+class AlternateApi:
     """Another machine that serves HTTP."""
 
     machine: str
@@ -33,12 +33,12 @@ class Other:
     """Whether the address is loopback or unspecified, and so only usable on that machine itself."""
 
 
-def others(node: Node) -> list[Other]:
+def others(node: Node) -> list[AlternateApi]:
     """Return the other HTTP-serving machines that this node knows. Empty under ``dsdp serve``."""
     found = []
     for other in () if node.upkeep is None else node.upkeep.document()["elsewhere"]:
         if isinstance(other["api"], str) and (place := API.fullmatch(other["api"])):
-            found.append(Other(other["machine"], other["api"], _is_local(place[1] or place[2])))
+            found.append(AlternateApi(other["machine"], other["api"], _is_local(place[1] or place[2])))
     return found
 
 
@@ -53,7 +53,7 @@ def _is_local(host: str) -> bool:
     return address.is_loopback or address.is_unspecified
 
 
-def for_client(service: Service, headers: Mapping[str, str]) -> list[Other]:
+def for_client(service: Service, headers: Mapping[str, str]) -> list[AlternateApi]:
     """Return the machines that a client can reach, or an empty list if it is not authorized on this node."""
     try:
         service.access.check(headers)
@@ -62,7 +62,7 @@ def for_client(service: Service, headers: Mapping[str, str]) -> list[Other]:
     return [other for other in others(service.node) if not other.local]
 
 
-class Linking:
+class LinkHeaderMiddleware:
     """Middleware that lists the other APIs in a ``Link`` header (RFC 8288) of every response, including errors."""
 
     def __init__(self, app: ASGIApp, service: Service) -> None:
@@ -70,6 +70,6 @@ class Linking:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         sender = Sender(send)
-        if found := for_client(self._service, Headers(scope=scope))[:MOST_LINKS]:
+        if found := for_client(self._service, Headers(scope=scope))[:MAX_LINKS]:
             sender.headers.append((b"link", ", ".join(f'<{other.api}>; rel="alternate"' for other in found).encode()))
         await self._app(scope, receive, sender)

@@ -17,7 +17,7 @@ from reference_nodes.http.translation import Translation
 from reference_nodes.text.answer import Answer, Said
 from reference_nodes.text.request import Infill, Request
 
-USUAL = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
+DEFAULT_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
 """llama.cpp's default sampling parameters."""
 LINE = re.compile(r"\n([ \t]*)(?=[^\s])")
 """Matches the start of a non-empty line, up to its first non-blank character."""
@@ -60,7 +60,7 @@ class Infilling(Translated):
             body.ignored.append("n_cmpl")
         if fields.raw("samplers"):
             body.ignored.append("samplers")
-        for name, value in USUAL.items():
+        for name, value in DEFAULT_SAMPLING.items():
             body.put(name, fields.raw(name) if fields.has(name) else value, name)
 
     def read(self, document: object) -> Request:

@@ -22,7 +22,7 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class ListedModel:
     """One model that a request may name."""
 
     name: str
@@ -36,26 +36,28 @@ def is_loaded(service: Service, target: Target) -> bool:
     return target.offered or service.node.upkeep is None
 
 
-async def listed(service: Service) -> list[Listed]:
+async def listed(service: Service) -> list[ListedModel]:
     """Return the default model first (clients pick the first), then other served models, then loadable ones."""
-    found = {each.name: Listed(each.name, each, is_loaded(service, each)) for each in await service.catalogue.all()}
-    found |= {name: Listed(name, None, False) for name in await service.catalogue.loadable()}
+    found = {
+        each.name: ListedModel(each.name, each, is_loaded(service, each)) for each in await service.catalogue.all()
+    }
+    found |= {name: ListedModel(name, None, False) for name in await service.catalogue.loadable()}
     first = await cluster_model(service.node)
     if first and service.node.upkeep is not None and not service.node.upkeep.document().get("trouble"):
-        found.setdefault(first, Listed(first, None, False))  # While it loads, it is neither served nor loadable.
+        found.setdefault(first, ListedModel(first, None, False))  # While it loads, it is neither served nor loadable.
     return sorted(found.values(), key=lambda model: model.name != first)
 
 
-async def look_at(service: Service, name: str | None) -> Listed:
+async def describe_model(service: Service, name: str | None) -> ListedModel:
     """Return the model that a request with this name would get. Raises :class:`RequestError`."""
     name = await service.catalogue.served_name(name) or await cluster_model(service.node)
     try:
         target = await service.catalogue.find(name, load=False)
     except RequestError:
         if name and (known := meant(name, await service.catalogue.loadable())):
-            return Listed(known, await in_lane(Lane.LONG, partial(_from_disk, known)), False)
+            return ListedModel(known, await in_lane(Lane.LONG, partial(_from_disk, known)), False)
         raise
-    return Listed(target.name, target, is_loaded(service, target))
+    return ListedModel(target.name, target, is_loaded(service, target))
 
 
 def _from_disk(name: str) -> Target | None:
@@ -73,11 +75,11 @@ def served_as(stored: str, names: Iterable[str]) -> str | None:
     return meant(served_name(stored), names)
 
 
-def weight_bytes(models: Iterable[Listed]) -> list[int]:
+def weight_bytes(models: Iterable[ListedModel]) -> list[int]:
     """Return each model's weight size in bytes according to its configuration, or 0 if unknown. Reads files."""
     stored = {served_name(each.name): each.name for each in shelf.stored()}
 
-    def bytes_of(model: Listed) -> int:
+    def bytes_of(model: ListedModel) -> int:
         if model.target is not None:
             size = size_of_files(model.target.vocabulary.files)
         else:

@@ -63,24 +63,24 @@ def _keys(headers: Mapping[str, str]) -> list[str]:
 def check_place(headers: Mapping[str, str]) -> None:
     """Raise :class:`ApiError` if the Host or Origin header shows that a foreign web page sent the request."""
     host = headers.get("host", "")
-    if not _by_address(host):
+    if not _is_safe_host(host):
         text = f"{host!r} is not an allowed host name: use this server's IP address or localhost, or an API key."
         raise ApiError(403, text, code="host_not_allowed")
     origin = headers.get("origin")
-    foreign = origin is not None and _place(origin) != host.lower()
+    foreign = origin is not None and _origin_host(origin) != host.lower()
     if foreign or headers.get("sec-fetch-site") in ("cross-site", "same-site"):
         text = f"Web pages from {origin or 'other sites'} need an API key, and this server has none configured."
         raise ApiError(403, text, code="origin_not_allowed")
 
 
-def _place(origin: str) -> str | None:
+def _origin_host(origin: str) -> str | None:
     try:
         return urlsplit(origin).netloc.lower()
     except ValueError:
         return None
 
 
-def _by_address(host: str) -> bool:
+def _is_safe_host(host: str) -> bool:
     """Return whether a Host header is safe from DNS rebinding: an IP address or a reserved local name."""
     try:
         name = urlsplit(f"//{host}").hostname or ""

@@ -158,15 +158,15 @@ def _listed(names: Iterable[str]) -> bytes:
 
 async def write_chat(answer: Answer, request: Request, sender: Sender) -> None:
     """Send a response in the ``/v1/chat/completions`` format."""
-    await _tell_openai(answer, request, sender, of_chat, chat=True)
+    await _send_openai(answer, request, sender, of_chat, chat=True)
 
 
 async def write_completion(answer: Answer, request: Request, sender: Sender) -> None:
     """Send a response in the ``/v1/completions`` format."""
-    await _tell_openai(answer, request, sender, of_completion, chat=False)
+    await _send_openai(answer, request, sender, of_completion, chat=False)
 
 
-async def _tell_openai(answer: Answer, request: Request, sender: Sender, likely: Likely, *, chat: bool) -> None:
+async def _send_openai(answer: Answer, request: Request, sender: Sender, likely: Likely, *, chat: bool) -> None:
     form = Form(answer.target.name, chat, request.include_usage)
     writer = Chunks(answer, form, None if request.logprobs is None else likely)
     writer.thinks = chat and request.thoughts != "inline"
@@ -221,7 +221,7 @@ async def tell(answer: Answer, request: Request, sender: Sender, writer: Writer)
     """Send reasoning, text and tool calls, either as one document or as a stream."""
     await answer.begun()
     # If the API has no reasoning field, reasoning goes inline in the text, unless the output is constrained.
-    placed = _Placed(apart=writer.thinks, shown=request.shape is None and not request.calls.binds)
+    placed = _ReasoningRouter(apart=writer.thinks, shown=request.shape is None and not request.calls.binds)
     if not request.stream:
         parts = placed([part async for item in answer if isinstance(item, Said) for part in item.parts])
         thought, text = ("".join(text for its, text in parts if its is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
@@ -247,7 +247,7 @@ async def tell(answer: Answer, request: Request, sender: Sender, writer: Writer)
     await sender.end(*writer.end(answer.calls))
 
 
-class _Placed:
+class _ReasoningRouter:
     """Routes reasoning for a writer: to its own field if ``apart``, else inline if ``shown``, else nowhere."""
 
     def __init__(self, apart: bool, shown: bool) -> None:

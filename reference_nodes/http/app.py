@@ -18,9 +18,9 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from reference_nodes.http._elsewhere import Linking
+from reference_nodes.http._elsewhere import LinkHeaderMiddleware
 from reference_nodes.http._infill import Infilling
-from reference_nodes.http._listing import Listed, listed, look_at
+from reference_nodes.http._listing import ListedModel, describe_model, listed
 from reference_nodes.http.answering import IGNORED, TRUNCATED, Answering, write_chat, write_completion
 from reference_nodes.http.api import Api, Plain
 from reference_nodes.http.chat import chat_routes
@@ -76,14 +76,19 @@ def make_app(service: Service, guests: Reception | None = None) -> Starlette:
             *page_routes(),
             Route("/metrics", _metrics),
         ],
-        exception_handlers={ApiError: _refuse, RequestError: _refuse, HTTPException: _not_here, Exception: _broken},
-        middleware=[Middleware(Tidy), *_for_pages(service), Middleware(Linking, service)],
+        exception_handlers={
+            ApiError: _refuse,
+            RequestError: _refuse,
+            HTTPException: _unknown_route,
+            Exception: _internal_error,
+        },
+        middleware=[Middleware(Tidy), *_cors_middleware(service), Middleware(LinkHeaderMiddleware, service)],
     )
     app.state.service = service
     return app
 
 
-def _for_pages(service: Service) -> list[Middleware]:
+def _cors_middleware(service: Service) -> list[Middleware]:
     """Return CORS middleware that allows any origin if there is an API key, since the key then controls access."""
     if service.options.api_key is None:
         return []
@@ -118,7 +123,7 @@ async def _refuse(http: Http, error: Exception) -> Response:
     return _answer_to(http, error)
 
 
-async def _broken(http: Http, error: Exception) -> Response:
+async def _internal_error(http: Http, error: Exception) -> Response:
     """Return a 500 response for an unhandled exception. The server logs the exception."""
     response = _answer_to(http, ApiError(500, "Internal server error. See the server log.", code="internal"))
     if http.app.state.service.options.api_key is not None:
@@ -126,7 +131,7 @@ async def _broken(http: Http, error: Exception) -> Response:
     return response
 
 
-async def _not_here(http: Http, error: Exception) -> Response:
+async def _unknown_route(http: Http, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     method, path = http.method, http.scope["path"]
     routes = [route for route in http.app.routes if isinstance(route, Route)]
@@ -163,10 +168,10 @@ async def _models(http: Http) -> Response:
 async def _model(http: Http) -> Response:
     service: Service = http.app.state.service
     service.access.check(http.headers)
-    return JSONResponse(_entry(service, await look_at(service, http.path_params["name"])))
+    return JSONResponse(_entry(service, await describe_model(service, http.path_params["name"])))
 
 
-def _entry(service: Service, model: Listed) -> dict[str, Any]:
+def _entry(service: Service, model: ListedModel) -> dict[str, Any]:
     """Return a model entry with the fields for OpenAI, Anthropic and llama.cpp clients, in that order."""
     known = {"max_input_tokens": model.target.max_context} if model.target and model.target.offered else {}
     return {

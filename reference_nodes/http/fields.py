@@ -97,7 +97,7 @@ def read_json(body: bytes) -> Any:
     if (commas := body.count(b",")) > MAX_VALUES:
         raise ApiError(413, f"The body has {commas} commas, more than {MAX_VALUES}, the limit here.", code="too_large")
     try:
-        found = json.loads(body, object_pairs_hook=_once, parse_constant=_no_constant)
+        found = json.loads(body, object_pairs_hook=_reject_duplicate_keys, parse_constant=_no_constant)
         if deeper_than(found, DEEPEST):
             raise RecursionError
         return found
@@ -111,7 +111,7 @@ def read_json(body: bytes) -> Any:
         raise ApiError(400, f"The body is not JSON: {error}.", code="invalid_json") from error
 
 
-def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
         twice = next(name for name, count in Counter(name for name, _ in pairs).items() if count > 1)

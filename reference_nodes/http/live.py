@@ -98,12 +98,12 @@ class Looking:
         return {
             "cluster": None if status is None else cluster_view(status, short_node_id(node.node_id)),
             "offered": sorted(self._service.catalogue.offers()),
-            "up": _upkeep(node),
+            "up": _up_section(node),
             "guests": self._guests() if owner and self._guests else None,
         }
 
 
-def _upkeep(node: Node) -> dict[str, Any] | None:
+def _up_section(node: Node) -> dict[str, Any] | None:
     """Return the part of the status document's ``up`` section that the web UI shows, or None if there is none."""
     if node.upkeep is None:
         return None

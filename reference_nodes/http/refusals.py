@@ -28,7 +28,7 @@ _STATUS: dict[int, tuple[int, str]] = {
     ErrorCode.QUORUM_UNAVAILABLE: (503, "quorum_unavailable"),
     ErrorCode.VERIFIER_LOST: (503, "verifier_lost"),
 }
-_NOT_ASKED = {"model_not_found": 404, "model_unavailable": 503, "no_tokenizer": 503}
+_REQUEST_ERROR_STATUS = {"model_not_found": 404, "model_unavailable": 503, "no_tokenizer": 503}
 """HTTP status by error code for a request that never reached the cluster; 400 for any other code."""
 
 
@@ -74,7 +74,7 @@ def invalid(param: str, text: str, code: str = "invalid_value") -> ApiError:
 
 def not_asked(error: RequestError) -> ApiError:
     """Return the HTTP error for a request that failed before it reached the cluster."""
-    status = _NOT_ASKED.get(error.code or "", 400)
+    status = _REQUEST_ERROR_STATUS.get(error.code or "", 400)
     return ApiError(status, error.text, param=error.param, code=error.code, retry=error.retry)
 
 

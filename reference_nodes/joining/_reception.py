@@ -15,18 +15,18 @@ from reference_nodes.addresses import into_token
 from reference_nodes.joining.join_service import MAX_WRONG, UNKNOWN, Admitted, OfferEnded, answer_join, redeem, refusal
 from reference_nodes.network._gate import Arrival
 from reference_nodes.trust._limits import Roles
-from reference_nodes.trust._tokens import Kept, Terms, keep_token, kept_token, new_token, token_id
+from reference_nodes.trust._tokens import StoredToken, TokenPolicy, load_token, new_token, store_token, token_id
 from reference_nodes.trust.authority import Cluster
 from reference_nodes.trust.certificates import TrustError
 
 log = logging.getLogger("dsdp.join")
 
-LOOK_EVERY = 0.25
+POLL_INTERVAL_S = 0.25
 """Seconds between checks for whether a machine has joined."""
-ANEW = "Create a new token with `dsdp token`."
+NEW_TOKEN_ADVICE = "Create a new token with `dsdp token`."
 
 
-class Reception:
+class JoinHandler:
     """Validates join requests against the stored tokens. :meth:`decide` needs no socket."""
 
     def __init__(self, cluster: Cluster, clock: Callable[[], float] = time.time) -> None:
@@ -41,7 +41,7 @@ class Reception:
     def decide(self, request: Join, address: str = "") -> Joined:
         """Admit the joining node, or raise PeerError(JOIN_REFUSED) with the clause and a message for it."""
         try:
-            token = kept_token(self._cluster, token_id(request.secret_id))
+            token = load_token(self._cluster, token_id(request.secret_id))
             if token is None or token.abandoned:
                 raise refusal("J-4", UNKNOWN)
             return redeem(self._cluster, token, request, address, self._clock(), lambda: self._count_wrong(token))
@@ -49,7 +49,7 @@ class Reception:
             log.warning("this join token cannot be used: %s", fault)
             raise refusal("J-4", "the first machine cannot use this token's files; see its log") from None
 
-    def _count_wrong(self, token: Kept) -> None:
+    def _count_wrong(self, token: StoredToken) -> None:
         if token.terms.machines is None:
             self._wrong[token.directory] = self._wrong.get(token.directory, 0) + 1
             if self._wrong[token.directory] >= MAX_WRONG:
@@ -74,12 +74,12 @@ async def invite(
     Raises :class:`OfferEnded`, :class:`TrustError`, OSError.
     """
     token = new_token(cluster, [*map(into_token, addresses)], time.time() + valid_for)
-    kept = keep_token(cluster, token, Terms(roles), time.time())
+    kept = store_token(cluster, token, TokenPolicy(roles), time.time())
     with kept.held(), trio.move_on_after(valid_for):
         on_token(token)
         while kept.directory.exists():
             for seat in kept.seats(time.time()):
                 return Admitted(seat.name, seat.node_id, seat.certificate, seat.address)
-            await trio.sleep(LOOK_EVERY)
-        raise OfferEnded(f"the token was invalidated after {MAX_WRONG} wrong secrets.", ANEW)
-    raise OfferEnded(f"nobody joined within {valid_for:g} s; the token has expired.", ANEW)
+            await trio.sleep(POLL_INTERVAL_S)
+        raise OfferEnded(f"the token was invalidated after {MAX_WRONG} wrong secrets.", NEW_TOKEN_ADVICE)
+    raise OfferEnded(f"nobody joined within {valid_for:g} s; the token has expired.", NEW_TOKEN_ADVICE)

@@ -32,7 +32,7 @@ from reference_nodes.network.connect_errors import Hung, TimedOut, WrongProtocol
 from reference_nodes.paths import BadName, check_name
 from reference_nodes.trust._limits import Roles
 from reference_nodes.trust._store import NodeRevoked
-from reference_nodes.trust._tokens import USED, NoSeat, Seat, Terms, new_token
+from reference_nodes.trust._tokens import USED, Enrollment, TokenExhausted, TokenPolicy, new_token
 from reference_nodes.trust.authority import Cluster, issue
 from reference_nodes.trust.certificates import UnsupportedKey, certificate_node_id, load_public_key, utc_now
 from reference_nodes.trust.members import Member, denied, remember
@@ -111,24 +111,24 @@ class _Token(Protocol):
     @property
     def expires(self) -> int: ...
     @property
-    def terms(self) -> Terms: ...
+    def terms(self) -> TokenPolicy: ...
     def certify(self, public_key: bytes, name: str, now: float) -> x509.Certificate: ...
-    def record(self, seat: Seat) -> None: ...
+    def record(self, seat: Enrollment) -> None: ...
 
 
 class _DeskToken:
     """The token of a :class:`JoinDesk`, which exists only in memory."""
 
-    def __init__(self, desk: JoinDesk, terms: Terms) -> None:
+    def __init__(self, desk: JoinDesk, terms: TokenPolicy) -> None:
         self._desk, self.terms = desk, terms
         self.digest, self.expires = hashlib.sha256(desk.token.secret).digest(), desk.token.expires
 
     def certify(self, public_key: bytes, name: str, now: float) -> x509.Certificate:
         if self._desk.admitted is not None:
-            raise NoSeat(USED)
+            raise TokenExhausted(USED)
         return issue(self._desk.cluster, public_key, name, roles=self.terms.roles)
 
-    def record(self, seat: Seat) -> None:
+    def record(self, seat: Enrollment) -> None:
         self._desk.admitted = Admitted(seat.name, seat.node_id, seat.certificate, seat.address)
 
 
@@ -151,7 +151,7 @@ class JoinDesk:
         self.wrong = 0
         self.over = trio.Event()
         """set once somebody was admitted or the desk closed, and the answer is on its way"""
-        self._terms = Terms(roles)
+        self._terms = TokenPolicy(roles)
         # A newcomer tries this port for a link too, since its token does not say whether the node is there.
         self._gate = Gate(MAX_CONVERSATIONS, log, usual=(WrongProtocol,))
 
@@ -194,12 +194,12 @@ def redeem(
         raise refusal("J-6", "the token has expired; ask for a new one")
     check_request(request)
     try:
-        seat = Seat(token.certify(request.public_key, request.name, now), request.name, address)
+        seat = Enrollment(token.certify(request.public_key, request.name, now), request.name, address)
         if token.terms.machines is not None and seat.node_id in denied(cluster):  # A fleet renews by joining again.
-            raise NoSeat("the cluster's owner has denied this machine further certificates")
+            raise TokenExhausted("the cluster's owner has denied this machine further certificates")
         joined = welcome(cluster, request, seat.certificate, address, token.terms)
         token.record(seat)
-    except (NoSeat, NodeRevoked) as fault:
+    except (TokenExhausted, NodeRevoked) as fault:
         raise refusal("J-6", str(fault)) from None
     except (OSError, DsdpError) as fault:
         log.warning("refused %s, because its join cannot be recorded: %s", request.name, fault)
@@ -223,7 +223,7 @@ def check_request(request: Join) -> None:
         raise refusal("J-5", str(fault)) from None
 
 
-def welcome(cluster: Cluster, request: Join, certificate: x509.Certificate, address: str, terms: Terms) -> Joined:
+def welcome(cluster: Cluster, request: Join, certificate: x509.Certificate, address: str, terms: TokenPolicy) -> Joined:
     """Record a new member and build the answer. A fleet's machine has one identity, which its token records.
 
     Raises OSError.

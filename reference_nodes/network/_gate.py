@@ -27,8 +27,8 @@ from reference_nodes.network.tls import CONNECT_SECONDS, websockets
 from reference_nodes.network.transport import CountingStream, peer_name
 
 T = TypeVar("T")
-Stay = Callable[[], Awaitable[None]]
-Guests = Callable[[trio.SocketStream, bytes, str], Awaitable[Stay | None]]
+GuestHandler = Callable[[], Awaitable[None]]
+Guests = Callable[[trio.SocketStream, bytes, str], Awaitable[GuestHandler | None]]
 """(connection, HTTP request head, address) -> the handler for the connection, or None if it is not a guest's"""
 
 HANDSHAKE, HEADER = 0x16, 5
@@ -37,15 +37,15 @@ ALIVE = b"GET /dsdp/alive "
 """Liveness request for probes and load balancers. A TCP check is not enough: it succeeds even if the node hangs."""
 METHODS = (b"GET ", b"HEAD ", b"POST ", b"DELETE ")
 """Prefixes of the HTTP requests that guests' browsers send."""
-LONGEST_HEAD = 1 << 16
+MAX_HEAD_BYTES = 1 << 16
 """Maximum bytes to read of an HTTP request head. The request's handler rejects a longer one."""
-FAILURES = (64, 1.0)
+FAILURE_LIMIT = (64, 1.0)
 """Rate limit on failed handshakes and joins per address: (burst, refill per second)."""
-ALL_FAILURES = (512, 32.0)
+GLOBAL_FAILURE_LIMIT = (512, 32.0)
 """The same limit, shared by all addresses that have not yet completed a handshake."""
-REMEMBERED = 1024
+MAX_TRACKED_ADDRESSES = 1024
 """Maximum number of addresses in each per-address table."""
-SAY_EVERY = 60.0
+LOG_INTERVAL_S = 60.0
 """Minimum seconds between log lines of one level."""
 
 
@@ -61,13 +61,13 @@ class Arrival:
 
 
 @dataclass(slots=True, eq=False)
-class _Visit:
+class _PendingHandshake:
     source: str
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
 @dataclass(slots=True)
-class _Budget:
+class _TokenBucket:
     """A token bucket, stored as the time at which it is full again."""
 
     burst: int
@@ -95,9 +95,9 @@ class Gate:
         self, most: int, log: logging.Logger, usual: tuple[type[NodeError], ...] = (), guests: Guests | None = None
     ) -> None:
         self._most, self._log, self._usual, self._guests = most, log, usual, guests
-        self._visits: list[_Visit] = []
-        self._budgets: dict[str, _Budget] = {}
-        self._all = _Budget(*ALL_FAILURES)
+        self._visits: list[_PendingHandshake] = []
+        self._budgets: dict[str, _TokenBucket] = {}
+        self._all = _TokenBucket(*GLOBAL_FAILURE_LIMIT)
         self._friends: dict[str, bool] = {}
         self._said: dict[int, tuple[float, int]] = {}
         """by log level: when the next line may be written, and how many were suppressed"""
@@ -105,11 +105,11 @@ class Gate:
     async def receive(self, transport: trio.SocketStream, meet: Callable[[Arrival], Awaitable[T]]) -> T | None:
         """Return the result of the handshake ``meet``. Return None and close the connection if there is none."""
         where = peer_name(transport)
-        visit, met, arrival = _Visit(source_of(where)), None, None
+        visit, met, arrival = _PendingHandshake(source_of(where)), None, None
         try:
             if self._make_room(visit):
                 with visit.scope:
-                    if isinstance(arrival := await _arrive(transport, where, self._guests), Arrival):
+                    if isinstance(arrival := await _classify(transport, where, self._guests), Arrival):
                         visit.source = source_of(arrival.address)
                         met = await self._meet(visit.source, arrival, meet)
             if callable(arrival) and not visit.scope.cancel_called:
@@ -126,7 +126,7 @@ class Gate:
                 await trio.aclose_forcefully(transport)
         return met
 
-    def _make_room(self, visit: _Visit) -> bool:
+    def _make_room(self, visit: _PendingHandshake) -> bool:
         """Reserve a slot for ``visit``. If all are taken, evict the oldest of the address that holds the most."""
         if len(self._visits) >= self._most:
             held = Counter(each.source for each in self._visits)
@@ -141,7 +141,7 @@ class Gate:
         return True
 
     async def _meet(self, source: str, arrival: Arrival, meet: Callable[[Arrival], Awaitable[T]]) -> T:
-        own = _recent(self._budgets, source, self._budgets.get(source) or _Budget(*FAILURES))
+        own = _lru_insert(self._budgets, source, self._budgets.get(source) or _TokenBucket(*FAILURE_LIMIT))
         budgets = [own] if source in self._friends else [own, self._all]
         if any(budget.spent for budget in budgets):
             raise NodeError("too many handshakes have failed recently.")
@@ -152,7 +152,7 @@ class Gate:
                 budget.spend()
             raise
         self._budgets.pop(source, None)
-        _recent(self._friends, source, True)
+        _lru_insert(self._friends, source, True)
         return met
 
     def _say(self, source: str, text: str, loud: bool = True) -> None:
@@ -161,16 +161,16 @@ class Gate:
         if trio.current_time() < due:
             self._said[level] = due, left_out + 1
             return
-        self._said[level] = trio.current_time() + SAY_EVERY, 0
+        self._said[level] = trio.current_time() + LOG_INTERVAL_S, 0
         more = f" ({left_out} more were refused since the last such line)" if left_out else ""
         self._log.log(level, "refused a connection from %s: %s%s", source, text, more)
 
 
-def _recent(table: dict[str, T], key: str, value: T) -> T:
+def _lru_insert(table: dict[str, T], key: str, value: T) -> T:
     """Insert ``key`` as the newest entry, and evict the oldest if the table is over its limit."""
     table.pop(key, None)
     table[key] = value
-    if len(table) > REMEMBERED:
+    if len(table) > MAX_TRACKED_ADDRESSES:
         del table[next(iter(table))]
     return value
 
@@ -199,7 +199,7 @@ def source_of(address: str) -> str:
     return str(ipaddress.ip_network((ip, 64), strict=False))
 
 
-async def _arrive(transport: trio.SocketStream, where: str, guests: Guests | None) -> Arrival | Stay | None:
+async def _classify(transport: trio.SocketStream, where: str, guests: Guests | None) -> Arrival | GuestHandler | None:
     """Classify a connection by its first bytes. Return None for a probe or an idle hang-up. Raises ConnectError."""
     stream = CountingStream(transport)
     try:
@@ -234,7 +234,7 @@ async def _arrive(transport: trio.SocketStream, where: str, guests: Guests | Non
 
 async def _head(stream: CountingStream, read: bytes) -> bytes:
     """Read until the end of the HTTP request head, the size limit, or EOF."""
-    while not re.search(rb"\n\r?\n", read) and len(read) < LONGEST_HEAD and (more := await stream.receive_some()):
+    while not re.search(rb"\n\r?\n", read) and len(read) < MAX_HEAD_BYTES and (more := await stream.receive_some()):
         read += more
     return read
 

@@ -25,8 +25,8 @@ from reference_nodes.network.tls import websockets
 from reference_nodes.network.transport import Opened, WireCount
 from reference_nodes.runtime.host import Host
 
-MOST_GUESTS = 32
-MOST_ENDING = 4
+MAX_GUESTS = 32
+MAX_CONNECTIONS_PER_GUEST = 4
 """Maximum connections per guest: its current link, plus older ones that are closing."""
 LIMITS = Limits(max_payload=1 << 16, max_channels=1, heartbeat_ms=5000)
 """A drafter opens no channels and sends little. The heartbeat is longer than a member's, as phone radios sleep."""
@@ -90,7 +90,7 @@ class GuestLinks:
         return partial(self._run, stream, guest_id(key), where)
 
     def _takes(self, guest: bytes) -> bool:
-        room = self._open[guest] < MOST_ENDING and (guest in self.links or len(self.links) < MOST_GUESTS)
+        room = self._open[guest] < MAX_CONNECTIONS_PER_GUEST and (guest in self.links or len(self.links) < MAX_GUESTS)
         return guest in self.known and room and Role.LEADER in self._host.machine.roles
 
     async def _run(self, stream: trio.abc.Stream, guest: bytes, where: str) -> None:

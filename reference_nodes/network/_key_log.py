@@ -27,7 +27,7 @@ class KeyLogError(NodeError):
     code = "key-log"
 
 
-def asked_for() -> Path | None:
+def configured_path() -> Path | None:
     """Return the path in ``SSLKEYLOGFILE``, or None if it is unset."""
     name = os.environ.get(VARIABLE)
     return Path(name).absolute() if name else None
@@ -38,7 +38,7 @@ def key_log() -> Path | None:
 
     Raises :class:`KeyLogError` if the file is not writable, unless it was earlier: that must not stop a running node.
     """
-    path = asked_for()
+    path = configured_path()
     if path is None:
         return None
     try:

@@ -24,7 +24,7 @@ SECTION = "network"
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class KnownAddresses:
     """A node's stored network state. Addresses are HOST:PORT, and any of them may be stale."""
 
     own: tuple[str, ...] = ()
@@ -39,11 +39,11 @@ class Known:
     """addresses of the node through which it joined; stored under the key ``peers``"""
 
 
-def recall_known(directory: Path) -> Known:
+def load_known(directory: Path) -> KnownAddresses:
     """Load the network state from an identity directory, skipping anything unreadable."""
     document = _document(directory)
     section = mapping(document.get(SECTION))
-    return Known(
+    return KnownAddresses(
         _addresses(section.get("own")),
         _addresses(section.get("named")),
         texts(section.get("interfaces")),
@@ -52,7 +52,7 @@ def recall_known(directory: Path) -> Known:
     )
 
 
-def keep_known(directory: Path, known: Known) -> None:
+def save_known(directory: Path, known: KnownAddresses) -> None:
     """Save the network state, preserving the file's other sections. Raises OSError."""
     section = asdict(known)
     document = {**_document(directory), "peers": section.pop("reached"), SECTION: section}
@@ -64,19 +64,19 @@ def known_section(directory: Path) -> dict[str, Any]:
     return {key: value for key, value in _document(directory).items() if key == SECTION}
 
 
-def recall_all(identity: NodeIdentity) -> list[Known]:
+def load_all_known(identity: NodeIdentity) -> list[KnownAddresses]:
     """Return the stored network state of each of this machine's nodes in the cluster of ``identity``."""
     found = []
     for path in sorted(identity.directory.parent.glob(f"*/{FILE}")):
         with suppress(NodeError):
             if read_identity(path.parent, check=False).cluster_id == identity.cluster_id:
-                found.append(recall_known(path.parent))
+                found.append(load_known(path.parent))
     return found
 
 
 def known_here(identity: NodeIdentity) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the (addresses, interfaces) stored by local nodes of ``identity``'s cluster, own addresses first."""
-    found = recall_all(identity)
+    found = load_all_known(identity)
     others = [addresses for known in found for addresses in (known.named, known.reached, *known.nodes.values())]
     return joined([known.own for known in found] + others), joined(known.interfaces for known in found)
 

@@ -35,7 +35,7 @@ ACTIVE_S = 10.0
 Take = Callable[[Link, m.PeerReport], None]
 
 
-def speaks(link: Link) -> bool:
+def is_legacy_peer(link: Link) -> bool:
     """Return whether the peer is a reference node from before the placement extension."""
     peer = link.peer
     return peer is not None and Feature.PLACEMENT not in peer.features and peer.agent.startswith("dsdp-reference/")

@@ -7,24 +7,24 @@ from collections.abc import Callable
 
 import trio
 
-LOOK_EVERY = 5.0
+LOOKUP_INTERVAL_S = 5.0
 """Seconds between lookups."""
-PATIENCE = 10.0
+RESOLVE_TIMEOUT_S = 10.0
 """Seconds to wait for the resolver."""
-MOST = 256
+MAX_ADDRESSES = 256
 """Maximum addresses to dial per name. Equal to a node's link limit."""
 
 
 async def addresses_of(name: str, port: int) -> list[tuple[str, int]]:
     """Resolve ``name`` with the system resolver. Raises OSError, also for a malformed name."""
     try:
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(RESOLVE_TIMEOUT_S):
             found = await trio.socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
     except trio.TooSlowError:
         raise socket.gaierror(socket.EAI_AGAIN, "the DNS lookup timed out") from None
     except ValueError as fault:
         raise socket.gaierror(socket.EAI_NONAME, "malformed host name") from fault
-    return [(host, port) for host in sorted({str(each[4][0]) for each in found})[:MOST]]
+    return [(host, port) for host in sorted({str(each[4][0]) for each in found})[:MAX_ADDRESSES]]
 
 
 async def follow(
@@ -38,4 +38,4 @@ async def follow(
             if fault.errno == socket.EAI_NONAME:
                 found([])
             failed(fault)
-        await trio.sleep(LOOK_EVERY)
+        await trio.sleep(LOOKUP_INTERVAL_S)

@@ -46,7 +46,7 @@ class PeerReports:
 
     def of(self, link: Link) -> PeerReport | None:
         """Return the latest report on a link, or None if one is still expected."""
-        expected = Feature.PLACEMENT in link.features or _legacy.speaks(link)
+        expected = Feature.PLACEMENT in link.features or _legacy.is_legacy_peer(link)
         return self._received.get(link, None if expected else PeerReport())
 
     def peers(self) -> tuple[Peer, ...]:
@@ -58,7 +58,7 @@ class PeerReports:
         links = [link for link in self._links() if not _is_client(link)]
         with trio.move_on_after(GATHER_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
-                for link in filter(_legacy.speaks, () if self.polls_legacy else links):
+                for link in filter(_legacy.is_legacy_peer, () if self.polls_legacy else links):
                     nursery.start_soon(_legacy.ask, link, self.take)
             while any(link.up and self.of(link) is None for link in links):
                 await self._arrived.wait()
@@ -88,7 +88,7 @@ class PeerReports:
             while True:
                 self._wake, links = trio.Event(), self._links()
                 for link in links:
-                    if self.polls_legacy and link not in self._polled and _legacy.speaks(link):
+                    if self.polls_legacy and link not in self._polled and _legacy.is_legacy_peer(link):
                         self._polled.add(link)
                         nursery.start_soon(_legacy.poll, link, self.take)
                 self._polled = {link for link in self._polled if link.up}

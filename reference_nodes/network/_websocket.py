@@ -27,7 +27,7 @@ CHUNK = 1 << 16
 NORMAL, UNSUPPORTED_DATA = 1000, 1003
 """WebSocket close codes (RFC 6455, section 7.4.1)."""
 ADVICE = f"The proxy must forward WebSockets at {TUNNEL_PATH} to the port of a running node."
-NO_HTTP = (RemoteProtocolError, h11.RemoteProtocolError, UnicodeError)
+HTTP_ERRORS = (RemoteProtocolError, h11.RemoteProtocolError, UnicodeError)
 """Errors that mean the peer sent invalid HTTP. wsproto leaks UnicodeError for a header that is not ASCII."""
 
 Reach = Callable[[str, int], Awaitable[trio.SocketStream]]
@@ -52,7 +52,7 @@ class WebSocketStream(trio.abc.Stream):
             await self._transport.send_all(data)
 
     async def hear(self) -> events.Event | None:
-        """Return the next event, or None at EOF. May raise one of :data:`NO_HTTP` during the handshake."""
+        """Return the next event, or None at EOF. May raise one of :data:`HTTP_ERRORS` during the handshake."""
         while (event := next(self._socket.events(), None)) is None:
             if not (data := await self._transport.receive_some(CHUNK)):
                 return None
@@ -98,7 +98,7 @@ async def accept(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[
     Return the stream and the last X-Forwarded-For entry, which is not validated. Raises :class:`NoTunnel`; transport
     errors propagate.
     """
-    stream, request = await _asked(transport, begun, where)
+    stream, request = await _read_request(transport, begun, where)
     if request.target != TUNNEL_PATH or TUNNEL_PROTOCOL not in request.subprotocols:
         await transport.send_all(_refusal("400 Bad Request" if request.target == TUNNEL_PATH else "404 Not Found"))
         raise NoTunnel(f"{where} requested a WebSocket other than {TUNNEL_PROTOCOL} at {TUNNEL_PATH}.")
@@ -112,7 +112,7 @@ async def accept_guest(
     transport: trio.abc.Stream, begun: bytes, where: str, takes: Callable[[str], bool]
 ) -> tuple[WebSocketStream, str]:
     """Accept a guest's WebSocket if ``takes`` approves its key. Return the stream and the key (clause G-1)."""
-    stream, request = await _asked(transport, begun, where)
+    stream, request = await _read_request(transport, begun, where)
     # The subprotocol list is the only header that a browser can set here, so it carries the key.
     keys = [word.removeprefix("key.") for word in request.subprotocols if word.startswith("key.")]
     if request.target != TUNNEL_PATH or GUEST_PROTOCOL not in request.subprotocols or not (keys and takes(keys[0])):
@@ -122,13 +122,13 @@ async def accept_guest(
     return stream, keys[0]
 
 
-async def _asked(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[WebSocketStream, events.Request]:
+async def _read_request(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[WebSocketStream, events.Request]:
     socket = WSConnection(ConnectionType.SERVER)
     stream = WebSocketStream(transport, socket)
     try:
         socket.receive_data(begun)
         request = await stream.hear()
-    except NO_HTTP as error:
+    except HTTP_ERRORS as error:
         await transport.send_all(_refusal("400 Bad Request"))
         raise NoTunnel(f"{where} sent neither a TLS handshake nor a WebSocket request.", ADVICE) from error
     if not isinstance(request, events.Request):
@@ -153,10 +153,10 @@ async def dial(host: str, port: int, reach: Reach) -> WebSocketStream:
     try:
         if proxy is not None:
             if proxy.scheme == "https":
-                transport = await _secured(transport, str(proxy.hostname))
+                transport = await _wrap_tls(transport, str(proxy.hostname))
             await _connect(transport, proxy, address_text(name, port))
         if way == "wss://":
-            transport = await _secured(transport, name)
+            transport = await _wrap_tls(transport, name)
         stream = WebSocketStream(transport, WSConnection(ConnectionType.CLIENT))
         named = address_text(name, port).removesuffix(f":{TUNNELS[way]}")
         await stream.tell(events.Request(host=named, target=TUNNEL_PATH, subprotocols=[TUNNEL_PROTOCOL]))
@@ -170,7 +170,7 @@ async def dial(host: str, port: int, reach: Reach) -> WebSocketStream:
         raise NoTunnel(f"{where} has a WebSocket that does not carry {TUNNEL_PROTOCOL}.", ADVICE)
     except BaseException as fault:
         await trio.aclose_forcefully(transport)
-        if isinstance(fault, NO_HTTP):
+        if isinstance(fault, HTTP_ERRORS):
             raise NoTunnel(f"{where}, or a proxy to it, does not speak HTTP.", "Check scheme and port.") from fault
         if isinstance(fault, trio.BrokenResourceError):
             raise explain(where, fault) from fault
@@ -228,7 +228,7 @@ async def _connect(transport: trio.abc.Stream, proxy: SplitResult, target: str) 
         )
 
 
-async def _secured(transport: trio.abc.Stream, name: str) -> trio.abc.Stream:
+async def _wrap_tls(transport: trio.abc.Stream, name: str) -> trio.abc.Stream:
     """Wrap ``transport`` in TLS, verifying the server against the system's trusted CAs."""
     context = truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:

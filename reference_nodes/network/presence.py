@@ -90,7 +90,7 @@ def _merged(peer: PeerAddress, found: dict[str, PeerAddress]) -> PeerAddress:
 
 
 @dataclass(slots=True)
-class _Voice:
+class _Announcer:
     """Multicast sockets on one interface."""
 
     scope: trio.CancelScope
@@ -111,7 +111,7 @@ class Presence:
         self.port: int | None = None
         self._peers, self._look, self._description, self._label = peers, look, description, label
         self._listening: dict[str, trio.CancelScope] = {}
-        self._voices: dict[Interface, _Voice] = {}
+        self._voices: dict[Interface, _Announcer] = {}
         self._heard = Heard(peers.discovered)
         self._nursery: trio.Nursery
         self._said: set[str] = set()
@@ -239,7 +239,7 @@ class Presence:
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Announce and browse on one interface until cancelled. Raises MulticastUnavailable."""
-        voice = _Voice(trio.CancelScope(), addresses)
+        voice = _Announcer(trio.CancelScope(), addresses)
         what = self._description
         with voice.scope:
             async with AsyncExitStack() as stack:

@@ -16,9 +16,9 @@ from dsdpmodels.repeats import SHORTEST
 
 BEGIN = -1
 """Sentinel before each response, so that its first tokens can match too."""
-LONGEST = 16
+MAX_MATCH_TOKENS = 16
 """Match length in tokens beyond which a vote gains no more weight."""
-HALF, DOUBT, LEAST = 16.0, 0.4, 1e-3
+VOTE_SCALE, BOOST_EXPONENT, PROBABILITY_FLOOR = 16.0, 0.4, 1e-3
 """A token with probability p and v votes gets p * (1 + v / HALF / p^DOUBT), after LEAST is added to p. Tuned on the
 tuning half of `dsdp bench speed`: acceptance rises by one or two points on tool calls, and barely drops elsewhere."""
 MATCH_SCORE = 10.0
@@ -48,8 +48,8 @@ class Recall:
             logits, places = np.full(len(ids), -np.inf, np.float32), np.searchsorted(ids, tokens)
             logits[np.searchsorted(ids, found.ids)] = found.logits
         certain = top + np.log(np.exp(found.logits - top).sum())
-        chance = np.exp(logits[places] - certain) + LEAST
-        logits[places] = certain + np.log(chance + votes / HALF * chance ** (1 - DOUBT))
+        chance = np.exp(logits[places] - certain) + PROBABILITY_FLOOR
+        logits[places] = certain + np.log(chance + votes / VOTE_SCALE * chance ** (1 - BOOST_EXPONENT))
         return Candidates(ids, logits)
 
     def looked_up(self, answer: Sequence[int], found: Candidates) -> Candidates:
@@ -68,7 +68,7 @@ class Recall:
 
     def _matches(self, answer: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:
         """Return the next token and the match length for each position that matches the end of ``answer``."""
-        last = (BEGIN, *answer[-LONGEST:])[-LONGEST:]
+        last = (BEGIN, *answer[-MAX_MATCH_TOKENS:])[-MAX_MATCH_TOKENS:]
         places = np.flatnonzero((self._text[:-1] == last[-1]) & self._follows)
         lengths, agree = np.ones(len(places)), np.ones(len(places), bool)
         for back, token in enumerate(reversed(last[:-1]), start=1):

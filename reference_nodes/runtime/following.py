@@ -23,7 +23,7 @@ FEW = 8
 
 
 @dataclass(slots=True)
-class _Followed:
+class _SessionConstraints:
     """The grammar and penalty state of one session."""
 
     parameters: Parameters
@@ -43,7 +43,7 @@ class Followers:
 
     vocabulary_size: int
     engine: GrammarEngine | None = None
-    _sessions: dict[Hashable, _Followed] = field(default_factory=dict)
+    _sessions: dict[Hashable, _SessionConstraints] = field(default_factory=dict)
 
     def forget(self, session: Hashable) -> None:
         self._sessions.pop(session, None)
@@ -63,7 +63,7 @@ class Followers:
                 found = self._beside(known, item, found)
         return _penalised(known.adjuster, text, found, known.vocabulary_size)
 
-    def _beside(self, known: _Followed, item: ExpandItem, found: Candidates) -> Candidates:
+    def _beside(self, known: _SessionConstraints, item: ExpandItem, found: Candidates) -> Candidates:
         """Handle a grammar violation by a draft made before the grammar compiled, or by the committed prefix."""
         assert known.matcher is not None
         try:
@@ -73,11 +73,11 @@ class Followers:
             return found
         return NOTHING
 
-    def _begin(self, item: ExpandItem, parameters: Parameters) -> _Followed:
+    def _begin(self, item: ExpandItem, parameters: Parameters) -> _SessionConstraints:
         # The grammar is applied here rather than by the Adjuster, to take the drafter's candidates into account.
         others = replace(parameters, engine=None, kind=None, grammar=None)
         size = min(self.vocabulary_size, item.vocabulary_size or self.vocabulary_size)
-        known = _Followed(parameters, Adjuster(others, item.prompt, size), size)
+        known = _SessionConstraints(parameters, Adjuster(others, item.prompt, size), size)
         if parameters.kind == GrammarKind.TABLE:
             self._read(known, TableEngine(size), item.stop_tokens)
         elif parameters.grammar is not None and self.engine is not None:
@@ -86,7 +86,7 @@ class Followers:
             threading.Thread(target=self._read, args=reading, name="grammar of a draft", daemon=True).start()
         return known
 
-    def _read(self, known: _Followed, engine: GrammarEngine, stop_tokens: Sequence[int]) -> None:
+    def _read(self, known: _SessionConstraints, engine: GrammarEngine, stop_tokens: Sequence[int]) -> None:
         assert known.parameters.kind is not None and known.parameters.grammar is not None
         with contextlib.suppress(GrammarError):  # the target reports grammar errors; drafting continues unconstrained
             known.matcher = engine.open(known.parameters.kind, known.parameters.grammar, stop_tokens)

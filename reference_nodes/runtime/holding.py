@@ -83,9 +83,9 @@ def load_some(name: str, layers: str, say: Say, compute: Compute) -> LoadedHead 
     say(f"loading {said(part.start, part.stop)} of {files.name}")
     if part.start:
         stage = load_stage(files, part, compute, say)
-        return LoadedStage(files, StageExecutor(stage, inline=inline), _held(files, stage.held))
+        return LoadedStage(files, StageExecutor(stage, inline=inline), _stage_offer(files, stage.held))
     head = load_head(files, part.stop, compute, say)
-    own, executor = _held(files, head.held), HeadExecutor(head, inline=inline, grammars=engines_of(files))
+    own, executor = _stage_offer(files, head.held), HeadExecutor(head, inline=inline, grammars=engines_of(files))
     plan = replace(own, role=int(Role.VERIFIER), profile=None, profile_text=None, layers=None, digests=None, slots=None)
     return LoadedHead(files, executor, own, head.held.total, plan)
 
@@ -96,7 +96,7 @@ def pipeline_of(target: LoadedTarget, open_channel: Callable[[int], int]) -> Pip
     if found is None:
         return Pipeline()
     # All layer digests are known here, so skip the weights ID: computing it may read the files for a minute.
-    own = _held(target.files, found[0], named=False)
+    own = _stage_offer(target.files, found[0], named=False)
     profile = target.offer.profile if promises_bits(target.offer.profile_text or "") else None
     return Pipeline(PipelineConfig(own, *found[1:], open_channel, profile))
 
@@ -105,11 +105,11 @@ def assistant_of(target: LoadedTarget) -> Assistant:
     """Return the component with which a verifier assists others' prefill, if its engine supports that."""
     if (stage := target.executor.stage) is None:
         return Assistant()
-    offer = _held(target.files, stage.backend.held, named=False)
+    offer = _stage_offer(target.files, stage.backend.held, named=False)
     return Assistant(Stage((replace(offer, name=target.offer.name),)))
 
 
-def _held(files: ModelFiles, held: Held, named: bool = True) -> ModelOffer:
+def _stage_offer(files: ModelFiles, held: Held, named: bool = True) -> ModelOffer:
     size, digest = vocabulary_of(files)
     return ModelOffer(
         role=int(Role.STAGE),

@@ -13,15 +13,15 @@ from reference_nodes.network._peer_reports import model_listing
 from reference_nodes.running import Node
 from reference_nodes.text.errors import RequestError
 
-EVERY = 0.4
+POLL_INTERVAL_S = 0.4
 """Seconds between polls while a model loads."""
-GONE = 10.0
+UNREPORTED_TIMEOUT_S = 10.0
 """Seconds that an awaited model may go unreported. A machine disconnects briefly when its roles change."""
-PATIENCE = 600.0
+LOAD_TIMEOUT_S = 600.0
 """Seconds that a request waits for a model to load, which may first need another model's responses to finish."""
 
 
-async def told(node: Node) -> list[StatusView]:
+async def model_states(node: Node) -> list[StatusView]:
     """Return the state of the cluster's models, in the form of a status document's ``up`` section; empty if unknown."""
     if node.upkeep is not None:
         return [StatusView(node.upkeep.document())]
@@ -33,15 +33,15 @@ async def told(node: Node) -> list[StatusView]:
 
 async def cluster_model(node: Node) -> str | None:
     """Return the cluster's default model, or None if no machine reports one."""
-    return next(iter(names(await told(node), "model")), None)
+    return next(iter(names(await model_states(node), "model")), None)
 
 
 async def loadable(node: Node) -> list[str]:
     """Return the models that some machine has on disk and would load on demand."""
-    return names(await told(node), "loadable")
+    return names(await model_states(node), "loadable")
 
 
-async def have_loaded(
+async def load_on_demand(
     node: Node, text: str, offered: Callable[[], Collection[str]], say: Callable[[str], None] = lambda text: None
 ) -> str | None:
     """Request the model that ``text`` refers to, wait until it is among those ``offered``, and return its name.
@@ -52,7 +52,7 @@ async def have_loaded(
 
     Raises :class:`RequestError` if the model cannot be loaded, or on timeout.
     """
-    sections = await told(node)
+    sections = await model_states(node)
     name = meant(text, names(sections, "loadable", "loading", "refused", "served"))
     if name is None:
         return None
@@ -67,11 +67,11 @@ async def have_loaded(
             for refusal in filter(None, (section["refused"][name].text for section in sections)):
                 raise RequestError(f"{name!r} cannot be loaded: {refusal}", param="model", code="model_not_found")
             known = now if name in names(sections, "loadable", "loading") else known
-            if now > known + GONE or now > begin + PATIENCE:
+            if now > known + UNREPORTED_TIMEOUT_S or now > begin + LOAD_TIMEOUT_S:
                 why = f"{name!r} has not been loaded within {now - begin:.0f} s; see `dsdp status` for its progress."
-                raise RequestError(why, param="model", code="model_unavailable", retry=GONE)
-            await trio.sleep(EVERY)
-            sections = await told(node)
+                raise RequestError(why, param="model", code="model_unavailable", retry=UNREPORTED_TIMEOUT_S)
+            await trio.sleep(POLL_INTERVAL_S)
+            sections = await model_states(node)
     finally:
         node.asks.remove(name)
     return name

@@ -42,12 +42,12 @@ PYDANTIC = {
     "fraction": "-?[0-9]+(/[1-9][0-9]*)?",
 }
 """Formats that pydantic emits without a pattern. An empty regex allows any string."""
-URI_LETTER = "([-A-Za-z0-9._~!$&'()*+,;=:@/?]|%[0-9A-Fa-f]{2})"
-CLOSER = {
+URI_CHAR = "([-A-Za-z0-9._~!$&'()*+,;=:@/?]|%[0-9A-Fa-f]{2})"
+NON_JSON_FORMATS = {
     "uuid": UUID,
     "ipv4": IPV4,
     "email": rf"[A-Za-z0-9_+-]+(\.[A-Za-z0-9_+-]+)*@{LABEL}(\.{LABEL})+",
-    "uri": rf"[a-z][a-z0-9+.-]*://[A-Za-z0-9.-]+(:[0-9]+)?([/?]{URI_LETTER}*)?(#{URI_LETTER}*)?",
+    "uri": rf"[a-z][a-z0-9+.-]*://[A-Za-z0-9.-]+(:[0-9]+)?([/?]{URI_CHAR}*)?(#{URI_CHAR}*)?",
 }
 """Regexes for the common values of formats that the engine supports only inside JSON."""
 ZOD_DURATION = r"^P(?:(\d+W)|(?!.*W)(?=\d|T\d)(\d+Y)?(\d+M)?(\d+D)?(T(?=\d)(\d+H)?(\d+M)?(\d+([.,]\d+)?S)?)?)$"

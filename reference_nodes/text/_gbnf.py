@@ -10,17 +10,17 @@ import re
 from dataclasses import dataclass
 from typing import TypeAlias
 
-DEEPEST = 100
+MAX_DEPTH = 100
 """Maximum nesting depth of groups and repetitions."""
-MOST_TIMES = 100_000
-LAST = 0x10FFFF
+MAX_REPEATS = 100_000
+MAX_CODE_POINT = 0x10FFFF
 BLANKS = re.compile(r"(?:[ \t\r\n]|#[^\r\n]*+)*+")
 NAME = re.compile(r"[A-Za-z0-9_-]++")
 HEAD = re.compile(r"([A-Za-z0-9_-]++)[ \t]*+::=")
 COUNT = re.compile(r"\{\s*+([0-9]{1,18})\s*+(?:(,)\s*+([0-9]{1,18})?\s*+)?\}")
 LETTER = re.compile(r"\\x([0-9a-fA-F]{2})|\\u([0-9a-fA-F]{4})|\\U([0-9a-fA-F]{8})|\\([tnr]|[^a-zA-Z0-9])|([^\\])")
 ESCAPES = {"t": "\t", "n": "\n", "r": "\r"}
-TIMES: dict[str, tuple[int, int | None]] = {"*": (0, None), "+": (1, None), "?": (0, 1)}
+QUANTIFIERS: dict[str, tuple[int, int | None]] = {"*": (0, None), "+": (1, None), "?": (0, 1)}
 
 
 class GbnfError(ValueError):
@@ -35,7 +35,7 @@ class Text:
 
 
 @dataclass(frozen=True, slots=True)
-class Letters:
+class CharClass:
     """A character class: one character from inclusive ranges of code points."""
 
     ranges: tuple[tuple[int, int], ...]
@@ -64,7 +64,7 @@ class Repeat:
     most: int | None
 
 
-Expression: TypeAlias = Text | Letters | Rule | Sequence | Choice | Repeat
+Expression: TypeAlias = Text | CharClass | Rule | Sequence | Choice | Repeat
 
 
 def read_gbnf(text: str) -> dict[str, Expression]:
@@ -95,10 +95,10 @@ class _Reader:
                 options.append([])
                 continue
             item, height = self._item(depth)
-            while height <= DEEPEST and (times := self._times()):
+            while height <= MAX_DEPTH and (times := self._times()):
                 item, height = Repeat(item, *times), height + 1
-            if height > DEEPEST:
-                raise self._fault(f"it is nested more than {DEEPEST} levels deep")
+            if height > MAX_DEPTH:
+                raise self._fault(f"it is nested more than {MAX_DEPTH} levels deep")
             options[-1].append(item)
             highest = max(highest, height)
         parts = tuple(items[0] if len(items) == 1 else Sequence(tuple(items)) for items in options)
@@ -108,13 +108,13 @@ class _Reader:
         if name := self._take(NAME):
             return Rule(name[0]), 0
         if self._skip("."):
-            return Letters(((0, LAST),)), 0
+            return CharClass(((0, MAX_CODE_POINT),)), 0
         if self._skip('"'):
             return self._string(), 0
         if self._skip("["):
             return self._class(), 0
-        if depth >= DEEPEST:
-            raise self._fault(f"it is nested more than {DEEPEST} levels deep")
+        if depth >= MAX_DEPTH:
+            raise self._fault(f"it is nested more than {MAX_DEPTH} levels deep")
         if self._skip("("):
             group = self._choice(depth + 1)
             if not self._skip(")"):
@@ -128,22 +128,22 @@ class _Reader:
         letters = []
         while not self._skip('"'):
             letter = self._letter('`"`')
-            if letter > LAST or 0xD800 <= letter <= 0xDFFF:
+            if letter > MAX_CODE_POINT or 0xD800 <= letter <= 0xDFFF:
                 raise self._fault(f"U+{letter:X} is not a valid character")
             letters.append(chr(letter))
         return Text("".join(letters))
 
-    def _class(self) -> Letters:
+    def _class(self) -> CharClass:
         negated, ranges = self._skip("^"), []
         while not self._skip("]"):
             first = last = self._letter("`]`")
             if not self._text.startswith("-]", self._at) and self._skip("-"):
                 last = self._letter("`]`")
             # Surrogates never occur in text, and the grammar engine rejects a range that ends with one.
-            ranges += [(first, min(last, 0xD7FF)), (max(first, 0xE000), min(last, LAST))]
+            ranges += [(first, min(last, 0xD7FF)), (max(first, 0xE000), min(last, MAX_CODE_POINT))]
         if not (kept := tuple((first, last) for first, last in ranges if first <= last)):
             raise self._fault("the character class is empty")
-        return Letters(kept, negated)
+        return CharClass(kept, negated)
 
     def _letter(self, end: str) -> int:
         if not (found := self._take(LETTER)):
@@ -152,17 +152,17 @@ class _Reader:
         return int(digits, 16) if digits else ord(found[5] or ESCAPES.get(found[4], found[4]))
 
     def _times(self) -> tuple[int, int | None] | None:
-        if (sign := self._next()) in TIMES:
+        if (sign := self._next()) in QUANTIFIERS:
             self._at += 1
-            return TIMES[sign]
+            return QUANTIFIERS[sign]
         if sign != "{":
             return None
         if not (count := self._take(COUNT)):
             raise self._fault("a count such as `{2}`, `{2,}` or `{2,5}` is expected")
         least = int(count[1])
         most = int(count[3]) if count[3] else None if count[2] else least
-        if not least <= (least if most is None else most) <= MOST_TIMES:
-            raise self._fault(f"a repetition count must satisfy min <= max <= {MOST_TIMES}")
+        if not least <= (least if most is None else most) <= MAX_REPEATS:
+            raise self._fault(f"a repetition count must satisfy min <= max <= {MAX_REPEATS}")
         return least, most
 
     def _next(self) -> str:

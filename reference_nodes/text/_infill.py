@@ -14,7 +14,7 @@ from reference_nodes.text.request import Infill
 from reference_nodes.text.vocabulary import Vocabulary
 
 
-class Marks(NamedTuple):
+class FimTokens(NamedTuple):
     """The fill-in-the-middle special tokens of one model family."""
 
     prefix: str
@@ -28,24 +28,25 @@ class Marks(NamedTuple):
 
 
 FAMILIES = (
-    Marks("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>", "<|file_sep|>",
+    FimTokens("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>", "<|file_sep|>",
           ("<|endoftext|>", "<|fim_pad|>", "<|repo_name|>", "<|file_separator|>")),
-    Marks("<fim_prefix>", "<fim_suffix>", "<fim_middle>", "<file_sep>", ("<|endoftext|>", "<fim_pad>", "<repo_name>")),
-    Marks("<｜fim▁begin｜>", "<｜fim▁hole｜>", "<｜fim▁end｜>", ends=("<｜end▁of▁sentence｜>",)),
-    Marks("<|code_prefix|>", "<|code_suffix|>", "<|code_middle|>", ends=("<|endoftext|>",)),
-    Marks("▁<PRE>", "▁<SUF>", "▁<MID>", ends=("▁<EOT>",)),
-    Marks("[PREFIX]", "[SUFFIX]"),
+    FimTokens("<fim_prefix>", "<fim_suffix>", "<fim_middle>", "<file_sep>",
+              ("<|endoftext|>", "<fim_pad>", "<repo_name>")),
+    FimTokens("<｜fim▁begin｜>", "<｜fim▁hole｜>", "<｜fim▁end｜>", ends=("<｜end▁of▁sentence｜>",)),
+    FimTokens("<|code_prefix|>", "<|code_suffix|>", "<|code_middle|>", ends=("<|endoftext|>",)),
+    FimTokens("▁<PRE>", "▁<SUF>", "▁<MID>", ends=("▁<EOT>",)),
+    FimTokens("[PREFIX]", "[SUFFIX]"),
 )  # fmt: skip
 
 
-def marks_of(vocabulary: Vocabulary) -> Marks | None:
+def fim_tokens_of(vocabulary: Vocabulary) -> FimTokens | None:
     """Return the vocabulary's fill-in-the-middle tokens, or None if it has none."""
     return next((marks for marks in FAMILIES if None not in map(vocabulary.id_of, filter(None, marks[:3]))), None)
 
 
 def infill_ends(vocabulary: Vocabulary) -> tuple[int, ...]:
     """Return the IDs of the tokens that end a fill-in-the-middle completion."""
-    marks = marks_of(vocabulary)
+    marks = fim_tokens_of(vocabulary)
     tokens = () if marks is None else (*marks[:4], *marks.ends)
     return tuple(number for number in map(vocabulary.id_of, tokens) if number is not None)
 
@@ -55,7 +56,7 @@ def infill_prompt(vocabulary: Vocabulary, prefix: str, infill: Infill, most: int
 
     ``most`` is the maximum useful number of tokens. Raises RequestError, TooLong.
     """
-    if (marks := marks_of(vocabulary)) is None:
+    if (marks := fim_tokens_of(vocabulary)) is None:
         text = f"{vocabulary.name} has no tokens for fill-in-the-middle: use a code model, such as Qwen2.5-Coder."
         raise RequestError(text, param="suffix", code="unsupported_parameter")
     if len(infill.files) > most:
@@ -63,7 +64,7 @@ def infill_prompt(vocabulary: Vocabulary, prefix: str, infill: Infill, most: int
     return vocabulary.encode_parts(list(_parts(vocabulary, marks, prefix, infill)), (*marks[:4], *marks.ends), most)
 
 
-def _parts(vocabulary: Vocabulary, marks: Marks, prefix: str, infill: Infill) -> Iterator[tuple[str, str]]:
+def _parts(vocabulary: Vocabulary, marks: FimTokens, prefix: str, infill: Infill) -> Iterator[tuple[str, str]]:
     """Yield pairs of a special token, which may be empty, and the text after it."""
     named = vocabulary.id_of(marks.file) is not None
     for name, text in infill.files:

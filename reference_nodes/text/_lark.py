@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from graphlib import CycleError, TopologicalSorter
 
 from dsdproto.registry import MAX_GRAMMAR
-from reference_nodes.text._gbnf import Choice, Expression, GbnfError, Letters, Repeat, Rule, Sequence, Text, read_gbnf
+from reference_nodes.text._gbnf import CharClass, Choice, Expression, GbnfError, Repeat, Rule, Sequence, Text, read_gbnf
 
 ROOT = "root"
 LARK = re.compile(r"^[ \t]*+(?:%llguidance\b|start[ \t]*+:(?!:=))", re.MULTILINE)
@@ -24,7 +24,7 @@ def as_lark(text: str) -> str:
     """Return a Lark grammar unchanged, or convert a GBNF grammar to Lark. Raises :class:`GbnfError`."""
     if LARK.search(text):
         return text
-    rules = _used(read_gbnf(text))
+    rules = _reachable(read_gbnf(text))
     try:
         TopologicalSorter({name: set(_names(body)) for name, body in rules.items()}).prepare()
         letter = "R"  # In Lark, uppercase names are lexemes.
@@ -34,7 +34,7 @@ def as_lark(text: str) -> str:
     written, size = [f"start: {names[ROOT]}\n"], 0
     for name, body in rules.items():
         written.append(f"{names[name]}: ")
-        for piece in _written(body, names.__getitem__, whole=letter == "R"):
+        for piece in _to_lark(body, names.__getitem__, whole=letter == "R"):
             if (size := size + len(piece)) > MAX_GRAMMAR:
                 raise GbnfError(f"after conversion to Lark, it has more than {MAX_GRAMMAR} characters")
             written.append(piece)
@@ -42,7 +42,7 @@ def as_lark(text: str) -> str:
     return "".join(written)
 
 
-def _used(rules: Mapping[str, Expression]) -> dict[str, Expression]:
+def _reachable(rules: Mapping[str, Expression]) -> dict[str, Expression]:
     """Return the rules that are reachable from the root, starting with the root."""
     found: dict[str, Expression] = {}
     left = [ROOT]
@@ -51,7 +51,7 @@ def _used(rules: Mapping[str, Expression]) -> dict[str, Expression]:
             continue
         if name not in rules:
             raise GbnfError(f"the rule `{name}` is missing")
-        found[name] = _looped(name, rules[name])
+        found[name] = _without_right_recursion(name, rules[name])
         left += _names(rules[name])
     return found
 
@@ -69,7 +69,7 @@ def _names(expression: Expression) -> Iterator[str]:
                 left.append(part)
 
 
-def _looped(name: str, body: Expression) -> Expression:
+def _without_right_recursion(name: str, body: Expression) -> Expression:
     """Rewrite ``x ::= a x | b`` as ``a* b``, because an Earley parser slows down with each level of right recursion."""
     again, out = _split(name, body)
     if again is None:
@@ -103,7 +103,7 @@ def _one_of(options: list[Expression | None]) -> Expression | None:
     return Choice(given) if given else None
 
 
-def _written(expression: Expression, called: Callable[[str], str], whole: bool) -> Iterator[str]:
+def _to_lark(expression: Expression, called: Callable[[str], str], whole: bool) -> Iterator[str]:
     """Yield an expression as one Lark item, in pieces. With ``whole``, a string may be a single lexeme."""
     match expression:
         case Rule(name):
@@ -114,17 +114,17 @@ def _written(expression: Expression, called: Callable[[str], str], whole: bool) 
             yield f"/{''.join(map(_letter, map(ord, letters)))}/"
         case Text(letters):
             yield f"({' '.join(f'/{_letter(ord(letter))}/' for letter in letters)})"
-        case Letters(ranges, negated):
+        case CharClass(ranges, negated):
             members = ("-".join(map(_letter, dict.fromkeys(ends))) for ends in ranges)
             yield f"/[{'^' * negated}{''.join(members)}]/"
         case Sequence(parts) | Choice(parts):
             for number, part in enumerate(parts):
                 yield "(" if not number else "|" if isinstance(expression, Choice) else " "
-                yield from _written(part, called, whole)
+                yield from _to_lark(part, called, whole)
             yield ")"
         case Repeat(part, least, most):
             yield "("
-            yield from _written(part, called, whole)
+            yield from _to_lark(part, called, whole)
             yield f"{{{least},{'' if most is None else most}}})"
 
 

@@ -10,25 +10,25 @@ import re
 import string
 from collections.abc import Iterator, Sequence
 
-SIGN = re.compile(
+CHAR_OR_ESCAPE = re.compile(
     r"\\u[dD][89abAB]\w\w\\u[dD][c-fC-F]\w\w|\\[pPux]\{[^{}]{1,64}\}|\\u\w{4}|\\x\w\w|\\c[a-zA-Z]|\\?.", re.DOTALL
 )
 """One character or one escape sequence."""
 SYNTAX = re.compile(r"\(\?<?[=!]|\(\?P?<\w+>|\(\?[a-zA-Z-]*[:)]|\{(?:\d+(?:,\d*)?|,\d+)\}|[()|^$*+?]")
 """Regex syntax other than characters and classes: groups, quantifiers, anchors and alternation."""
 CLOSED_LATER = re.compile(r"(?:[^\[\]\\]|\\.)*+\]")
-UNKEPT = re.compile(r"\(\?<?[=!]|\\[bBk1-9]")
+UNSUPPORTED_SYNTAX = re.compile(r"\(\?<?[=!]|\\[bBk1-9]")
 """Unsupported syntax: look-around, word boundaries and backreferences."""
-SURELY_BLANK, PERHAPS_BLANK = r"[\s--\x85]", r"[\s\x1c-\x1f\x{feff}]"
+NARROW_WHITESPACE, WIDE_WHITESPACE = r"[\s--\x85]", r"[\s\x1c-\x1f\x{feff}]"
 ANY = r"[\s\S]"
 
 
-class Unkept(ValueError):
+class Unenforceable(ValueError):
     """A pattern or schema uses a feature that the grammar engine cannot enforce. The message names the feature."""
 
 
 def translated(pattern: str) -> list[str]:
-    """Return engine patterns such that a string matching all of them matches ``pattern``. Raises :class:`Unkept`."""
+    """Return engine patterns whose common matches all match ``pattern``. Raises :class:`Unenforceable`."""
     pieces, found = list(_pieces(pattern)), []
     dots = any(piece.startswith("(?") and "s" in piece and "<" not in piece for piece in pieces)
     at = 1
@@ -36,7 +36,7 @@ def translated(pattern: str) -> list[str]:
     if pieces[:1] == ["^"] and _end(pieces, 0, "|") == len(pieces):
         while at < len(pieces) and pieces[at] in ("(?=", "(?!") and (end := _end(pieces, at + 1, ")")) < len(pieces):
             inner = pieces[at + 1 : end]
-            found.append(f"^({_written(inner, dots)})" if pieces[at] == "(?=" else _without(inner))
+            found.append(f"^({_written(inner, dots)})" if pieces[at] == "(?=" else _negative_lookahead(inner))
             at = end + 1
     return [_written([*pieces[:1], *pieces[at:]], dots), *found]
 
@@ -44,7 +44,7 @@ def translated(pattern: str) -> list[str]:
 def whole_text(pattern: str) -> str:
     """Convert a translated pattern to a full-match regex without anchors, as a Lark terminal requires.
 
-    Raises :class:`Unkept`.
+    Raises :class:`Unenforceable`.
     """
     return _unanchored(list(_pieces(pattern)), False, False)
 
@@ -60,7 +60,7 @@ def _unanchored(pieces: list[str], begun: bool, ended: bool) -> str:
         if inner[:1] == ["("] and _end(inner, 1, ")") == len(inner) - 1:
             options.append(_unanchored(inner[1:-1], begun or begins, ended or ends))
         elif {"^", "$"} & set(inner):
-            raise Unkept("an anchor in its middle")
+            raise Unenforceable("an anchor in its middle")
         else:
             options.append(f"{ANY}*" * (not (begun or begins)) + "".join(inner) + f"{ANY}*" * (not (ended or ends)))
     return f"({'|'.join(options)})"
@@ -68,7 +68,7 @@ def _unanchored(pieces: list[str], begun: bool, ended: bool) -> str:
 
 def literal(text: str) -> str:
     """Escape text so that it matches literally."""
-    return "".join(map(_letter, text))
+    return "".join(map(_escape_char, text))
 
 
 def _pieces(pattern: str) -> Iterator[str]:
@@ -78,7 +78,7 @@ def _pieces(pattern: str) -> Iterator[str]:
         if pattern[at] == "[":
             end = _class_end(pattern, at)
         else:
-            found = SYNTAX.match(pattern, at) or SIGN.match(pattern, at)
+            found = SYNTAX.match(pattern, at) or CHAR_OR_ESCAPE.match(pattern, at)
             assert found is not None
             end = found.end()
         yield pattern[at:end]
@@ -90,10 +90,10 @@ def _class_end(pattern: str, begin: int) -> int:
     # In JavaScript, `[^]` matches any character. But `[^]]` is meant as Python reads it: anything but a bracket.
     if pattern.startswith("]", at) and CLOSED_LATER.match(pattern, at + 1):
         at += 1
-    for sign in SIGN.finditer(pattern, at):
+    for sign in CHAR_OR_ESCAPE.finditer(pattern, at):
         if sign[0] == "]":
             return sign.end()
-    raise Unkept(f"a class that is not closed, from character {begin} on")
+    raise Unenforceable(f"a class that is not closed, from character {begin} on")
 
 
 def _end(pieces: Sequence[str], begin: int, wanted: str) -> int:
@@ -109,18 +109,20 @@ def _end(pieces: Sequence[str], begin: int, wanted: str) -> int:
 def _written(pieces: Sequence[str], dots: bool) -> str:
     """Translate pieces to the engine's syntax. ``dots``: the ``s`` flag is set, so a dot matches any character."""
     for piece in pieces:
-        if UNKEPT.fullmatch(piece):
+        if UNSUPPORTED_SYNTAX.fullmatch(piece):
             kind = "look-around" if piece[0] == "(" else "a word boundary" if piece[1] in "bB" else "a back-reference"
-            raise Unkept(f"{kind}, `{piece}`")
+            raise Unenforceable(f"{kind}, `{piece}`")
     return "".join(piece if SYNTAX.fullmatch(piece) or (dots and piece == ".") else _set(piece) for piece in pieces)
 
 
-def _without(pieces: Sequence[str]) -> str:
+def _negative_lookahead(pieces: Sequence[str]) -> str:
     """Translate the negative look-ahead ``(?!pieces)``. Only forms that schema generators emit are supported."""
     pieces = pieces[1:] if pieces[:1] == ["^"] else pieces
     anywhere, whole = pieces[:2] == [".", "*"], pieces[1:] == ["*", "$"]
     letters = pieces[:1] if whole else pieces[2:] if anywhere else pieces
-    if 0 < len(letters) <= 32 and not any(SYNTAX.fullmatch(each) or UNKEPT.fullmatch(each) for each in letters):
+    if 0 < len(letters) <= 32 and not any(
+        SYNTAX.fullmatch(each) or UNSUPPORTED_SYNTAX.fullmatch(each) for each in letters
+    ):
         sets = [_set(letter, wide=True) for letter in letters]
         first, last = sets[0], sets[-1]
         if whole:
@@ -131,7 +133,7 @@ def _without(pieces: Sequence[str]) -> str:
             return f"^[^{first}]*$"
         if sets == [first, first]:
             return f"^([^{first}]|{first}[^{first}])*{first}?$"
-    raise Unkept("look-around, `(?!`")
+    raise Unenforceable("look-around, `(?!`")
 
 
 def _set(piece: str, wide: bool = False) -> str:
@@ -139,31 +141,35 @@ def _set(piece: str, wide: bool = False) -> str:
     if piece == ".":
         return r"[^\n]" if wide else r"[^\n\r\x{2028}\x{2029}]"
     if not piece.startswith("["):
-        return _sign(piece, wide)
+        return _translate_char(piece, wide)
     negated = piece.startswith("[^")
-    signs = SIGN.findall(piece[1 + negated : -1])
+    signs = CHAR_OR_ESCAPE.findall(piece[1 + negated : -1])
     if not signs or {r"\s", r"\S"} <= set(signs):
         return ANY if negated != bool(signs) else f"[^{ANY}]"
     members, at = [], 0
     while at < len(signs):
-        ranged = signs[at + 1 : at + 2] == ["-"] and at + 2 < len(signs) and not any(map(_many, signs[at : at + 3]))
+        ranged = (
+            signs[at + 1 : at + 2] == ["-"]
+            and at + 2 < len(signs)
+            and not any(map(_is_class_escape, signs[at : at + 3]))
+        )
         ends = signs[at : at + 3 : 2] if ranged else signs[at : at + 1]
-        members.append("-".join(r"\x08" if sign == r"\b" else _sign(sign, wide != negated) for sign in ends))
+        members.append("-".join(r"\x08" if sign == r"\b" else _translate_char(sign, wide != negated) for sign in ends))
         at += 3 if ranged else 1
     return f"[{'^' * negated}{''.join(members)}]"
 
 
-def _many(sign: str) -> bool:
+def _is_class_escape(sign: str) -> bool:
     return sign[0] == "\\" and sign[1:2] in tuple("dDsSwWpP")
 
 
-def _sign(sign: str, wide: bool) -> str:
+def _translate_char(sign: str, wide: bool) -> str:
     if len(sign) == 1 or not (sign[1].isascii() and sign[1].isalnum()):
-        return _letter(sign[-1])
+        return _escape_char(sign[-1])
     if sign == r"\s":
-        return PERHAPS_BLANK if wide else SURELY_BLANK
+        return WIDE_WHITESPACE if wide else NARROW_WHITESPACE
     if sign == r"\S":
-        return f"[^{SURELY_BLANK if wide else PERHAPS_BLANK}]"
+        return f"[^{NARROW_WHITESPACE if wide else WIDE_WHITESPACE}]"
     if sign[1] == "c" and len(sign) == 3:
         return rf"\u{ord(sign[2]) % 32:04x}"
     if sign[1] == "u" and sign[6:8] == r"\u" and all(digit in string.hexdigits for digit in sign[2:6] + sign[8:]):
@@ -171,6 +177,6 @@ def _sign(sign: str, wide: bool) -> str:
     return {r"\0": r"\u0000", r"\Z": r"\z"}.get(sign, sign)
 
 
-def _letter(letter: str) -> str:
+def _escape_char(letter: str) -> str:
     """Escape a character. In Rust, ``&&``, ``--`` and ``~~`` are class operators, and ``\\<`` is a word boundary."""
     return f"\\{letter}" if letter in r"\.+*?()|[]{}^$&-~" else letter

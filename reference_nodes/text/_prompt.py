@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import NamedTuple
 
-from dsdpmodels.files._context import remedy
+from dsdpmodels.files._context import context_advice
 from dsdpmodels.files.tokens import TooLong
 from reference_nodes.errors import UsageError
 from reference_nodes.text._infill import infill_prompt
@@ -39,22 +39,22 @@ def prompt_of(target: Target, request: Request) -> list[int]:
 def fitted(target: Target, request: Request) -> Fitted:
     """Build the prompt, dropping the oldest turns if it is too long and the request allows. Raises RequestError."""
     try:
-        return Fitted(_whole(target, request), 0)
+        return Fitted(_encode(target, request), 0)
     except RequestError as error:
         if not (request.truncate and error.code == TOO_LONG and (turns := _turns(request.messages))):
             raise
-    shorter = _behind(request, turns[_fitting_turns(target, request, turns) - 1])
-    return Fitted(_whole(target, shorter), len(request.messages) - len(shorter.messages))
+    shorter = _truncated(request, turns[_fitting_turns(target, request, turns) - 1])
+    return Fitted(_encode(target, shorter), len(request.messages) - len(shorter.messages))
 
 
 def length_of(target: Target, request: Request) -> int:
     """Count a conversation's tokens, even if it exceeds the context. Raises :class:`RequestError`."""
     try:
-        return len(_whole(target, request))
+        return len(_encode(target, request))
     except RequestError as error:
         if error.code != TOO_LONG:
             raise
-    with _refusing(target, "messages"):
+    with _as_request_error(target, "messages"):
         return target.vocabulary.count_chat(*_conversation(target, request), request.variables)
 
 
@@ -64,7 +64,7 @@ def _turns(messages: Sequence[Message]) -> list[int]:
     return [number for number in spoken[:0:-1] if messages[number]["role"] == "user"]
 
 
-def _behind(request: Request, first: int) -> Request:
+def _truncated(request: Request, first: int) -> Request:
     """Return the request without the messages before index ``first``, except for system messages."""
     kept = (message for message in request.messages[:first] if message["role"] == "system")
     return replace(request, messages=(*kept, *request.messages[first:]))
@@ -77,7 +77,7 @@ def _fitting_turns(target: Target, request: Request, turns: Sequence[int]) -> in
 
     def too_many(count: int) -> bool:
         try:
-            return len(_whole(target, _behind(request, turns[count - 1]))) > most
+            return len(_encode(target, _truncated(request, turns[count - 1]))) > most
         except RequestError:
             return True
 
@@ -89,12 +89,12 @@ def _fitting_turns(target: Target, request: Request, turns: Sequence[int]) -> in
     return beyond // 2 + bisect_left(unknown, True, key=too_many)
 
 
-def _whole(target: Target, request: Request) -> list[int]:
+def _encode(target: Target, request: Request) -> list[int]:
     vocabulary, most = target.vocabulary, target.max_context
     field = "messages" if request.messages else "prompt"
     if len(request.messages) + len(request.tools) > most:  # Every template writes at least one token for each.
         raise _too_long(target, None, field)
-    with _refusing(target, field):
+    with _as_request_error(target, field):
         if request.messages:
             prompt = vocabulary.encode_chat(*_conversation(target, request), request.variables, most)
         elif isinstance(request.prompt, str) and request.infill is not None:
@@ -119,7 +119,7 @@ def _conversation(target: Target, request: Request) -> tuple[Sequence[Message], 
 
 
 @contextmanager
-def _refusing(target: Target, field: str) -> Iterator[None]:
+def _as_request_error(target: Target, field: str) -> Iterator[None]:
     """Convert any error from the tokenizer or the chat template to a :class:`RequestError`."""
     try:
         yield
@@ -140,4 +140,6 @@ def _too_long(target: Target, tokens: int | None, field: str) -> RequestError:
     most = target.max_context
     held = f"the context of {target.name} holds {most}, including the response"
     text = f"The prompt has {tokens or f'over {most}'} tokens; {held}."
-    return RequestError(f"{text} {remedy(target.vocabulary.files.path, most, tokens)}", param=field, code=TOO_LONG)
+    return RequestError(
+        f"{text} {context_advice(target.vocabulary.files.path, most, tokens)}", param=field, code=TOO_LONG
+    )

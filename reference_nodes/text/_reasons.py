@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from dsdproto.registry import ErrorCode, Role
-from reference_nodes._display.names import PATIENCE, peer_status
+from reference_nodes._display.names import STATUS_TIMEOUT_S, peer_status
 from reference_nodes._display.overview import Overview
 from reference_nodes.running import Node
 from reference_nodes.sessions import SessionFailed
@@ -25,7 +25,7 @@ async def explain(node: Node, error: Exception, model: str | None) -> None:
         case _:
             return
     documents = []
-    with trio.move_on_after(PATIENCE):
+    with trio.move_on_after(STATUS_TIMEOUT_S):
         for link in node.links_to(Role.LEADER):
             documents += [document.value] if (document := await peer_status(link)) else []
     overview = Overview(documents)

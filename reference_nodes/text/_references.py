@@ -10,7 +10,7 @@ from urllib.parse import quote, unquote
 
 from reference_nodes.text.keywords import escaped, resolve, schemas_in
 
-USUAL = re.compile(r"#(/(\$defs|definitions)/[^/]*)?")
+STANDARD_REF = re.compile(r"#(/(\$defs|definitions)/[^/]*)?")
 
 
 def gathered(schema: Mapping[str, Any], most: int) -> dict[str, Any] | None:
@@ -24,7 +24,11 @@ def gathered(schema: Mapping[str, Any], most: int) -> dict[str, Any] | None:
         for _, part in schemas_in(left.pop()):
             reference = part.get("$ref")
             target = resolve(reference, schema)
-            if not isinstance(reference, str) or not isinstance(target, Mapping | bool) or USUAL.fullmatch(reference):
+            if (
+                not isinstance(reference, str)
+                or not isinstance(target, Mapping | bool)
+                or STANDARD_REF.fullmatch(reference)
+            ):
                 continue
             name = unquote(reference)
             if name not in more:

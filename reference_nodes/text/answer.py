@@ -138,9 +138,9 @@ class Answer(Reading):
         return {
             "cache_n": self.cached,
             "prompt_n": prompt,
-            **_pace("prompt", prompt, reading),
+            **_timing_fields("prompt", prompt, reading),
             "predicted_n": self.tokens,
-            **_pace("predicted", self.tokens, speaking),
+            **_timing_fields("predicted", self.tokens, speaking),
             **({"draft_n": drafted, "draft_n_accepted": self.accepted} if drafted else {}),
         }
 
@@ -168,7 +168,7 @@ def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) 
     )  # fmt: skip
 
 
-def _pace(name: str, tokens: int, seconds: float) -> dict[str, float]:
+def _timing_fields(name: str, tokens: int, seconds: float) -> dict[str, float]:
     milliseconds = 1000 * seconds
     return {
         f"{name}_ms": round(milliseconds, 3),

@@ -94,31 +94,31 @@ _check = lru_cache(maxsize=64)(check_grammar)
 
 def _refusal(request: Request, shape: Shape, error: GrammarError) -> RequestError:
     """Return an error that names the invalid field: among several tools, the one whose schema fails on its own."""
-    for part in _some(shapes_of_tools(request.tools, request.calls)) if shape.param == "tools" else ():
+    for part in _until_deadline(shapes_of_tools(request.tools, request.calls)) if shape.param == "tools" else ():
         try:
             _check(part.kind, part.text.encode())
         except GrammarError as found:
             shape, error = part, found
             break
-    place = "" if isinstance(error, OverBudget) else _place(shape, str(error))
+    place = "" if isinstance(error, OverBudget) else _locate_error(shape, str(error))
     unkept = str(error).startswith(UNKEPT)
     advice = f' Set `"{STRICT}": false` at the top of the schema to ignore it.' if unkept else ""
     text = f"`{shape.param}` was rejected: {error}{place}.{advice}"
     return RequestError(text, param=shape.param, code="invalid_value")
 
 
-def _some(parts: Iterable[Part]) -> Iterator[Part]:
+def _until_deadline(parts: Iterable[Part]) -> Iterator[Part]:
     end = time.monotonic() + SEARCH_SECONDS
     return takewhile(lambda _: time.monotonic() < end, parts)
 
 
-def _place(shape: Shape, fault: str) -> str:
+def _locate_error(shape: Shape, fault: str) -> str:
     """Locate an error in a schema: the innermost subschema that fails on its own with the same message."""
     whole = json.loads(shape.text) if shape.kind == GrammarKind.JSON_SCHEMA else None
     if not isinstance(whole, dict) or reason_of(whole):
         return ""
     shared = {keyword: whole[keyword] for keyword in SHARED if keyword in whole}
-    for place, schema in _some(islice(schemas_in(whole), MOST_TRIED)):
+    for place, schema in _until_deadline(islice(schemas_in(whole), MOST_TRIED)):
         try:
             check_grammar(shape.kind, json.dumps({**shared, **schema}).encode())
         except GrammarError as error:

@@ -11,7 +11,7 @@ from decimal import Decimal
 from typing import Any
 
 from reference_nodes.text._formats import FORMATS, HOST_LENGTH, PYDANTIC, STANDARD, UUID, ZOD_DURATION
-from reference_nodes.text._patterns import ANY, Unkept, literal, translated
+from reference_nodes.text._patterns import ANY, Unenforceable, literal, translated
 from reference_nodes.text.keywords import resolve, schemas_in
 from reference_nodes.text.one_of import part_options
 
@@ -37,7 +37,7 @@ def made_exact(asked: dict[str, Any], given: Mapping[str, Any], lenient: bool) -
     """
     schemas = list(schemas_in(asked))
     for place, schema in schemas:
-        if fault := _kinds(schema, lenient):
+        if fault := _check_types(schema, lenient):
             return f"{fault} (at {place})"
     if not lenient and (fault := part_options(asked, given)):
         return fault
@@ -49,7 +49,7 @@ def made_exact(asked: dict[str, Any], given: Mapping[str, Any], lenient: bool) -
     return ""
 
 
-def _kinds(schema: dict[str, Any], lenient: bool) -> str:
+def _check_types(schema: dict[str, Any], lenient: bool) -> str:
     for keyword in [keyword for keyword in schema if keyword in KINDS]:
         kind, called = KINDS[keyword]
         if type(schema[keyword]) is not kind:
@@ -72,18 +72,18 @@ def _numbers(schema: dict[str, Any]) -> str:
                 near = math.nextafter(near, inside)
             schema[keyword] = int(near)
     for keyword in ("const", "enum"):
-        strange = _strange(schema.get(keyword))
+        strange = _inexact_number(schema.get(keyword))
         if strange is not None:
             return f"`{keyword}` has {strange}, which is too large to generate exactly: write it as a string"
     return ""
 
 
-def _strange(value: Any) -> float | None:
+def _inexact_number(value: Any) -> float | None:
     """Return a number in a JSON value that the engine would output with different digits, or None."""
     if isinstance(value, int | float):
         return value if abs(value) > EXACT else None
     inner = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()
-    return next((found for item in inner if (found := _strange(item)) is not None), None)
+    return next((found for item in inner if (found := _inexact_number(item)) is not None), None)
 
 
 def _count(schema: Mapping[str, Any]) -> str:
@@ -103,7 +103,7 @@ def _strings(schema: dict[str, Any], lenient: bool) -> str:
     try:
         if own is not None and (own, schema.get("format")) != (ZOD_DURATION, "duration"):
             patterns = translated(own)
-    except Unkept as error:
+    except Unenforceable as error:
         if not lenient:
             return f"`pattern` has {error}"
     if pattern := _format(schema, described=own is not None):
@@ -115,7 +115,7 @@ def _strings(schema: dict[str, Any], lenient: bool) -> str:
     try:
         if "patternProperties" in schema:
             schema["patternProperties"] = _keys(schema["patternProperties"])
-    except Unkept as error:
+    except Unenforceable as error:
         if not lenient:
             return f"a pattern of `patternProperties` has {error}"
         del schema["patternProperties"]
@@ -128,7 +128,7 @@ def _keys(patterns: Mapping[str, Any]) -> dict[str, Any]:
     for pattern, values in patterns.items():
         first, *more = translated(pattern)
         if more or first in found:
-            raise Unkept("look-around" if more else "the same meaning as another one")
+            raise Unenforceable("look-around" if more else "the same meaning as another one")
         found[first] = values
     return found
 

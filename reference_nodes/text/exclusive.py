@@ -60,7 +60,7 @@ class Exclusion:
         listed = sum(len(_list(schema, "enum")) + len(_list(schema, "required")) for schema in schemas)
         if not self.spend(len(parts) + listed // WORDS):
             return False
-        if not all(_may_be(kind, schema) for schema in schemas) or _no_room(kind, schemas):
+        if not all(_may_be(kind, schema) for schema in schemas) or _bounds_conflict(kind, schemas):
             return True
         words = [some for some in map(words_of, schemas) if some is not None]
         if words:
@@ -112,7 +112,7 @@ def _may_be(kind: str, schema: Mapping[str, Any]) -> bool:
     return kind in kinds or (kind == "number" and "integer" in kinds)
 
 
-def _whole(schema: Mapping[str, Any]) -> bool:
+def _is_integer(schema: Mapping[str, Any]) -> bool:
     """Return whether numbers must be integers."""
     kinds = _list(schema, "type") or [schema.get("type")]
     return "integer" in kinds and "number" not in kinds
@@ -122,18 +122,18 @@ def words_of(schema: Any) -> set[tuple[str, Hashable]] | None:
     """Return a schema's ``const`` or ``enum`` values, each with its JSON type, or None if it has neither."""
     if not isinstance(schema, Mapping) or not ("const" in schema or isinstance(schema.get("enum"), list)):
         return None
-    return {_word(value) for value in ([schema["const"]] if "const" in schema else schema["enum"])}
+    return {_value_key(value) for value in ([schema["const"]] if "const" in schema else schema["enum"])}
 
 
-def _word(value: Any) -> tuple[str, Hashable]:
+def _value_key(value: Any) -> tuple[str, Hashable]:
     """Return a hashable key with JSON Schema's equality: 1 equals 1.0, but not true."""
     kind = NAMES.get(type(value), "object")
     if kind == "array":
-        return kind, tuple(map(_word, value))
-    return kind, frozenset((name, _word(item)) for name, item in value.items()) if kind == "object" else value
+        return kind, tuple(map(_value_key, value))
+    return kind, frozenset((name, _value_key(item)) for name, item in value.items()) if kind == "object" else value
 
 
-def _no_room(kind: str, schemas: Sequence[Mapping[str, Any]]) -> bool:
+def _bounds_conflict(kind: str, schemas: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether the min and max bounds contradict each other."""
     if kind in BOUNDS:
         least, most = (_numbers(schemas, f"{end}{BOUNDS[kind]}") for end in ("min", "max"))
@@ -155,10 +155,12 @@ def _numbers(schemas: Sequence[Mapping[str, Any]], keyword: str) -> list[float]:
 def _within(kind: str, value: Any, schemas: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether a value satisfies the bounds and types."""
     if kind == "number":
-        if value % 1 and any(map(_whole, schemas)):
+        if value % 1 and any(map(_is_integer, schemas)):
             return False
-        return not _no_room(kind, [*schemas, {"minimum": value, "maximum": value}])
-    return kind != "string" or not _no_room(kind, [*schemas, {"minLength": len(value), "maxLength": len(value)}])
+        return not _bounds_conflict(kind, [*schemas, {"minimum": value, "maximum": value}])
+    return kind != "string" or not _bounds_conflict(
+        kind, [*schemas, {"minLength": len(value), "maxLength": len(value)}]
+    )
 
 
 def _needed(kind: str, parts: Parts) -> Iterable[list[Placed]]:
@@ -168,7 +170,7 @@ def _needed(kind: str, parts: Parts) -> Iterable[list[Placed]]:
         for name in dict.fromkeys(names):
             yield [(_property(schema, name), document) for schema, document in parts]
     elif kind == "array":
-        first = max(len(_firsts(schema)) for schema, _ in parts) + 1
+        first = max(len(_prefix_items(schema)) for schema, _ in parts) + 1
         for place in range(min(first, int(max(_numbers([schema for schema, _ in parts], "minItems"), default=0)))):
             yield [(_item(schema, place), document) for schema, document in parts]
 
@@ -181,13 +183,13 @@ def _property(schema: Mapping[str, Any], name: str) -> Any:
     return "patternProperties" in schema or schema.get("additionalProperties", True)
 
 
-def _firsts(schema: Mapping[str, Any]) -> list[Any]:
+def _prefix_items(schema: Mapping[str, Any]) -> list[Any]:
     """Return the schemas of an array's positional items."""
     return _list(schema, "prefixItems") or _list(schema, "items")
 
 
 def _item(schema: Mapping[str, Any], place: int) -> Any:
-    firsts = _firsts(schema)
+    firsts = _prefix_items(schema)
     if place < len(firsts):
         return firsts[place]
     return schema.get("additionalItems" if isinstance(schema.get("items"), list) else "items", True)

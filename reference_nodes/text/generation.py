@@ -95,7 +95,7 @@ async def read_all(
     ending = False
     stall: Stall | None = None
     texts: list[str] = []
-    async with _telling(node, session, news):
+    async with _report_waiting(node, session, news):
         async for item in reading:
             if watch is not None and done.stalls and done.stalls[-1] != stall:
                 stall = dataclasses.replace(done.stalls[-1])
@@ -122,7 +122,7 @@ async def read_all(
 
 
 @asynccontextmanager
-async def _telling(node: Node, session: Session, news: News | None) -> AsyncIterator[None]:
+async def _report_waiting(node: Node, session: Session, news: News | None) -> AsyncIterator[None]:
     """Report changes in the session's waiting status to ``news`` while the block runs."""
 
     async def tell() -> None:

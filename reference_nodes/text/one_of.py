@@ -20,7 +20,7 @@ def part_options(asked: dict[str, Any], given: Mapping[str, Any]) -> str:
         options = schema.get("oneOf")
         if not isinstance(options, list):
             continue
-        whole = [_whole(option, asked) for option in options]
+        whole = [_dereference(option, asked) for option in options]
         tag = tag_of(whole) if exclusion.spend(sum(map(_size, whole))) else None
         if tag is not None:
             for option in whole:
@@ -38,7 +38,7 @@ def part_options(asked: dict[str, Any], given: Mapping[str, Any]) -> str:
     return ""
 
 
-def _whole(option: Any, document: Any) -> Any:
+def _dereference(option: Any, document: Any) -> Any:
     """Resolve a schema that is only a ``$ref``; return any other unchanged."""
     return resolve(option["$ref"], document) if isinstance(option, dict) and option.keys() == {"$ref"} else option
 

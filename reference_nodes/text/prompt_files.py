@@ -87,10 +87,10 @@ def _objects(text: str) -> Iterator[tuple[str, Any]]:
             entry = from_json(line)
         except ValueError:
             entry = None
-        yield f"line {number}", entry if isinstance(entry, dict) else _Wrong(line)
+        yield f"line {number}", entry if isinstance(entry, dict) else _InvalidLine(line)
 
 
-class _Wrong(str):
+class _InvalidLine(str):
     """A line that is not a JSON object."""
 
 
@@ -106,7 +106,7 @@ def _rows(path: Path, text: str) -> Iterator[tuple[str, dict[str, str]]]:
 
 
 def _prompt(entry: Any, where: str) -> Prompt:
-    if isinstance(entry, str) and not isinstance(entry, _Wrong) and entry.strip():
+    if isinstance(entry, str) and not isinstance(entry, _InvalidLine) and entry.strip():
         return Prompt(entry)
     if not isinstance(entry, Mapping):
         raise _unknown(entry, where)

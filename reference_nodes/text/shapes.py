@@ -77,9 +77,9 @@ def schema_text(schema: Mapping[str, Any] | bool, param: str, lenient: bool = Fa
         return json.dumps(schema)
     lenient = lenient or schema.get(STRICT) is False
     given = _measured(dict(schema), param)
-    asked = _plain(given, not lays_over(given))
+    asked = _strip_annotations(given, not lays_over(given))
     if fault := made_exact(asked, given, lenient):
-        raise _not_taken(param, fault)
+        raise _rejected(param, fault)
     guidance = {**SPACING, "coerce_one_of": True, **({"lenient": True} if lenient else {})}
     if not CONTROL.search(json.dumps(asked, ensure_ascii=False)):
         guidance["json_allowed_escapes"] = ESCAPES
@@ -89,21 +89,21 @@ def schema_text(schema: Mapping[str, Any] | bool, param: str, lenient: bool = Fa
 def _measured(schema: Mapping[str, Any], param: str) -> dict[str, Any]:
     """Check a schema's size and depth, and return a copy with normalized references. Raises :class:`RequestError`."""
     if deeper_than(schema, DEEPEST):
-        raise _not_taken(param, f"it is nested more than {DEEPEST} levels deep; put parts of it into `$defs`")
+        raise _rejected(param, f"it is nested more than {DEEPEST} levels deep; put parts of it into `$defs`")
     try:
         size = len(json.dumps(schema, ensure_ascii=False).encode())
     except UnicodeEncodeError as error:
-        raise _not_taken(param, f"it contains a lone surrogate, {error.object[error.start]!a}") from error
+        raise _rejected(param, f"it contains a lone surrogate, {error.object[error.start]!a}") from error
     if size > MOST_BYTES or (found := gathered(schema, MOST_BYTES)) is None:
-        raise _not_taken(param, f"it has more than {MOST_BYTES} bytes")
+        raise _rejected(param, f"it has more than {MOST_BYTES} bytes")
     return found
 
 
-def _not_taken(param: str, fault: str) -> RequestError:
+def _rejected(param: str, fault: str) -> RequestError:
     return RequestError(f"`{param}` was rejected: {fault}.", param=param, code="invalid_value")
 
 
-def _plain(schema: Any, close: bool) -> Any:
+def _strip_annotations(schema: Any, close: bool) -> Any:
     """Strip annotations. With ``close``, objects allow only declared properties, so a model cannot invent others."""
     if not isinstance(schema, Mapping):
         return schema
@@ -114,11 +114,11 @@ def _plain(schema: Any, close: bool) -> Any:
         if keyword.startswith(("min", "max")) and isinstance(value, float) and value.is_integer():
             value = int(value)  # The engine rejects 2.0, which equals 2 in JSON.
         if keyword in NAMED and isinstance(value, Mapping):
-            found[keyword] = {name: _plain(inner, close) for name, inner in value.items()}
+            found[keyword] = {name: _strip_annotations(inner, close) for name, inner in value.items()}
         elif keyword in LISTED and isinstance(value, list):
-            found[keyword] = [_plain(inner, close) for inner in value]
+            found[keyword] = [_strip_annotations(inner, close) for inner in value]
         elif keyword not in NOTES:
-            found[keyword] = _plain(value, close) if keyword in INNER else value
+            found[keyword] = _strip_annotations(value, close) if keyword in INNER else value
     named = schema.get("properties")
     if close and isinstance(named, Mapping) and not any(keyword in schema for keyword in OPENING):
         needed = schema.get("required", [])

@@ -38,18 +38,18 @@ def limit_names(roles: Collection[Role] | None, fleet: bytes | None) -> list[x50
 
 def certified_roles(certificate: x509.Certificate) -> Roles:
     """Return the allowed roles, or None for all. An unknown role name counts as a restriction but grants nothing."""
-    named = _behind(ROLE_URI, certificate)
+    named = _uri_values(ROLE_URI, certificate)
     return frozenset(role for role in Role if role.name.lower() in named) if named else None
 
 
 def fleet_of(certificate: x509.Certificate) -> str | None:
     """Return the ID of the certificate's fleet, or None. The ID is not validated."""
-    return next(iter(_behind(FLEET_URI, certificate)), None)
+    return next(iter(_uri_values(FLEET_URI, certificate)), None)
 
 
 def parent_node(certificate: x509.Certificate) -> bytes | None:
     """Return the id of the node that this client joined with, and is revoked with (clause J-15)."""
-    text = next(iter(_behind(CLIENT_URI, certificate)), "")
+    text = next(iter(_uri_values(CLIENT_URI, certificate)), "")
     return bytes.fromhex(text) if re.fullmatch("[0-9a-f]{64}", text) else None
 
 
@@ -68,7 +68,7 @@ def roles_text(roles: Iterable[Role], between: str = ", ") -> str:
     return between.join(role.name.lower() for role in sorted(roles))
 
 
-def _behind(prefix: str, certificate: x509.Certificate) -> list[str]:
+def _uri_values(prefix: str, certificate: x509.Certificate) -> list[str]:
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:

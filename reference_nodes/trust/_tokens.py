@@ -38,14 +38,14 @@ RETENTION_S = 30 * 86400
 """Open links outlive certificates, so expired fleets and outdated revocations stay listed for this long."""
 
 
-class NoSeat(TrustError):
+class TokenExhausted(TrustError):
     """A token cannot admit another machine."""
 
     code = "no-seat"
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class TokenPolicy:
     """A token's policy: which roles it grants, to how many machines, and for how long."""
 
     roles: Roles = None
@@ -56,7 +56,7 @@ class Terms:
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
+class Enrollment:
     """The record of a machine that enrolled with a token."""
 
     certificate: x509.Certificate
@@ -69,7 +69,7 @@ class Seat:
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class StoredToken:
     """A stored token. Times are Unix timestamps. Methods that access files raise OSError and :class:`TrustError`."""
 
     cluster: Cluster
@@ -77,29 +77,29 @@ class Kept:
     """public ID, shown to users and in certificates; the secret ID cannot be derived from it"""
     digest: bytes
     expires: int
-    terms: Terms
+    terms: TokenPolicy
 
     @property
     def directory(self) -> Path:
         return self.cluster.directory / FOLDER / self.id
 
-    def seats(self, now: float) -> list[Seat]:
+    def seats(self, now: float) -> list[Enrollment]:
         """Return the enrolled machines with unexpired certificates, and delete the records of the others."""
-        return [seat for path in sorted(self.directory.glob("*.seat")) if (seat := _valid_seat(path, now))]
+        return [seat for path in sorted(self.directory.glob("*.seat")) if (seat := _valid_enrollment(path, now))]
 
     def seat(self, public_key: bytes, name: str, address: str, now: float) -> x509.Certificate:
-        """Issue and record a certificate. Raises :class:`NoSeat`, and what :func:`issue` raises."""
+        """Issue and record a certificate. Raises :class:`TokenExhausted`, and what :func:`issue` raises."""
         certificate = self.certify(public_key, name, now)
-        self.record(Seat(certificate, name, address))
+        self.record(Enrollment(certificate, name, address))
         return certificate
 
     def certify(self, public_key: bytes, name: str, now: float) -> x509.Certificate:
         """Issue a certificate under the token's policy, if a slot is free. Raises like :meth:`seat`."""
         terms = self.terms
         if terms.machines is None and self.seats(now):
-            raise NoSeat(USED)
+            raise TokenExhausted(USED)
         if terms.machines is not None and not self._has_room(public_key, terms.machines, now):
-            raise NoSeat(
+            raise TokenExhausted(
                 f"the token has reached its limit of {terms.machines} machine(s); "
                 f"unused slots expire within {terms.lifetime.total_seconds():.0f} s"
             )
@@ -113,12 +113,12 @@ class Kept:
             fleet=None if terms.machines is None else bytes.fromhex(self.id),
         )
 
-    def record(self, seat: Seat) -> None:
-        """Count a machine against the token. Raises :class:`NoSeat` if the token was deleted meanwhile."""
+    def record(self, seat: Enrollment) -> None:
+        """Count a machine against the token. Raises :class:`TokenExhausted` if the token was deleted meanwhile."""
         pem = certificate_file(seat.certificate)[0].decode()
         document = {"name": seat.name, "address": seat.address, "certificate": pem}
         if not (self.directory / TERMS).exists():
-            raise NoSeat("the token was revoked; ask for a new one")
+            raise TokenExhausted("the token was revoked; ask for a new one")
         replace_file(self._seat_path(seat.node_id), json.dumps(document).encode(), 0o600)
 
     def void(self) -> None:
@@ -139,7 +139,9 @@ class Kept:
         taken = 0
         for file in files:
             with suppress(FileNotFoundError):
-                valid = _seat_expiry(file.path, file.stat().st_mtime_ns) >= now or _valid_seat(Path(file), now)
+                valid = _enrollment_expiry(file.path, file.stat().st_mtime_ns) >= now or _valid_enrollment(
+                    Path(file), now
+                )
                 taken += bool(valid)
         return taken < limit
 
@@ -181,13 +183,13 @@ def token_id(secret_id: bytes) -> str:
     return hashlib.sha256(secret_id).hexdigest()[:16]
 
 
-def keep_token(cluster: Cluster, token: JoinToken, terms: Terms, now: float) -> Kept:
+def store_token(cluster: Cluster, token: JoinToken, terms: TokenPolicy, now: float) -> StoredToken:
     """Store a token, and delete expired and abandoned ones. Raises OSError, :class:`TrustError`."""
-    for old in kept_tokens(cluster):
+    for old in load_tokens(cluster):
         retention = 0 if old.terms.machines is None else RETENTION_S
         if old.abandoned or (now >= old.expires + retention and not old.seats(now)):
             old.void()
-    kept = Kept(cluster, token_id(token.secret_id), hashlib.sha256(token.secret).digest(), token.expires, terms)
+    kept = StoredToken(cluster, token_id(token.secret_id), hashlib.sha256(token.secret).digest(), token.expires, terms)
     said = {
         "digest": kept.digest.hex(),
         "expires": kept.expires,
@@ -199,7 +201,7 @@ def keep_token(cluster: Cluster, token: JoinToken, terms: Terms, now: float) -> 
     return kept
 
 
-def kept_token(cluster: Cluster, name: str) -> Kept | None:
+def load_token(cluster: Cluster, name: str) -> StoredToken | None:
     """Load the token with the untrusted ID ``name``, or None. Raises OSError, or :class:`TrustError` if damaged."""
     path = cluster.directory / FOLDER / name / TERMS
     if not (name.isascii() and name.isalnum() and len(name) == 16 and path.exists()):
@@ -208,30 +210,30 @@ def kept_token(cluster: Cluster, name: str) -> Kept | None:
         said = json.loads(path.read_bytes())
         roles = None if said["roles"] is None else frozenset(Role[each.upper()] for each in said["roles"])
         machines = None if said["machines"] is None else int(said["machines"])
-        terms = Terms(roles, machines, timedelta(seconds=said["lifetime"]))
-        return Kept(cluster, name, bytes.fromhex(said["digest"]), int(said["expires"]), terms)
+        terms = TokenPolicy(roles, machines, timedelta(seconds=said["lifetime"]))
+        return StoredToken(cluster, name, bytes.fromhex(said["digest"]), int(said["expires"]), terms)
 
 
-def kept_tokens(cluster: Cluster) -> list[Kept]:
+def load_tokens(cluster: Cluster) -> list[StoredToken]:
     """Return all stored tokens, sorted by ID."""
     paths = sorted((cluster.directory / FOLDER).glob(f"*/{TERMS}"))
-    return [kept for path in paths if (kept := kept_token(cluster, path.parent.name))]
+    return [kept for path in paths if (kept := load_token(cluster, path.parent.name))]
 
 
-def fleet_tokens(cluster: Cluster) -> list[Kept]:
-    return [token for token in kept_tokens(cluster) if token.terms.machines is not None]
+def fleet_tokens(cluster: Cluster) -> list[StoredToken]:
+    return [token for token in load_tokens(cluster) if token.terms.machines is not None]
 
 
-def _read_seat(path: Path) -> Seat:
+def _read_enrollment(path: Path) -> Enrollment:
     with _reading(path):
         row = json.loads(path.read_bytes())
-        return Seat(x509.load_pem_x509_certificate(row["certificate"].encode()), row["name"], row["address"])
+        return Enrollment(x509.load_pem_x509_certificate(row["certificate"].encode()), row["name"], row["address"])
 
 
-def _valid_seat(path: Path, now: float) -> Seat | None:
+def _valid_enrollment(path: Path, now: float) -> Enrollment | None:
     """Read an enrollment record, or delete it if its certificate has expired."""
     with suppress(FileNotFoundError):
-        seat = _read_seat(path)
+        seat = _read_enrollment(path)
         if seat.certificate.not_valid_after_utc.timestamp() >= now:
             return seat
         path.unlink()
@@ -239,8 +241,8 @@ def _valid_seat(path: Path, now: float) -> Seat | None:
 
 
 @lru_cache(maxsize=4096)
-def _seat_expiry(path: str, _modified_ns: int) -> float:
-    return _read_seat(Path(path)).certificate.not_valid_after_utc.timestamp()
+def _enrollment_expiry(path: str, _modified_ns: int) -> float:
+    return _read_enrollment(Path(path)).certificate.not_valid_after_utc.timestamp()
 
 
 @contextmanager

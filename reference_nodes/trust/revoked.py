@@ -28,7 +28,7 @@ from reference_nodes.trust._lists import (
     revoked_entries,
     version_vector,
 )
-from reference_nodes.trust._tokens import RETENTION_S, Kept, fleet_tokens, kept_token
+from reference_nodes.trust._tokens import RETENTION_S, StoredToken, fleet_tokens, load_token
 from reference_nodes.trust.authority import NODE_LIFETIME, Cluster
 from reference_nodes.trust.certificates import TrustError
 from reference_nodes.trust.members import members
@@ -75,7 +75,7 @@ def revoke_nodes(cluster: Cluster, nodes: Collection[bytes], now: float, *, undo
 
 def revoke_fleet(cluster: Cluster, fleet: str, now: float) -> bool:
     """Revoke a fleet by its id, then delete its token. Returns and raises as :func:`revoke_nodes`."""
-    token = kept_token(cluster, fleet)
+    token = load_token(cluster, fleet)
     with _next_edition(cluster, now) as entries:
         changed = fleet_entry(fleet) not in entries
         expiry = None if token is None else _Expiry(_last_expiry(token, now), fleet)
@@ -138,7 +138,7 @@ def _issued_until(cluster: Cluster, now: float) -> dict[bytes, _Expiry]:
     return {node: _Expiry(bound) for bound, node in sorted(bounds)}
 
 
-def _last_expiry(token: Kept, now: float) -> float:
+def _last_expiry(token: StoredToken, now: float) -> float:
     # A backup can bring a deleted token back, so the entry has to outlast the token too.
     return max(now, token.expires) + token.terms.lifetime.total_seconds()
 

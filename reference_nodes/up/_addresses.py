@@ -14,7 +14,7 @@ import trio
 
 from dsdproto.identity import IdentityError, node_id_text, parse_node_id
 from reference_nodes.addresses import address_text, peer_address
-from reference_nodes.network._known import Known, joined, keep_known, recall_known
+from reference_nodes.network._known import KnownAddresses, joined, load_known, save_known
 from reference_nodes.network.interfaces import is_loopback
 from reference_nodes.network.link import Link
 from reference_nodes.network.presence import LOOK_EVERY
@@ -28,13 +28,13 @@ MAX_ADDRESSES = 2
 """Maximum addresses per node: the one where it was reached, and the one that it reports."""
 
 
-async def keep_in_touch(node: Node, directory: Path, named: Sequence[str], interfaces: Sequence[str]) -> None:
+async def maintain_addresses(node: Node, directory: Path, named: Sequence[str], interfaces: Sequence[str]) -> None:
     """Learn, dial and persist the addresses of the cluster's nodes, until cancelled.
 
     :param directory: the node's identity directory.
     :param named: the ``--peer`` values. They are stored, like ``interfaces`` (``--interface``), for local commands.
     """
-    book = _AddressBook(node, directory, replace(recall_known(directory), named=(*named,), interfaces=(*interfaces,)))
+    book = _AddressBook(node, directory, replace(load_known(directory), named=(*named,), interfaces=(*interfaces,)))
     while True:
         book.update()
         with trio.move_on_after(LOOK_EVERY):  # Nothing signals a change of this node's own addresses.
@@ -42,9 +42,9 @@ async def keep_in_touch(node: Node, directory: Path, named: Sequence[str], inter
 
 
 class _AddressBook:
-    def __init__(self, node: Node, directory: Path, known: Known) -> None:
+    def __init__(self, node: Node, directory: Path, known: KnownAddresses) -> None:
         self._node, self._directory, self._known = node, directory, known
-        self._written: Known | None = None
+        self._written: KnownAddresses | None = None
 
     def _meet(self, link: Link, addresses: tuple[str, ...]) -> None:
         known, name = self._known, node_id_text(link.peer_id)
@@ -78,7 +78,7 @@ class _AddressBook:
         if known != self._written:
             self._written = known
             try:
-                keep_known(self._directory, known)
+                save_known(self._directory, known)
             except OSError as error:
                 log.warning("cannot save the other nodes' addresses for the next start: %s", error)
 

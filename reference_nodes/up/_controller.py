@@ -33,7 +33,7 @@ from reference_nodes.up import _status
 from reference_nodes.up._desired import REQUEST_FILE, read_request
 from reference_nodes.up._local_models import identify, on_disk
 from reference_nodes.up._models import is_needed, role_of
-from reference_nodes.up._options import keep_option
+from reference_nodes.up._options import save_option
 from reference_nodes.up._reconciler import ROLE_LINGER_S, Reconciler
 from reference_nodes.up._runner import Runner, in_thread
 from reference_nodes.up._settings import UpSettings
@@ -47,7 +47,7 @@ OBSERVE_INTERVAL_S = 0.5
 SCAN_INTERVAL_S = 2.0
 DOCUMENT_TTL_S = 0.2
 """Seconds for which the status section is cached, since every HTTP response reads it."""
-LIMITED = "this machine joined with limited roles; change the model on one that has all roles"
+LIMITED_ROLES_ERROR = "this machine joined with limited roles; change the model on one that has all roles"
 
 Tell = Callable[[str | Part | tuple[bool, str]], None]
 """Displays a line of text, a new role assignment, or (whether sessions survive a machine failure, an explanation)."""
@@ -119,7 +119,7 @@ class Controller:
     async def wish(self, model: str) -> None:
         """See :class:`~reference_nodes.running.Upkeep`."""
         if self._settings.limited:
-            raise ModelError(LIMITED)
+            raise ModelError(LIMITED_ROLES_ERROR)
         state = self.state
         location = state.location(model)
         elsewhere = {each.name for report in state.peer_members().values() for each in report.models if not each.reason}
@@ -181,7 +181,7 @@ class Controller:
     def _save(self, memory: Memory) -> None:
         before, self._saved = (self._saved.asked or {}).get("model"), memory
         if hasattr(self, "runner") and (model := (memory.asked or {}).get("model")) != before:
-            keep_option(self._directory, "model", model)
+            save_option(self._directory, "model", model)
         try:
             keep(self._directory, replace(memory, peers=recall(self._directory).peers))
         except OSError as error:

@@ -18,9 +18,9 @@ from reference_nodes.network._peer_reports import Peer
 from reference_nodes.up.layers import layers_held
 from reference_nodes.up.part import AS_ASKED, Part
 
-WORTH = 500_000_000
+MIN_PARAMETERS = 500_000_000
 """Minimum model size, in parameters, at which prefill is slow enough to suggest assisting."""
-SPARE = 1.5
+MEMORY_MARGIN = 1.5
 """Free memory needed to suggest assisting, as a multiple of the layers' size. The excess is for the KV cache."""
 
 
@@ -39,7 +39,7 @@ def _is_free(part: Part) -> bool:
     return not {Role.VERIFIER, Role.STAGE} & set(part.roles)
 
 
-def _unfit(files: ModelFiles) -> str:
+def _unsupported_reason(files: ModelFiles) -> str:
     """Return why assisted prefill does not support this model, or an empty string if it does."""
     if files.kind != "llama":
         return f"{files.name} runs on another engine"
@@ -55,7 +55,7 @@ def helping(part: Part, model: str, nodes: Sequence[Peer], compute: Compute) -> 
     if not _is_free(part):
         raise ModelError("--assist-prefill is for machines that do not run the target, but this one does. Omit it")
     files = ensure_layers(model, compute=compute)
-    if why := _unfit(files):
+    if why := _unsupported_reason(files):
         raise ModelError(f"--assist-prefill needs the built-in engine and a model without recurrent layers, but {why}")
     first, last = share(layers_of(files), layers_held(name_of(files), nodes))
     if fitting(files, first, compute) < last:
@@ -70,14 +70,14 @@ def offer(part: Part, nodes: Sequence[Peer]) -> str:
     if part.model is None or not _is_free(part):
         return ""
     size, stored, text = size_of(part.model), size_of(part.model.removesuffix(Q4)), text_of(part.model)
-    if size is None or stored is None or text is None or size.parameters < WORTH or size.layers < 2:
+    if size is None or stored is None or text is None or size.parameters < MIN_PARAMETERS or size.layers < 2:
         return ""
     first, last = share(size.layers, layers_held(part.model, nodes) or layers_held(text.name, nodes))
     weights = (size.parameters - size.head) * (last - first) / size.layers
-    if _unfit(judged(text)) or memory.free_bytes() < SPARE * weights * size.bits / 8:
+    if _unsupported_reason(judged(text)) or memory.free_bytes() < MEMORY_MARGIN * weights * size.bits / 8:
         return ""
     here = is_here(part.model)
-    if here and memory.free_bytes() >= SPARE * size.parameters * size.bits / 8:
+    if here and memory.free_bytes() >= MEMORY_MARGIN * size.parameters * size.bits / 8:
         return ""  # It will load the whole model, and help without an option.
     fetched = "nothing" if here else f"about {weights * stored.bits / 8e9:.1f} GB"
     return (

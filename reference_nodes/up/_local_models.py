@@ -26,19 +26,22 @@ from reference_nodes.runtime.offers import short
 from reference_nodes.up._events import Source
 from reference_nodes.up.trial import memory_for
 
-CANNOT = (ModelError, BackendError, OSError)
+MODEL_ERRORS = (ModelError, BackendError, OSError)
 """The errors that locating, downloading and loading a model can raise."""
 TEXT_FILES = ("config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja")
 
 
 def source_at(location: str) -> Source:
-    """Identify the model that a ``--model`` value names. Downloads its tokenizer. Raises one of :data:`CANNOT`."""
+    """Identify the model that a ``--model`` value names. Downloads its tokenizer. Raises :data:`MODEL_ERRORS`."""
     files = locate_text(location)
     if files.kind in ("ngram", "draft", "server"):
         raise ModelError(f"{location} can only draft; choose a target model, for example smollm2")
-    available = can_be_had(location)
+    available = is_obtainable(location)
     return Source(
-        lasting(location), short(name_of(files)), weights_at(lasting(location)) if available else "", available
+        absolute_name(location),
+        short(name_of(files)),
+        weights_at(absolute_name(location)) if available else "",
+        available,
     )
 
 
@@ -64,20 +67,20 @@ def weights_at(location: str) -> str:
     ).hexdigest()
 
 
-def lasting(model: str) -> str:
+def absolute_name(model: str) -> str:
     """Return a model name that is independent of the working directory. Local paths are made absolute."""
     whole = model.removesuffix(Q4)
     typed = Path(whole).expanduser()
-    path = typed if typed.exists() else None if known_everywhere(whole) else path_of(whole)
+    path = typed if typed.exists() else None if is_portable_name(whole) else path_of(whole)
     return model if path is None else f"{path.absolute()}{model.removeprefix(whole)}"
 
 
-def can_be_had(model: str) -> bool:
+def is_obtainable(model: str) -> bool:
     """Return whether the model's weights are local or can be downloaded."""
     return can_be_fetched(model) or is_here(model)
 
 
-def known_everywhere(name: str) -> bool:
+def is_portable_name(name: str) -> bool:
     """Return whether a model name means the same on every machine. A path never does."""
     return can_be_fetched(name) or (name.startswith(("tm-1", "ollama:")) and not Path(name).exists())
 
@@ -98,7 +101,7 @@ def _target_names(model: str, size: int) -> tuple[tuple[str, str], ...]:
 
     ``size`` is only part of the cache key: a model whose files have grown may have become complete.
     """
-    with suppress(*CANNOT):
+    with suppress(*MODEL_ERRORS):
         if (files := locate(model)).kind == "draft":
             return ()
         # A GGUF file is usually quantised already. Its four-bit form is offered once it has been made.
@@ -113,7 +116,7 @@ def capacity() -> int:
 
 
 def bytes_of(files: ModelFiles, compute: Compute, share: float = 1.0) -> int:
-    """Return the bytes of memory that the fraction ``share`` of a model's layers needs. Raises :data:`CANNOT`."""
+    """Return the bytes of memory that the fraction ``share`` of a model's layers needs. Raises :data:`MODEL_ERRORS`."""
     model = wanted(files, files.name, compute=compute, share=share)
     return model.bytes() + model.mapped()
 
@@ -121,7 +124,7 @@ def bytes_of(files: ModelFiles, compute: Compute, share: float = 1.0) -> int:
 def room_for(model: str, compute: Compute) -> tuple[Room, int]:
     """Return this machine's capacity for a model, and the model's layer count (1 unless it would be split here).
 
-    Downloads configuration and headers, never weights. Raises one of :data:`CANNOT` if the model cannot run here.
+    Downloads configuration and headers, never weights. Raises one of :data:`MODEL_ERRORS` if the model cannot run here.
     """
     if is_here(model):
         served_by(locate(model), compute)
@@ -132,14 +135,14 @@ def room_for(model: str, compute: Compute) -> tuple[Room, int]:
         files = _headers(model)
         layers = layers_of(files)
         return Room(False, fitting(files, 0, compute), fitting(files, 1, compute) - 1), layers
-    except CANNOT:
+    except MODEL_ERRORS:
         return Room(), 1
 
 
 def _headers(model: str) -> ModelFiles:
     try:
         return locate_some(model)
-    except CANNOT:
+    except MODEL_ERRORS:
         hub = parse_name(model.removesuffix(Q4))
         if hub is None or judged(locate_text(model)).refusal:
             raise

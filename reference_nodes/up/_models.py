@@ -13,14 +13,14 @@ from dataclasses import replace
 from typing import Any
 
 from dsdpmodels.base import capacity_of, prefix_cache_of, sessions_of
-from dsdproto._verifiers import Of, Verifiers
+from dsdproto._verifiers import MemberTag, Verifiers
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Deliver, Effect, Show
 from dsdproto.node import NodeMachine, RoleMachine
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.verifier import Verifier
-from dsdpsystem._memory import give_back
+from dsdpsystem._memory import trim_heap
 from reference_nodes.assembly import features_of, role_machine
 from reference_nodes.running import Node
 from reference_nodes.runtime.executors import Executor
@@ -57,7 +57,7 @@ class _Executors:
         return getattr(next(iter(self.members.values()), None), "backend", None)
 
     def run(self, work: Any) -> Any:
-        return self.members[work.member].run(work.inner) if isinstance(work, Of) else self.members[0].run(work)
+        return self.members[work.member].run(work.inner) if isinstance(work, MemberTag) else self.members[0].run(work)
 
 
 class LoadedModels:
@@ -142,7 +142,7 @@ class LoadedModels:
         for link, models in ((LOCAL_NEAR, machine.hello.models), (LOCAL_FAR, ())):
             effects += machine.handle(replace(machine.links[link], peer=replace(machine.hello, models=models)), now)
         if Role.LEADER in roles and Role.LEADER not in machine.roles:
-            effects += _seat(machine, Role.LEADER, role_machine(node.config, machine, Role.LEADER), now)
+            effects += _install_role(machine, Role.LEADER, role_machine(node.config, machine, Role.LEADER), now)
         return effects
 
     def _drop(self, machine: NodeMachine, loaded: Loaded, now: float) -> list[Effect]:
@@ -176,7 +176,7 @@ class LoadedModels:
         if isinstance(loaded, LoadedDraft) and role in machine.roles:
             effects = self._leave_drafts(machine, loaded, now)
         else:
-            effects = _seat(machine, role, made, now)
+            effects = _install_role(machine, role, made, now)
         return effects + machine.perform(role, [Show((loaded.offer,))], now)
 
     def _leave_drafts(self, machine: NodeMachine, loaded: LoadedDraft, now: float) -> list[Effect]:
@@ -197,10 +197,10 @@ def collect() -> None:
     gc.unfreeze()
     gc.collect()
     gc.freeze()
-    give_back()
+    trim_heap()
 
 
-def _seat(machine: NodeMachine, role: Role, made: RoleMachine, now: float) -> list[Effect]:
+def _install_role(machine: NodeMachine, role: Role, made: RoleMachine, now: float) -> list[Effect]:
     """Install a new role machine, and notify it of the existing links."""
     machine.roles[role] = made
     links = [link for link in machine.links.values() if not link.state]

@@ -21,7 +21,7 @@ log = logging.getLogger("dsdp.up")
 
 FILE = "options.toml"
 LOCK = ".options.lock"
-LOCK_SECONDS = 2.0
+LOCK_WAIT_S = 2.0
 HEADER = """\
 # Options of `dsdp up`, named as in `dsdp up --help`. Changes take effect at the next start.
 # An option on the command line replaces its line here, and `dsdp up --forget NAME` removes it.
@@ -51,7 +51,7 @@ def change_options(directory: Path, changes: Mapping[str, Any], *, anew: bool = 
     import tomlkit
 
     path = directory / FILE
-    with _alone(directory):
+    with _locked(directory):
         try:
             before = read_options(directory)
             text = textfiles.read(path) if path.exists() else HEADER
@@ -68,7 +68,7 @@ def change_options(directory: Path, changes: Mapping[str, Any], *, anew: bool = 
         replace_file(path, tomlkit.dumps(document).encode(), 0o600)
 
 
-def keep_option(directory: Path, name: str, value: str | None) -> None:
+def save_option(directory: Path, name: str, value: str | None) -> None:
     """Store ``--name`` for the next start in the identity directory ``directory``. None removes the option.
 
     If the file cannot be read or written, log a warning and leave it unchanged, so that the node keeps running.
@@ -80,13 +80,13 @@ def keep_option(directory: Path, name: str, value: str | None) -> None:
 
 
 @contextmanager
-def _alone(directory: Path) -> Iterator[None]:
+def _locked(directory: Path) -> Iterator[None]:
     """Lock the file: a running node and a command that changes its model may write at the same time.
 
     After a timeout, the block runs without the lock.
     """
     with open(directory / LOCK, "ab") as file:
-        deadline = time.monotonic() + LOCK_SECONDS
+        deadline = time.monotonic() + LOCK_WAIT_S
         with suppress(locks.NoLocks):
             while not locks.take(file) and time.monotonic() < deadline:
                 time.sleep(0.01)

@@ -27,11 +27,11 @@ from reference_nodes.runtime.offers import load_drafter, load_verifier
 from reference_nodes.up import _events as e
 from reference_nodes.up._drafting import FALLBACK_DRAFTER
 from reference_nodes.up._local_models import (
-    CANNOT,
+    MODEL_ERRORS,
     bytes_of,
-    can_be_had,
     capacity,
-    known_everywhere,
+    is_obtainable,
+    is_portable_name,
     room_for,
     weights_at,
 )
@@ -54,7 +54,9 @@ async def in_thread(function: Callable[..., T], *arguments: object) -> T:
         return await trio.to_thread.run_sync(function, *arguments, abandon_on_cancel=True)
     except Exception as error:  # An engine may fail in any way on one model, and the node serves others too.
         log.info("%s failed", function, exc_info=True)
-        raise ModelError(str(error) if isinstance(error, CANNOT) else f"{type(error).__name__}: {error}") from error
+        raise ModelError(
+            str(error) if isinstance(error, MODEL_ERRORS) else f"{type(error).__name__}: {error}"
+        ) from error
 
 
 class Runner:
@@ -116,7 +118,7 @@ class Runner:
         self.activities[request] = activity
 
     def _probe(self, location: str, trusted: bool) -> tuple[Room, int, bool, str]:
-        if not (trusted or known_everywhere(location)) or not can_be_had(location):
+        if not (trusted or is_portable_name(location)) or not is_obtainable(location):
             return Room(), 1, False, ""
         return *room_for(location, self._compute), is_here(location), weights_at(location)
 

@@ -54,7 +54,7 @@ async def enter(home: Path, name: str, token: str | None) -> Place:
     Raises what :func:`~reference_nodes.joining.join.join` and :func:`~reference_nodes.trust.load_identity` raise.
     """
     if token is not None:
-        return await _invited(home, name, JoinToken.parse(token))
+        return await _join_with_token(home, name, JoinToken.parse(token))
     if node_dir(home, name).exists():
         identity = load_identity(home, name)
         return Place(identity, _authority(home, identity), "known")
@@ -67,7 +67,7 @@ async def enter(home: Path, name: str, token: str | None) -> Place:
     return Place(identity, cluster, "founded")
 
 
-async def _invited(home: Path, name: str, token: JoinToken) -> Place:
+async def _join_with_token(home: Path, name: str, token: JoinToken) -> Place:
     notes: tuple[str, ...] = ()
     if is_alone(home, name, token):
         identity, kept = await move(home, name, token)

@@ -31,7 +31,9 @@ async def keep_open(
     on_joined: Callable[[Admitted], None],
 ) -> None:
     """Run a join service until cancelled. If it cannot listen, log that and return; the node keeps running."""
-    await _again(partial(offer, cluster, hosts, port=port, valid_for=TOKEN_SECONDS, on_token=on_token), on_joined)
+    await _offer_repeatedly(
+        partial(offer, cluster, hosts, port=port, valid_for=TOKEN_SECONDS, on_token=on_token), on_joined
+    )
 
 
 async def keep_inviting(
@@ -42,10 +44,10 @@ async def keep_inviting(
     on_joined: Callable[[Admitted], None],
 ) -> None:
     """Like :func:`keep_open`, but the tokens name ``addresses``, which lead to the node's own port."""
-    await _again(partial(invite, cluster, addresses, valid_for=TOKEN_SECONDS, on_token=on_token), on_joined)
+    await _offer_repeatedly(partial(invite, cluster, addresses, valid_for=TOKEN_SECONDS, on_token=on_token), on_joined)
 
 
-async def _again(one: Callable[[], Awaitable[Admitted]], on_joined: Callable[[Admitted], None]) -> None:
+async def _offer_repeatedly(one: Callable[[], Awaitable[Admitted]], on_joined: Callable[[Admitted], None]) -> None:
     while True:
         try:
             on_joined(await one())

@@ -19,7 +19,7 @@ from reference_nodes._display.fetching import ensure_layers, ensure_model
 from reference_nodes._display.status_view import StatusView
 from reference_nodes.network._legacy_reports import from_status
 from reference_nodes.network._peer_reports import Peer
-from reference_nodes.up._local_models import known_everywhere
+from reference_nodes.up._local_models import is_portable_name
 from reference_nodes.up.part import Part
 
 _Report = Peer | Mapping[str, Any]
@@ -44,7 +44,7 @@ def _spans(numbers: Sequence[int]) -> list[tuple[int, int]]:
 
 
 def _files(model: str | None, name: str, compute: Compute) -> ModelFiles:
-    if model is None and not known_everywhere(name):  # A peer's name for a model is never a path (clause SEC-3).
+    if model is None and not is_portable_name(name):  # A peer's name for a model is never a path (clause SEC-3).
         raise ModelError(f"{name} is a file or folder on another machine; copy it here, and pass its path to --model")
     return ensure_layers(model or name, compute=compute)
 

@@ -42,7 +42,7 @@ from reference_nodes.text.generation import generate
 from reference_nodes.text.usual_prompts import USUAL
 from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import NodeIdentity, NoIdentity, load_identity
-from reference_nodes.up._local_models import known_everywhere
+from reference_nodes.up._local_models import is_portable_name
 from reference_nodes.up.cluster import Cluster, _from_load
 from reference_nodes.up.found import Found
 from reference_nodes.up.part import Costs, Part, decide, gains_of
@@ -250,7 +250,7 @@ def read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabul
     """
     name = model or offered[0].name
     try:
-        if model is None and Path(name).exists() and not known_everywhere(name):  # Clause SEC-3.
+        if model is None and Path(name).exists() and not is_portable_name(name):  # Clause SEC-3.
             raise ModelError(f"{name} is a file or folder on another machine")
         return read_vocabulary(name), name
     except (ModelError, BackendError):

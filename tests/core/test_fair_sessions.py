@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from dsdproto.effects import LOCAL_FAR, LinkDown, LinkUp, Received, Refuse, Send
 from dsdproto.policy import shared_prefixes
-from dsdproto.policy._remembered import MOST_OWNERS, Remembered
+from dsdproto.policy._remembered import MAX_OWNERS, ResponseHistory
 from dsdproto.policy.admission import IDLE_AFTER
 from dsdproto.policy.shared_prefixes import KEPT, SharedPrefixes
 from dsdproto.registry import STATE_BLOCK, DetachReason, ErrorCode, Feature, Role
@@ -136,9 +136,9 @@ def test_a_drafter_displaces_only_for_a_session_that_then_fits(arrivals):
 
 
 def test_a_leader_leaves_room_for_the_remembered_answers_of_others():
-    kept = Remembered()
+    kept = ResponseHistory()
     for leader in (b"hog", b"other"):
-        for number in range(MOST_OWNERS):
+        for number in range(MAX_OWNERS):
             kept.keep((leader, bytes([number])), (1,), None, 0.0)
     assert Counter(leader for leader, _ in kept.shelves) == {b"hog": 61, b"other": 3}
 

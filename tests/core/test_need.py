@@ -8,7 +8,14 @@ from typing import Any
 
 import pytest
 
-from dsdproto.policy._need import DRAFTED, LEAST, SLACK, SPAN, Load, Need
+from dsdproto.policy._need import (
+    MAX_ROUND_SLOWDOWN,
+    MIN_VERIFIERS,
+    PREFILL_WINDOW_S,
+    SESSIONS_PER_DRAFTER,
+    CapacityModel,
+    Load,
+)
 from dsdproto.registry import Role
 from dsdproto.roles.leader._need import drafters_needed, verifiers_needed
 from dsdproto.roles.verifier import Verifier
@@ -58,8 +65,8 @@ class Fleet(Cluster):
         return verifiers_needed(self.leader, self.world.now)
 
 
-def measured(forward: float = FORWARD, row: float = ROW) -> Need:
-    need = Need()
+def measured(forward: float = FORWARD, row: float = ROW) -> CapacityModel:
+    need = CapacityModel()
     for rows in (1, 2, 4, 8):
         need.forward(rows, forward + row * rows)
     return need
@@ -70,7 +77,7 @@ def test_the_need_is_the_same_however_many_verifiers_there_are(verifiers: int) -
     fleet = Fleet(verifiers)
     fleet.ask(12)
     fleet.wait(3.0)
-    prompts_forgotten = fleet.world.now + 10 * SPAN
+    prompts_forgotten = fleet.world.now + 10 * PREFILL_WINDOW_S
     assert verifiers_needed(fleet.leader, prompts_forgotten) == pytest.approx(12 / 3.5, rel=0.01)
 
 
@@ -82,12 +89,12 @@ def test_so_many_verifiers_keep_rounds_within_the_slack_and_one_fewer_does_not()
         return max(session.pace for session in fleet.leader.sessions.values()) / (FORWARD + ROW)
 
     needed = ceil(measured().verifiers(Load(12, 60), 0.0))
-    assert slowdown(needed) <= SLACK < slowdown(needed - 1)
+    assert slowdown(needed) <= MAX_ROUND_SLOWDOWN < slowdown(needed - 1)
 
 
 def test_a_leader_without_load_asks_for_one_verifier_and_no_drafter() -> None:
     for fleet in (Fleet(0), Fleet(3)):
-        assert (fleet.needed, drafters_needed(fleet.leader)) == (LEAST, 0)
+        assert (fleet.needed, drafters_needed(fleet.leader)) == (MIN_VERIFIERS, 0)
 
 
 def test_what_was_learned_outlives_the_verifiers() -> None:
@@ -137,7 +144,7 @@ def test_prompts_count_for_a_while_but_one_session_needs_one_verifier_at_most() 
     need.read(100, 0.0)
     quiet = measured().verifiers(Load(7, 70), 0.0)
     assert quiet == pytest.approx(2) and need.verifiers(Load(7, 70), 0.0) > quiet + 0.5
-    assert need.verifiers(Load(7, 70), 10 * SPAN) == pytest.approx(quiet, abs=0.001)
+    assert need.verifiers(Load(7, 70), 10 * PREFILL_WINDOW_S) == pytest.approx(quiet, abs=0.001)
     need.read(10_000, 0.0)
     assert need.verifiers(Load(1, 10), 0.0) == 1
 
@@ -147,7 +154,7 @@ def test_where_rows_cost_nothing_the_width_of_a_forward_decides() -> None:
 
 
 def test_a_slow_first_forward_does_not_tilt_the_line() -> None:
-    need = Need()
+    need = CapacityModel()
     for rows, more in ((1, 20.0), (1, 0.0), (1, 1e-6), (2, 0.0), (4, 0.0)):
         need.forward(rows, FORWARD + ROW * rows + more)
     assert need.verifiers(Load(7, 70), 0.0) == pytest.approx(2, rel=0.01)
@@ -173,8 +180,10 @@ def test_a_verifier_that_is_needed_no_more_hands_its_sessions_to_others_that_are
 
 def test_drafters_that_are_alike_share_the_sessions() -> None:
     fleet = Fleet(1)
-    drafters = [fleet.drafter(name, 0.8, leader="leader", max_sessions=2 * DRAFTED) for name in ("a", "b", "c")]
-    for _ in range(3 * DRAFTED):
+    drafters = [
+        fleet.drafter(name, 0.8, leader="leader", max_sessions=2 * SESSIONS_PER_DRAFTER) for name in ("a", "b", "c")
+    ]
+    for _ in range(3 * SESSIONS_PER_DRAFTER):
         fleet.open(ENDLESS, leader="leader")
     fleet.wait(0.1)
     assert drafters_needed(fleet.leader) == len(drafters)

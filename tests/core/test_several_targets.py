@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dsdproto._verifiers import Of, Verifiers
+from dsdproto._verifiers import MemberTag, Verifiers
 from dsdproto.effects import Compute, Computed, Effect, LinkUp, Received, Refuse, Send, Show
 from dsdproto.madeup import contract, hello
 from dsdproto.registry import ErrorCode, Feature, Role
@@ -42,7 +42,7 @@ def test_a_session_goes_to_the_target_that_it_names() -> None:
     role, effects = both()
     assert [each.models for each in effects if isinstance(each, Show)] == [(ONE,), (ONE, TWO)]
     (job,) = (each for each in assign(role, 1, "two") if isinstance(each, Compute))
-    assert isinstance(job.work, Of) and job.work.member == job.job.member == 2
+    assert isinstance(job.work, MemberTag) and job.work.member == job.job.member == 2
     assign(role, 3, "")
     assert [list(each.sessions) for each in role.members.values()] == [[(1, 3)], [(1, 1)]]
     (refusal,) = (each for each in assign(role, 5, "three") if isinstance(each, Refuse))

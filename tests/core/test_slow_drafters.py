@@ -11,7 +11,7 @@ import pytest
 
 from dsdproto import madeup
 from dsdproto.effects import LOCAL_NEAR, Received, Show
-from dsdproto.policy._need import DRAFTED
+from dsdproto.policy._need import SESSIONS_PER_DRAFTER
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.roles.leader import totals
 from dsdproto.wire.messages import Advance, Attach, Block, Capacity, Error, Open
@@ -157,7 +157,7 @@ def test_a_guest_gets_a_seat_of_its_own_session_where_members_fill_them(late: bo
 
 def test_a_busy_member_with_the_guests_model_drafts_beside_it() -> None:
     home = Home(LARGE).join("member", NATIVE, guest=False).join("phone", TAB)
-    home.leader.links[home.links["member"].ends[1][1]].drafts = DRAFTED
+    home.leader.links[home.links["member"].ends[1][1]].drafts = SESSIONS_PER_DRAFTER
     assert drafters_of(home, begin(home, "phone")) == {"member", "phone"}
 
 

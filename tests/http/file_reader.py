@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 
 from dsdpmodels.engines import LoadRequest
-from dsdpmodels.files._context import own_context
+from dsdpmodels.files._context import max_context_of
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import Text, vocabulary
 from tests.support.families import Scripted
@@ -18,7 +18,7 @@ TOOLS = {"Read": ("file_path", "{}"), "read": ("filePath", "{}"), "exec_command"
 class FileReader(Scripted):
     def __init__(self, request: LoadRequest) -> None:
         folder = request.files.directory
-        context = min(request.max_context, own_context(folder) or 0)
+        context = min(request.max_context, max_context_of(folder) or 0)
         super().__init__(request.files.name, vocabulary(folder)[0], context)
         self._text = Text(folder)
 

@@ -175,7 +175,7 @@ async def test_a_guests_markdown_does_not_delay_the_owners(config, monkeypatch):
             release.wait()
         return b"[]"
 
-    monkeypatch.setattr(_apart.Apart, "call", call)
+    monkeypatch.setattr(_apart.ParserProcess, "call", call)
     async with house(config) as home, trio.open_nursery() as nursery:
         guest, owner = await home.client(await home.key()), await home.owner()
         nursery.start_soon(partial(guest.post, "/dsdp/markdown", json={"texts": ["slow"]}))

@@ -16,7 +16,7 @@ from dsdplab.bench.chromium import Browser, found
 from dsdproto.registry import Role
 from reference_nodes.http import HttpOptions, HttpSide, serve_http, static
 from reference_nodes.http.guests import _reception
-from reference_nodes.http.guests._offering import Offering
+from reference_nodes.http.guests._offering import GuestModels
 from reference_nodes.node import Node, open_node
 from tests.lan.programs import needs
 from tests.live import Brake, Town, in_trio
@@ -75,7 +75,7 @@ def chromium() -> Iterator[Browser]:
 def target_ms(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """What guests are told of the target's speed, which a test can change."""
     told = [1000.0]
-    monkeypatch.setattr(Offering, "token_ms", lambda *_: told[0])
+    monkeypatch.setattr(GuestModels, "token_ms", lambda *_: told[0])
     return told
 
 

@@ -97,15 +97,15 @@ def test_time_and_memory_grow_with_the_text(name: str) -> None:
 
 
 def test_a_reading_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    apart = _apart.Apart()
+    apart = _apart.ParserProcess()
     first = apart.call(0, os.getpid)
     assert first == apart.call(0, os.getpid) != os.getpid()
     with monkeypatch.context() as patch:
-        patch.setattr(_apart, "LEAST_SECONDS", 0.1)
+        patch.setattr(_apart, "MIN_CPU_S", 0.1)
         assert apart.call(0, re.findall, "(a+)+b", "a" * 100) is None
     assert apart.call(0, os.getpid) not in (None, first)
     with monkeypatch.context() as patch:  # colours are the first thing to go
-        patch.setattr(_apart, "LEAST_SECONDS", 0.9)
+        patch.setattr(_apart, "MIN_CPU_S", 0.9)
         assert b'["code","def\\n"]' in apart.call(0, as_json, "```python\ndef\n")
     if sys.platform == "linux":
         assert apart.call(0, eval, "len(bytearray(1 << 29))") is None
@@ -113,7 +113,7 @@ def test_a_reading_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPatch
 
 
 def test_an_answer_that_cannot_be_read_in_time_goes_on_as_plain_text() -> None:
-    class Slow(_apart.Apart):
+    class Slow(_apart.ParserProcess):
         asked = 0
 
         def call(self, characters: int, function: Callable[..., Any], *arguments: Any) -> Any:

@@ -14,8 +14,8 @@ import pytest
 import trio
 
 from dsdplab.bench import llamacpp
-from dsdplab.bench._mix import EARLIER, KEPT_OUT, TUNING
-from dsdplab.bench._read_once import ReadOnce
+from dsdplab.bench._mix import EARLIER_REQUESTS, HELD_OUT, TUNING
+from dsdplab.bench._read_once import CachedPrefillExecutor
 from dsdplab.bench.alone import decode_alone, decode_side_by_side
 from dsdplab.bench.apart import Plan, bench_apart
 from dsdplab.bench.apart_text import apart_text, differing
@@ -124,7 +124,7 @@ def test_answers_side_by_side_are_those_alone_in_a_cache_that_holds_few(tmp_path
 
 def test_a_long_prompt_is_computed_once_and_takes_its_time_each_time(tmp_path: Path) -> None:
     target = load_target(ModelFiles("llama", "random", write_model(tmp_path, SMALL, 5)))
-    once, front = ReadOnce(target, lambda: float(target.counters.rows)), tuple(range(200))
+    once, front = CachedPrefillExecutor(target, lambda: float(target.counters.rows)), tuple(range(200))
     for key, text, rows in (("a", front, 200), ("b", front, 200), ("c", (*front[:150], *front[:50]), 250)):
         begin, done = once.clock(), []
         while not done or done[-1] < len(text):
@@ -186,10 +186,12 @@ def test_questions_ship_with_their_classes_and_licence() -> None:
 
 @pytest.mark.model
 def test_the_halves_of_the_mix_are_alike_and_share_no_question() -> None:
-    tuning, kept = TUNING.prompts(), KEPT_OUT.prompts()
+    tuning, kept = TUNING.prompts(), HELD_OUT.prompts()
     assert [prompt.kind for prompt in tuning] == [prompt.kind for prompt in kept]
     assert len({prompt.kind for prompt in kept[:6]}) == 6 and kept[12].kind == "long"
-    assert len({*(prompt.text for prompt in (*tuning, *kept)), *EARLIER}) == 2 * len(kept) + len(EARLIER)
+    assert len({*(prompt.text for prompt in (*tuning, *kept)), *EARLIER_REQUESTS}) == 2 * len(kept) + len(
+        EARLIER_REQUESTS
+    )
     assert all(4096 < len(Vocabulary("smollm2").encode(half[12])) < 4300 for half in (tuning, kept))
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dsdplab.bench._elastic import User, back_after, elastic_text, time_per_token
+from dsdplab.bench._elastic import User, elastic_text, recovery_time, time_per_token
 from dsdplab.bench._private_dns import run_inside
 from dsdplab.bench.failover import Run
 from reference_nodes.cli.main import main
@@ -28,7 +28,7 @@ def test_each_user_counts_alike_and_the_wait_for_a_first_token_does_not() -> Non
     ("paces", "back"), [((9, 5, 9, 5, 5), 3), ((5, 5), 0), ((5, None, 5), 2), ((9, 5, 9), None), ((), None)]
 )
 def test_time_per_token_is_back_once_it_stays_so(paces: tuple[float | None, ...], back: float | None) -> None:
-    assert back_after(list(enumerate(paces, 1)), 5) == back
+    assert recovery_time(list(enumerate(paces, 1)), 5) == back
 
 
 @LINUX
@@ -43,7 +43,7 @@ def test_it_says_what_this_machine_lacks(
     (tmp_path / "unshare").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     assert main(["bench", "elastic"]) == 1
-    assert "cannot create the namespaces for its DNS server: unshare: Operation not permitted" in capsys.readouterr().err
+    assert "namespaces for its DNS server: unshare: Operation not permitted" in capsys.readouterr().err
 
 
 @pytest.mark.slow

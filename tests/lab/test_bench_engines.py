@@ -91,7 +91,7 @@ def test_a_forward_computes_as_many_rows_as_it_is_said_to(monkeypatch: pytest.Mo
 @pytest.mark.slow
 def test_qwen_is_compared_on_one_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
-    monkeypatch.setitem(_random_qwen.REAL, "tiny", _random_qwen.Widths(4, 256, 2, 1, 1, 2, 256, 1024, experts=4))
+    monkeypatch.setitem(_random_qwen.REAL_WIDTHS, "tiny", _random_qwen.Widths(4, 256, 2, 1, 1, 2, 256, 1024, experts=4))
     found = bench_engines(["tiny"], 2, [1])
     assert all(ratio["1"]["median"] > 0 for ratio in found["models"]["tiny"]["ratios"].values())
     assert "128 rows" in engines_text(found) and "a prompt: the" in engines_text(found) and not any(tmp_path.iterdir())
@@ -100,7 +100,7 @@ def test_qwen_is_compared_on_one_file(monkeypatch: pytest.MonkeyPatch, tmp_path:
 @pytest.mark.slow
 def test_the_made_head_is_right_three_times_in_four(monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
     """And `dsdp bench head` runs. With one guess a round, a round has 1.75 tokens; with more, up to 4."""
-    for name, layers in (("MADE", 48), ("DRAFTER", 4)):
+    for name, layers in (("TARGET_WIDTHS", 48), ("DRAFTER_WIDTHS", 4)):
         monkeypatch.setattr(_head, name, _random_qwen.Widths(layers, 256, 2, 1, 1, 2, 2048, 2048))
     assert main(["bench", "head", "--rounds", "2", "--threads", "1", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)

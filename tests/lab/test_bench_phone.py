@@ -46,13 +46,13 @@ def replayed(draft_token: float = 0.02, prompt_token: float = 0.005) -> dict[Set
 
 
 def speedups(**tab: float) -> dict[str, float]:
-    return dict(report.of_replays(replayed(**tab), (5, 400), [""])["speedup_apart"])
+    return dict(report.summarize_replays(replayed(**tab), (5, 400), [""])["speedup_apart"])
 
 
 def test_replays_move_by_the_measured_times() -> None:
     told = replayed()
     assert all(answer.tokens == list(range(PROMPT, PROMPT + TOKENS)) for (answer,) in told.values())
-    found = report.of_replays(told, (5, 400), [""])
+    found = report.summarize_replays(told, (5, 400), [""])
     assert found["replays"]["target_alone"]["ms_per_token"]["median"] == pytest.approx(1e3 * FORWARD, rel=0.02)
     # No round can bring more than three drafts and the target's own token.
     assert 2 < found["speedup_apart"]["5"] <= 4 and 2 < found["tokens_per_round"]["5"] <= 4

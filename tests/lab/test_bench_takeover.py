@@ -133,7 +133,7 @@ def test_the_pause_of_a_move_is_counted_from_the_last_moment_at_the_old_verifier
         session: Any = SimpleNamespace(id=b"\xab")
         stage: Any = Stage()
         blow.begun.set()
-        await takeover._strike(stage, Cell("rebalance", 200, 0, "solo"), blow, session, contract(prompt(9)))
+        await takeover._inject_fault(stage, Cell("rebalance", 200, 0, "solo"), blow, session, contract(prompt(9)))
 
     begin = 0.0
     asked: list[float] = []

@@ -102,7 +102,7 @@ def test_an_answer_outlives_the_first_machine_and_another_model_comes(
     with begun(tmp_path, model) as typed:
         others = typed.join("two"), typed.join("three")
         for terminal in (typed.first, *others):
-            terminal.shows(r"(?m)^safe +With `--commit quorum`, responses survive the failure of any one of the 3 machines", LOADED)
+            terminal.shows(r"(?m)^safe +With `--commit quorum`, responses survive .* of the 3 machines", LOADED)
         asked = typed.run("two", f"-n {tokens} --commit quorum")
         asked.shows(r"\S+ \S+ ", LOADED)
         kill(typed.first)

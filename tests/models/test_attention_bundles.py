@@ -11,7 +11,7 @@ from dsdpmodels.base import TreeRequest
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
-from dsdpmodels.own._attention import OWN, SPAN
+from dsdpmodels.own._attention import MAX_UNSHARED, SPAN
 from tests.backend_models import SMALL, write_model
 from tests.test_backend_identity import Alone, path_of, random_tree
 
@@ -27,7 +27,9 @@ def test_sessions_that_share_slots_and_part_anywhere(tmp_path: Path, form: str, 
     text = rng.integers(0, 512, 5 * SPAN + 3).tolist()
     target.prefill("all", text, len(text))
     requests = []
-    for key, cut in enumerate((0, 1, SPAN, OWN - 1, OWN, OWN + 1, 2, len(text) - SPAN + 1, len(text) - 1)):
+    for key, cut in enumerate(
+        (0, 1, SPAN, MAX_UNSHARED - 1, MAX_UNSHARED, MAX_UNSHARED + 1, 2, len(text) - SPAN + 1, len(text) - 1)
+    ):
         target.share(key, "all", len(text) - cut)
         prefix = [*text[: len(text) - cut], *rng.integers(0, 512, rng.integers(1, 4)).tolist()]
         requests.append(TreeRequest(key, prefix, *random_tree(rng, 512, 40 if key == 1 else 4)))

@@ -42,7 +42,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def probed_once(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As large models are."""
     monkeypatch.setenv("DSDP_HOME", str(folder / "home"))
-    monkeypatch.setattr(_probe, "LARGE", 0)
+    monkeypatch.setattr(_probe, "MIN_CACHED_MODEL_BYTES", 0)
 
 
 def write(folder: Path, family: str, kind: str) -> Path:
@@ -218,7 +218,7 @@ def test_flash_attention_is_forced_only_for_batch_invariance(folder: Path, monke
     open_draft(path, "d", Compute(device="cpu", threads=1), 4096, 2048).expand([ExpandRequest("s", tokens(3))])
     assert set(settings) == {0}
     for floor, expected in ((2, 1), (None, 0)):
-        monkeypatch.setattr(loading, "probe", lambda *_, floor=floor: _probe.Found(floor, False, "any"))
+        monkeypatch.setattr(loading, "probe", lambda *_, floor=floor: _probe.ProbeResult(floor, False, "any"))
         target_of(path, Compute(device="cpu", threads=1)).score([TreeRequest("s", tokens(3))])
         assert settings[-1] == expected
 

@@ -43,7 +43,7 @@ LLAMA3 = {"rope_type": "llama3", "rope_theta": 500.0, "factor": 8.0, "low_freq_f
 def small_pieces_and_no_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     if "model" not in request.keywords:
         monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
-        monkeypatch.setattr(_making, "PIECE", 1 << 19)
+        monkeypatch.setattr(_making, "CHUNK_BYTES", 1 << 19)
 
 
 def embedding(rows: int, hidden: int) -> np.ndarray:

@@ -56,7 +56,7 @@ def system(monkeypatch: pytest.MonkeyPatch, name: str, *said: str) -> None:
     for module in (_cards, _gpu_advice):
         monkeypatch.setattr(module, "sys", SimpleNamespace(platform=name))
     if said:
-        monkeypatch.setattr(_cards, "_said_by", lambda *command: list(said))
+        monkeypatch.setattr(_cards, "_output_lines", lambda *command: list(said))
     found_gpus.cache_clear()
 
 
@@ -80,9 +80,9 @@ def test_linux_tells_them_without_a_driver_of_nvidia(monkeypatch: pytest.MonkeyP
 
 
 def test_a_program_that_fails_or_hangs_tells_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert _cards._said_by(sys.executable, "-Ic", "print('a, 1'); exit(9)") == []
-    monkeypatch.setattr(_cards, "SECONDS", 0.01)
-    assert _cards._said_by(sys.executable, "-Ic", "while True: pass") == []
+    assert _cards._output_lines(sys.executable, "-Ic", "print('a, 1'); exit(9)") == []
+    monkeypatch.setattr(_cards, "COMMAND_TIMEOUT_S", 0.01)
+    assert _cards._output_lines(sys.executable, "-Ic", "while True: pass") == []
 
 
 def test_macos(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -127,16 +127,16 @@ def test_windows(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_what_to_type(monkeypatch: pytest.MonkeyPatch, name: str, cuda: bool, engine: str, says: str) -> None:
     pytest.importorskip("xllamacpp")
     system(monkeypatch, name)
-    assert re.search(says, _gpu_advice.what_to_type(Gpu("G", cuda=cuda), [engine]))
+    assert re.search(says, _gpu_advice.gpu_setup_advice(Gpu("G", cuda=cuda), [engine]))
 
 
 def test_without_the_package_a_release_of_the_pinned_build_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     release = f"ubuntu-vulkan of llama.cpp's release b{PINNED_BUILD}"
     monkeypatch.setenv(OWN_BUILD, "a build without a GPU")
-    assert release in _gpu_advice.what_to_type(Gpu("G"))
+    assert release in _gpu_advice.gpu_setup_advice(Gpu("G"))
     monkeypatch.delenv(OWN_BUILD)
     monkeypatch.setattr(sys, "path", [])
-    assert release in _gpu_advice.what_to_type(Gpu("G"))
+    assert release in _gpu_advice.gpu_setup_advice(Gpu("G"))
 
 
 def test_commands_say_that_a_gpu_is_idle(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

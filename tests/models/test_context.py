@@ -18,7 +18,7 @@ import pytest
 from dsdpmodels import memory
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import rope
-from dsdpmodels.files._context import own_context, remedy
+from dsdpmodels.files._context import context_advice, max_context_of
 from dsdpmodels.files.models_store import locate
 from reference_nodes.cli._context import context_text
 from reference_nodes.cli.main import main, make_parser
@@ -103,7 +103,7 @@ def test_tables_of_a_long_context_take_little_on_the_way(monkeypatch: pytest.Mon
     finally:
         tracemalloc.stop()
     assert peak < 1.5 * sum(table.nbytes for table in tables)
-    monkeypatch.setattr(rope, "_AT_ONCE", 1 << 20)
+    monkeypatch.setattr(rope, "_CHUNK_POSITIONS", 1 << 20)
     assert np.array_equal(tables, rope.tables(plain, 16, 32700))
 
 
@@ -120,7 +120,7 @@ def test_tables_of_a_long_context_take_little_on_the_way(monkeypatch: pytest.Mon
 )
 def test_the_models_own_limit_is_read_from_its_configuration(config: Any, own: int | None, tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text(json.dumps(config))
-    assert own_context(tmp_path) == own
+    assert max_context_of(tmp_path) == own
 
 
 @pytest.mark.parametrize(
@@ -143,9 +143,9 @@ def test_a_prompt_that_is_too_long_is_told_what_would_help(long: str, tokens: in
 
 
 def test_advice_where_something_is_not_known(long: str) -> None:
-    assert remedy(Path(long), 8192, None).endswith("`--max-context 131072`, the model's own limit.")
-    assert "supports at most" in remedy(Path(long), 131072, None)
-    assert remedy(None, 100, 300).endswith("`--max-context 512`, if the model allows that.")
+    assert context_advice(Path(long), 8192, None).endswith("`--max-context 131072`, the model's own limit.")
+    assert "supports at most" in context_advice(Path(long), 131072, None)
+    assert context_advice(None, 100, 300).endswith("`--max-context 512`, if the model allows that.")
 
 
 def test_serve_says_it_and_run_is_told(capsys: pytest.CaptureFixture[str]) -> None:

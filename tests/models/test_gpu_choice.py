@@ -26,11 +26,11 @@ from dsdpmodels.files.gguf_reader import read_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights, weights_digest
 from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.gpus import Card
-from dsdpmodels.llamacpp._offload import BUFFERS, layers_fitting
+from dsdpmodels.llamacpp._offload import COMPUTE_BUFFER_BYTES, layers_fitting
 from dsdpmodels.llamacpp.exported import gguf_of
 from dsdpmodels.loading import load_stage, load_target
 from dsdproto.registry import Role
-from reference_nodes.cli._computing import promise_text
+from reference_nodes.cli._computing import determinism_warning
 from reference_nodes.draft_models.sizes import Size
 from reference_nodes.up import trial
 from tests.support.tiny_gguf import write_gguf
@@ -54,7 +54,7 @@ def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[SimpleNames
         monkeypatch.setitem(choice.FINDS_GPU, engine, lambda engine=engine: engine in gpu.engines)
         monkeypatch.setitem(_placing.CARDS, engine, lambda device: Card("G", gpu.free, gpu.shared, "1"))
     yield gpu
-    _race._remembered.cache_clear()
+    _race._cached_times.cache_clear()
 
 
 @pytest.fixture
@@ -108,7 +108,7 @@ def test_a_part_goes_there_where_that_is_faster(far: ModelFiles, gpu: Any, monke
         (8 * GB, far, LLAMA_CPP, 0.88),
         (4 * GB, far, OWN, 0),  # the rest would be slower than all of it in the own engine
         (4 * GB, other, LLAMA_CPP, 0.41),
-        (BUFFERS, other, LLAMA_CPP, 0),
+        (COMPUTE_BUFFER_BYTES, other, LLAMA_CPP, 0),
     ):
         gpu.free = free
         found = choose(files, AUTO, LARGE)
@@ -147,10 +147,10 @@ def test_a_race_is_run_once_and_a_failure_is_not_kept(monkeypatch: pytest.Monkey
         return found
 
     def started_anew(card: str, hidden: int) -> float:
-        _race._remembered.cache_clear()
+        _race._cached_times.cache_clear()
         return _race.race(LLAMA_CPP, card, hidden, False).gpu
 
-    monkeypatch.setattr(_race, "_apart", apart)
+    monkeypatch.setattr(_race, "_time_in_subprocess", apart)
     assert [started_anew("G", hidden) for hidden in (4096, 4096, 8192)] == [math.inf, 1, 1]
     assert [started_anew("software", 4096) for _ in range(2)] == [math.inf] * 2
     for file in (tmp_path / "home" / "probes").iterdir():
@@ -163,7 +163,7 @@ def test_layers_are_counted_from_the_head_back(tmp_path: Path) -> None:
     sizes = {name: tensor.data.nbytes for name, tensor in read_gguf(path)[1].items()}
     head = sizes.get("output.weight", sizes["token_embd.weight"])
     layer = sum(size for name, size in sizes.items() if name.startswith("blk.0.")) + 1024
-    frees = [0, BUFFERS + head - 1, *(BUFFERS + head + count * layer for count in range(4))]
+    frees = [0, COMPUTE_BUFFER_BYTES + head - 1, *(COMPUTE_BUFFER_BYTES + head + count * layer for count in range(4))]
     assert [layers_fitting(path, free, small) for free in frees] == [0, 0, 1, 2, 3, None]
     assert layers_fitting(path, frees[-1], Compute(max_context=4096)) == 1, "their KV cache needs room too"
 
@@ -195,7 +195,7 @@ def test_a_joining_machine_is_judged_by_its_gpu(far: ModelFiles, gpu: Any, monke
     monkeypatch.setattr(trial, "free_bytes", lambda: 2 * GB)
     monkeypatch.setattr(forecast, "write_dummy", lambda *_: 8 * GB)
     monkeypatch.setattr(forecast, "dummy_for", lambda *_: None)
-    monkeypatch.setattr(forecast, "_loaded", lambda files, compute: timed.append(compute.engine) or compute.device)
+    monkeypatch.setattr(forecast, "_load_dummy", lambda files, compute: timed.append(compute.engine) or compute.device)
     monkeypatch.setattr(forecast, "_seconds", lambda device, drafts: 0.1 if device == "cpu" else 0.01)
     whole = trial.forward_here("m", AUTO, said.append).seconds
     assert timed == [LLAMA_CPP] and said[-1].endswith("100% of it on G")
@@ -215,6 +215,6 @@ def test_a_promise_that_does_not_hold_is_taken_back(kernels: str, device: str, w
         text = NumericProfile("w", "d", kernels, identical=identical).text
         hello = SimpleNamespace(models=[SimpleNamespace(role=Role.VERIFIER, profile_text=text)])
         node: Any = SimpleNamespace(hello=hello, config=SimpleNamespace(layers=None, compute=Compute(device=device)))
-        return promise_text(node)
+        return determinism_warning(node)
 
     assert said(True) == "" and all(part in said(False) for part in ("not guaranteed", "target's own choice", way))

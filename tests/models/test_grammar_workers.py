@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from dsdpmodels.grammar import OverBudget, _workers, check_grammar
-from dsdpmodels.grammar._workers import BYTES, IDLE, Workers
+from dsdpmodels.grammar._workers import BYTES, MAX_IDLE_WORKERS, Workers
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
 
@@ -76,13 +76,13 @@ def test_workers_are_used_again_and_leave_with_their_matchers(workers: Workers) 
     assert len(workers._workers) == 6
     matchers.clear()
     idle = list(workers._workers)
-    assert len(idle) == IDLE
+    assert len(idle) == MAX_IDLE_WORKERS
     assert regex(workers, "a{5}b").forced(b"") == [*b"aaaaab", END]
     assert set(workers._workers) == set(idle)
 
 
 def test_matchers_beyond_the_memory_of_all_take_turns(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_workers, "ALL_BYTES", 4 * _workers.BARE_BYTES)
+    monkeypatch.setattr(_workers, "MAX_POOL_MEMORY", 4 * _workers.WORKER_BASE_BYTES)
     matchers = {letter: regex(workers, f"x[{letter}z]") for letter in "abcdef"}
     assert len(workers._workers) <= 4
     assert [following(matcher, "x") for matcher in matchers.values()] == [b"az", b"bz", b"cz", b"dz", b"ez", b"fz"]
@@ -93,7 +93,7 @@ def test_matchers_beyond_the_memory_of_all_take_turns(workers: Workers, monkeypa
 
 @pytest.fixture
 def without_fork(monkeypatch: pytest.MonkeyPatch) -> Workers:
-    monkeypatch.setattr(_workers, "FORKS", False)
+    monkeypatch.setattr(_workers, "CAN_FORK", False)
     return Workers(None, BYTES, 0.4)
 
 

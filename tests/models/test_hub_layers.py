@@ -145,7 +145,7 @@ def test_whole_files_are_used_where_they_are(hub: Hub) -> None:
 
 @pytest.mark.parametrize("name", ["qwen3.6-35b-a3b", "llama-3.1-8b"])
 def test_layers_of_a_gguf_file_are_fetched_alone(hub: Hub, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    monkeypatch.setattr(_gguf_layers, "SIZES", (1000, 16_000))
+    monkeypatch.setattr(_gguf_layers, "HEADER_SIZES", (1000, 16_000))
     (hub.folder / "acme" / "some-GGUF").mkdir()
     path = popular_gguf(hub.folder / "acme" / "some-GGUF", name)
     tensors, whole = read_gguf(path)[1], locate(str(path))
@@ -166,7 +166,9 @@ def test_gguf_files_of_floats_are_fetched_whole(hub: Hub) -> None:
     path = write_gguf(hub.folder / "acme" / "tiny-GGUF" / "tiny-Q8_0.gguf", seed=1)
     for name in ("acme/tiny-GGUF", "acme/tiny-GGUF:Q8_0"):
         assert obtain_layers(name, lambda files: only(1)).gguf is not None
-    assert hub.sent[path.name] == 2 * path.stat().st_size + _gguf_layers.SIZES[0], "also as its header: it is so small"
+    assert hub.sent[path.name] == 2 * path.stat().st_size + _gguf_layers.HEADER_SIZES[0], (
+        "also as its header: it is so small"
+    )
 
 
 def test_the_shelf_knows_them(hub: Hub) -> None:

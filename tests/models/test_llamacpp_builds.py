@@ -34,7 +34,7 @@ def named(monkeypatch: pytest.MonkeyPatch, path: Path | str) -> None:
 
 @pytest.mark.slow
 def test_the_profile_names_the_build_by_its_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    model, file = write_gguf(tmp_path / "m.gguf"), library._packaged()
+    model, file = write_gguf(tmp_path / "m.gguf"), library._packaged_library()
     pinned = open_target(model, "m", Compute(threads=1), 512, 512).profile
     (tmp_path / "lib").mkdir()
     (tmp_path / "lib" / "libllama.so").symlink_to(file)
@@ -66,7 +66,7 @@ def test_structures_of_another_layout_are_refused(monkeypatch: pytest.MonkeyPatc
     others = [layout for layout in MODEL_LAYOUTS if not isinstance(params, layout)]
     assert not any(fits(layout.from_buffer_copy(bytes(params) + bytes(ctypes.sizeof(layout)))) for layout in others)
     monkeypatch.setattr(library, "MODEL_LAYOUTS", others)
-    named(monkeypatch, library._packaged())
+    named(monkeypatch, library._packaged_library())
     with pytest.raises(library.LibraryError, match=r"structures with an unknown layout; .* or unset DSDP_LIBLLAMA"):
         library.load_library()
 
@@ -105,11 +105,13 @@ def test_a_build_is_refused_by_its_number(
 
 def test_functions_of_ggml_are_found_beside_the_library(tmp_path: Path) -> None:
     """As on Windows, where llama.dll has none of them."""
-    (tmp_path / "ggml-base.dll").symlink_to(library._packaged())
+    (tmp_path / "ggml-base.dll").symlink_to(library._packaged_library())
     (tmp_path / "other.so").symlink_to(np._core._multiarray_umath.__file__)
     both = _builds.open_build(tmp_path / "other.so")
     assert both.PyInit__multiarray_umath and not hasattr(both, "no_such_function")
-    assert Path(_builds.file_at(ctypes.cast(both.ggml_init, ctypes.c_void_p).value)).samefile(library._packaged())
+    assert Path(_builds.file_at(ctypes.cast(both.ggml_init, ctypes.c_void_p).value)).samefile(
+        library._packaged_library()
+    )
 
 
 def test_the_pin_is_that_of_the_extra() -> None:

@@ -12,10 +12,10 @@ from dsdpmodels import memory
 from dsdpmodels.base import CacheFull, ExpandRequest, TreeRequest, shares_prefixes
 from dsdpmodels.compute import Compute
 from dsdpmodels.llamacpp import open_draft, open_target
-from dsdpmodels.llamacpp._chains import SPACING
-from dsdpmodels.llamacpp._footprint import LEAST, MOST
-from dsdpmodels.llamacpp._marks import NEAR
-from dsdpmodels.llamacpp._probe import Found
+from dsdpmodels.llamacpp._chains import CHECKPOINT_INTERVAL
+from dsdpmodels.llamacpp._footprint import MAX_SAVED_STATES, MIN_SAVED_STATES
+from dsdpmodels.llamacpp._marks import DIVERGENCE_MARGIN
+from dsdpmodels.llamacpp._probe import ProbeResult
 from dsdpmodels.llamacpp.devices import PROCESSOR
 from dsdpmodels.llamacpp.library import load_library
 from dsdpmodels.llamacpp.model import Context, Model, Row
@@ -37,7 +37,7 @@ def target_of(path: Path, threads: int = 1, sessions: int | None = None, context
     with pytest.MonkeyPatch.context() as patch:
         if sessions is not None:
             model = Model(load_library(), path, PROCESSOR)
-            each = model.footprint().session(*LEAST)
+            each = model.footprint().session(*MIN_SAVED_STATES)
             beside = 8192 * max(1, model.footprint().whole)
             share = max(2 * (sessions - 0.9) * each, beside + (sessions - 0.9) * each)
             patch.setattr(memory, "free_bytes", lambda: model.size + each + int(share / memory.SHARE))
@@ -173,7 +173,7 @@ def test_a_single_row_is_padded_where_a_router_has_float_weights(
     folder: Path, monkeypatch: pytest.MonkeyPatch, name: str, rows: int
 ) -> None:
     """Also where the probe saw no difference, as on AMD's Zen 1."""
-    monkeypatch.setattr("dsdpmodels.llamacpp.loading.probe", lambda *_: Found(1, False, "any"))
+    monkeypatch.setattr("dsdpmodels.llamacpp.loading.probe", lambda *_: ProbeResult(1, False, "any"))
     target, text, sizes = target_of(popular_gguf(folder, name, "Q4_K")), tokens(20), list[int]()
     read(target, "s", text)
     decode = Context.decode
@@ -232,9 +232,9 @@ def test_a_twig_is_computed_when_the_walk_gets_there(folder: Path) -> None:
     target, text = target_of(popular_gguf(folder, QWEN)), tokens(20)
     before = read(target, "s", text)
     (rows,) = target.score([TreeRequest("s", text, tokens(14, 2), [0, 0, 1, *range(3, 14)])])
-    assert len(rows) == 15 and target.counters.rows - before == 1 + MOST[0]  # what snapshots take back
+    assert len(rows) == 15 and target.counters.rows - before == 1 + MAX_SAVED_STATES[0]  # what snapshots take back
     rows.row(2)
-    assert target.counters.rows - before == 1 + MOST[0] + 1
+    assert target.counters.rows - before == 1 + MAX_SAVED_STATES[0] + 1
 
 
 @pytest.mark.parametrize("kept", [None, -4], ids=["all is kept", "thoughts are dropped"])
@@ -245,18 +245,18 @@ def test_a_second_turn_reads_what_is_new(mamba: ChainTarget, kept: int | None) -
     mamba.rename("first", "second")
     old = said if kept is None else prompt[:kept]
     again = len(old) - mamba.cached("second", [*old, *tokens(30, 2)])
-    assert again <= NEAR and read(mamba, "second", [*old, *tokens(30, 2)]) == again + 29
+    assert again <= DIVERGENCE_MARGIN and read(mamba, "second", [*old, *tokens(30, 2)]) == again + 29
     mamba.release("second")
 
 
 def test_a_system_prompt_gets_a_mark_where_questions_part(mamba: ChainTarget) -> None:
-    system, rows = tokens(SPACING + 150), []
+    system, rows = tokens(CHECKPOINT_INTERVAL + 150), []
     for question in range(3):
         mamba.rename(question - 1, question)
         rows.append(read(mamba, question, [*system, *tokens(41, 2 + question)], piece=32))
-    assert rows == [len(system) + 40, 150 + 40, NEAR + 40]
+    assert rows == [len(system) + 40, 150 + 40, DIVERGENCE_MARGIN + 40]
     mamba.share("beside", 2, len(system))
-    assert read(mamba, "beside", [*system, *tokens(41, 9)]) == NEAR + 40
+    assert read(mamba, "beside", [*system, *tokens(41, 9)]) == DIVERGENCE_MARGIN + 40
     assert mamba.cached(2, [*system, *tokens(40, 4)]) == len(system) + 40
     mamba.release(2)
     mamba.release("beside")
@@ -268,7 +268,7 @@ def test_states_are_limited_by_memory(folder: Path) -> None:
     texts = {key: answer(target, key, tokens(10), 12) for key in "abc"}
     assert [key for key in "abc" if target.cached(key, texts[key])] == ["b", "c"] and target.counters.evictions == 1
     sessions = target._engine._sessions
-    assert [len(sessions.get(key).marks.states) for key in "bc"] == [LEAST[1]] * 2 and not sessions._idle
+    assert [len(sessions.get(key).marks.states) for key in "bc"] == [MIN_SAVED_STATES[1]] * 2 and not sessions._idle
     with pytest.raises(CacheFull, match="3 sessions, memory holds 2"):
         target.score([TreeRequest(key, tokens(10)) for key in "abc"])
     assert target.counters.evictions == 1

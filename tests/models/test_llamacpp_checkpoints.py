@@ -6,13 +6,13 @@ import numpy as np
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from dsdpmodels.llamacpp._marks import Marks
+from dsdpmodels.llamacpp._marks import Checkpoints
 
 
 @given(st.lists(st.tuples(st.integers(0, 4), st.integers(1, 4)), max_size=12))
 @example([(0, 3), (1, 2)])  # back to one token before a checkpoint
 def test_every_checkpoint_is_of_the_text_as_it_is_now(steps):
-    marks, text = Marks(), []
+    marks, text = Checkpoints(), []
     for step, (back, forward) in enumerate(steps):
         del text[max(len(text) - back, 0) :]
         marks.forget(len(text))

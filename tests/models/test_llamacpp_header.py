@@ -15,7 +15,14 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.gguf_files import GgufFile
 from dsdpmodels.files.gguf_reader import read_gguf
 from dsdpmodels.llamacpp import open_target, refusal, state_bytes
-from dsdpmodels.llamacpp._footprint import LEAST, MOST, SPARE, Footprint, estimate, plan
+from dsdpmodels.llamacpp._footprint import (
+    CELLS_PER_POSITION,
+    MAX_SAVED_STATES,
+    MIN_SAVED_STATES,
+    Footprint,
+    estimate,
+    plan,
+)
 from dsdpmodels.llamacpp.devices import PROCESSOR
 from dsdpmodels.llamacpp.library import load_library
 from dsdpmodels.llamacpp.model import Model
@@ -122,17 +129,18 @@ def test_the_bytes_of_large_models() -> None:
 )
 def test_a_plan_stays_within_memory(footprint: Footprint, free: int, snapshots: bool) -> None:
     room = plan(footprint, 32768, None, free, snapshots)
-    first = footprint.session(LEAST[0] * snapshots, LEAST[1])
+    first = footprint.session(MIN_SAVED_STATES[0] * snapshots, MIN_SAVED_STATES[1])
     taken = room.cells * footprint.whole + (room.sessions or 0) * footprint.session(room.snapshots, room.marks)
     assert taken <= first + (free - first) * memory.SHARE + 1
-    assert SPARE * (room.context + memory.ROOM) <= room.cells and (room.sessions is None) == (not first)
+    assert CELLS_PER_POSITION * (room.context + memory.ROOM) <= room.cells and (room.sessions is None) == (not first)
     assert room.context == 32768 or room.sessions in (None, 1)  # the context comes first
 
 
 def test_more_memory_gives_context_then_sessions_then_snapshots() -> None:
     plans = [plan(estimate(header("qwen35", QWEN_27B)), 32768, None, free * GB, True) for free in (0, 6, 24, 100)]
     assert [(each.context, each.sessions, (each.snapshots, each.marks)) for each in plans] == [
-        (256, 1, LEAST), (11810, 1, LEAST), (32768, 3, LEAST), (32768, 7, MOST),
+        (256, 1, MIN_SAVED_STATES), (11810, 1, MIN_SAVED_STATES), (32768, 3, MIN_SAVED_STATES),
+        (32768, 7, MAX_SAVED_STATES),
     ]  # fmt: skip
 
 

@@ -16,7 +16,7 @@ import trio
 from dsdpmodels.compute import Compute
 from dsdpmodels.llamacpp import loading
 from dsdpmodels.llamacpp._footprint import plan
-from dsdpmodels.llamacpp._marks import NEAR
+from dsdpmodels.llamacpp._marks import DIVERGENCE_MARGIN
 from dsdproto.registry import Feature, Role
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.node import NodeConfig, open_node
@@ -55,7 +55,7 @@ async def test_a_second_turn_reads_only_what_is_new(tmp_path: Path, name: str) -
         assert (await ask(chat))[1] == 1 + len(second)  # the last token of an answer is not computed with it
         chat = [*chat[:-4], *third]  # as a template that drops thoughts does
         answer, rows = await ask(chat)
-        assert len(third) <= rows <= NEAR + len(third)
+        assert len(third) <= rows <= DIVERGENCE_MARGIN + len(third)
         assert await ask(chat, domain=bytes(32)) == (answer, len(chat))
 
 

@@ -50,7 +50,7 @@ def test_every_size_is_tried_and_a_large_model_only_once(
     files: dict[str, Path], model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
-    monkeypatch.setattr(_probe, "LARGE", 0)
+    monkeypatch.setattr(_probe, "MIN_CACHED_MODEL_BYTES", 0)
     sizes = watched(monkeypatch)
     first = target_of(files[model]).profile
     assert first.identical and set(sizes) == set(range(1, 33)) and len(sizes) <= 72 and sum(sizes) <= 720

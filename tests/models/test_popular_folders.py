@@ -205,7 +205,7 @@ def test_the_probe_finds_gates_behind_the_last_whole_vector(folders: Folders, mo
 def test_small_products_in_sixteen_bits_do_not_mind_the_number_of_rows(times: Any, dtype: Any) -> None:
     seeded = torch.Generator().manual_seed(1)
     rows, weight = (torch.randn(count, 64, generator=seeded).to(dtype) for count in (6000, 16))
-    with model.WholeVectors(torch.bfloat16):
+    with model.BatchInvariantMode(torch.bfloat16):
         found = [torch.cat([times(some, weight) for some in rows.split(size)]) for size in (2, 30)]
     assert found[0].equal(found[1])
 
@@ -217,7 +217,7 @@ def test_a_promise_holds_whatever_the_gates(folders: Folders, monkeypatch: Any, 
     GLM's promise rests on `WholeVectors`.
     """
     if name != "glm-4.7-flash":
-        monkeypatch.setattr(model, "WholeVectors", nullcontext)
+        monkeypatch.setattr(model, "BatchInvariantMode", nullcontext)
     target = target_of(folders(name))
     if target.profile.identical:
         live([target], twin(target), rows=150, seed=3, longest=60)

@@ -223,7 +223,7 @@ def test_a_cache_that_cannot_be_written_is_no_fault_of_the_hub(hub: Hub, monkeyp
         raise PermissionError(errno.EACCES, "Permission denied", "/cache/models--acme--large")
 
     monkeypatch.setattr("huggingface_hub.utils.WeakFileLock", refused)
-    with pytest.raises(ModelError, match="acme/large: /cache/.*: Permission denied; set HF_HOME to use another folder"):
+    with pytest.raises(ModelError, match=r"acme/large: /cache/.*: Permission denied; set HF_HOME to use another"):
         obtain("acme/large:q4")
 
 

@@ -153,7 +153,7 @@ def test_a_server_that_fails_is_left_alone_for_a_while(caplog: pytest.LogCapture
 
 def test_what_is_no_server_is_said_before_anything_is_served(directory: Path) -> None:
     with server({}) as (address, _):
-        with pytest.raises(ServerError, match="does not respond as llama-server.*is it running"):
+        with pytest.raises(ServerError, match=r"does not respond as llama-server.*is it running"):
             connect(address)
         with pytest.raises(ModelError, match="a target model that has a tokenizer"):
             load_drafter(address, "tm-1:v=512,s=7")

@@ -16,7 +16,7 @@ from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.roles.verifier._assistant import IDLE_TIMEOUT_S
-from dsdproto.roles.verifier._pipeline import MAX_RUNS, PIECE
+from dsdproto.roles.verifier._pipeline import CHUNK_ROWS, MAX_RUNS
 from dsdproto.roles.work import LayersWork, SeatWork, VerifyWork
 from reference_nodes.node import open_node
 from reference_nodes.runtime import executors
@@ -29,7 +29,7 @@ from tests.cluster import TARGET, Cluster, contract, hello, offer
 from tests.live import Town, in_trio
 
 SEED, LAYERS = 5, 4
-PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=20 * PIECE + 1))
+PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=20 * CHUNK_ROWS + 1))
 POSITIONS = len(PROMPT) - 1
 LAYER_S, FORWARD_S = 0.005, 0.04
 """Simulated time of one position in one layer, and of a forward pass besides that."""
@@ -190,7 +190,7 @@ def test_a_slower_machine_gets_fewer_layers(model, expected):
 def test_a_machine_leaves_for_its_own_user_and_comes_back(model, expected):
     machines = Machines(model).add("second")
     session = machines.ask()
-    machines.until_together(PIECE)
+    machines.until_together(CHUNK_ROWS)
     short = machines.ask(PROMPT[:8])
     assert machines.answer(short)[1] < 0.05 and machines.verifiers["second"].counters.verdicts == 4
     tokens, share = machines.answer(session)
@@ -202,7 +202,7 @@ def test_a_machine_that_keeps_leaving_cannot_hold_a_prefill_back(model, expected
     machines = Machines(model).add("second")
     session = machines.ask()
     for _ in range(MAX_RUNS):
-        machines.until_together(PIECE)
+        machines.until_together(CHUNK_ROWS)
         machines.answer(machines.ask(PROMPT[:8], max_tokens=1))
     assert machines.answer(session)[0] == expected and machines.stage_of().counters.heads == MAX_RUNS
 
@@ -224,7 +224,7 @@ def test_a_seat_is_refused_without_memory_for_it(model, expected, monkeypatch):
 def test_the_seat_of_a_silent_verifier_is_given_up(model):
     machines = Machines(model).add("second")
     machines.ask()
-    machines.until_together(PIECE)
+    machines.until_together(CHUNK_ROWS)
     machines.world.nodes["target"].alive = False
     machines.wait(IDLE_TIMEOUT_S / 2)
     assert machines.stage_of().tenant is not None

@@ -26,17 +26,17 @@ from dsdproto.registry import Role
 from dsdproto.wire.messages import Addresses, Neighbour, PeerReport
 from reference_nodes.addresses import peer_address
 from reference_nodes.cli import status_command
-from reference_nodes.cli._known_nodes import answering
-from reference_nodes.cli._up_tokens import await_newcomers
+from reference_nodes.cli._known_nodes import probe_addresses
+from reference_nodes.cli._up_tokens import issue_join_tokens
 from reference_nodes.cli.diagnose import Severity, diagnose
 from reference_nodes.cli.network import asking_config
 from reference_nodes.http.inviting import reachable
 from reference_nodes.joining.join import join
-from reference_nodes.network._known import Known, keep_known, known_here, recall_known
+from reference_nodes.network._known import KnownAddresses, known_here, load_known, save_known
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import create_identity, init_cluster
 from reference_nodes.up import desk
-from reference_nodes.up._addresses import MAX_ADDRESSES, MAX_NODES, _AddressBook, keep_in_touch, listens
+from reference_nodes.up._addresses import MAX_ADDRESSES, MAX_NODES, _AddressBook, listens, maintain_addresses
 from reference_nodes.up.admission import Place
 from reference_nodes.up.memory import keep, recall
 from tests.live import Town, in_trio
@@ -55,7 +55,7 @@ def silent() -> Iterator[str]:
 async def up(config: NodeConfig) -> AsyncIterator[Node]:
     assert config.identity is not None
     async with open_node(config) as node:
-        node.nursery.start_soon(keep_in_touch, node, config.identity.directory, config.peers, ())
+        node.nursery.start_soon(maintain_addresses, node, config.identity.directory, config.peers, ())
         yield node
 
 
@@ -67,14 +67,14 @@ async def until(holds: Callable[[], object]) -> None:
 @asynccontextmanager
 async def answered(*values: Any) -> AsyncIterator[object]:
     """However busy this machine is, a node has answered before the doctor stops listening."""
-    async with answering(*values) as found:
+    async with probe_addresses(*values) as found:
         await until(lambda: found)
         yield found
 
 
-def known_to(node: Node) -> Known:
+def known_to(node: Node) -> KnownAddresses:
     assert node.identity is not None
-    return recall_known(node.identity.directory)
+    return load_known(node.identity.directory)
 
 
 @in_trio
@@ -89,7 +89,7 @@ async def test_three_nodes_meet_and_two_of_them_meet_again_without_the_first(tmp
         assert known_to(third).nodes == {node_id_text(node.node_id): (node.address,) for node in (first, second)}
         assert (known_to(third).own, known_to(third).named) == ((third.address,), (first.address,))
         assert third.identity is not None
-        keep_known(third.identity.directory, replace(known_to(third), reached=(str(second.address),)))
+        save_known(third.identity.directory, replace(known_to(third), reached=(str(second.address),)))
         before = replace(third.config, port=third.port or 0, peers=())
     # The second one comes back at another address.
     async with up(before) as third, up(replace(second.config, peers=())) as second:
@@ -109,7 +109,7 @@ async def test_commands_begin_with_what_the_node_knows(
     own, client = (create_identity(there.cluster, tmp_path, name) for name in ("default", "client"))
     async with open_node(there.config(Role.LEADER, hosts=("127.0.0.2",))) as leader:
         twice = (str(leader.address), f"127.0.0.2:{leader.port}")
-        keep_known(own.directory, Known(own=(silent,), named=("no..name:1",), nodes={"leader": twice}))
+        save_known(own.directory, KnownAddresses(own=(silent,), named=("no..name:1",), nodes={"leader": twice}))
         config, _ = await asking_config(client, (), (), False)
         async with open_node(config) as asking:
             assert await asking.leader_link(None, 60) == 1
@@ -121,7 +121,7 @@ async def test_commands_begin_with_what_the_node_knows(
         found = await status_command.nodes_found(argparse.Namespace(peer=[], no_mdns=True), client)
         assert [each["node"] for each in found] == [node_id_text(leader.node_id)]
 
-        monkeypatch.setattr("reference_nodes.cli.diagnose.answering", answered)
+        monkeypatch.setattr("reference_nodes.cli.diagnose.probe_addresses", answered)
         findings = await diagnose(tmp_path, "default", interfaces=["127.0.0.1"], seconds=0)
         about_peers = [each for each in findings if "multicast" not in each.code]
         assert [each.code for each in about_peers[-2:]] == ["peers-by-address", "peer-reachable"]
@@ -132,11 +132,11 @@ async def test_commands_begin_with_what_the_node_knows(
 def test_what_a_released_version_stored_is_known_and_stays(tmp_path: Path) -> None:
     town = Town.found(tmp_path)
     own, stranger = town.identity(), create_identity(init_cluster(tmp_path / "other", "other"), tmp_path, "stranger")
-    keep_known(stranger.directory, Known(named=("192.0.2.9:1",)))
+    save_known(stranger.directory, KnownAddresses(named=("192.0.2.9:1",)))
     shutil.copy(RELEASED / "up-0.3.0.json", own.directory / "up.json")
     memory = recall(own.directory)
     assert known_here(own) == (memory.peers, ())
-    keep_known(own.directory, replace(recall_known(own.directory), own=("192.0.2.2:7171",), interfaces=("wg0",)))
+    save_known(own.directory, replace(load_known(own.directory), own=("192.0.2.2:7171",), interfaces=("wg0",)))
     assert recall(own.directory) == memory
     keep(own.directory, memory)
     assert known_here(own) == (("192.0.2.2:7171", *memory.peers), ("wg0",))
@@ -158,7 +158,7 @@ def dialed_after(directory: Path, *lists: list[str]) -> list[tuple[str, int]]:
         for number, addresses in enumerate(lists, 1)
     }
     node = Mock(node_id=bytes(32), presence=None, links_to=reports.keys, reports=Mock(of=reports.get))
-    _AddressBook(node, directory, Known()).update()
+    _AddressBook(node, directory, KnownAddresses()).update()
     return list(node.peers.dial_known.call_args.args[0])
 
 
@@ -181,7 +181,7 @@ def test_any_document_gives_addresses_or_none(
 ) -> None:
     folder = tmp_path_factory.getbasetemp()
     (folder / "up.json").write_text(json.dumps(document))
-    known = recall_known(folder)
+    known = load_known(folder)
     found = [listens("192.0.2.1:1", False, str(document.get("address")), True)]
     assert all(peer_address(each) for some in (*found, known.own, known.reached) for each in some)
 
@@ -202,7 +202,7 @@ async def test_a_new_address_gives_a_new_token(
     async with trio.open_nursery() as nursery:
         place = Place(town.identity(), town.cluster, "known")
         node = SimpleNamespace(config=SimpleNamespace(advertised=()), presence=presence)
-        nursery.start_soon(await_newcomers, place, argparse.Namespace(json=False), node, "http://the-page")
+        nursery.start_soon(issue_join_tokens, place, argparse.Namespace(json=False), node, "http://the-page")
         first = await token()
         presence.hosts = ("127.0.0.1",)
         await join(first, tmp_path / "two")  # a machine without an address keeps its token

@@ -61,7 +61,7 @@ async def test_machines_of_one_name_are_told_apart_while_both_are_there(town: To
 @in_trio
 async def test_the_first_machine_is_asked_for_its_name(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "kitchen.local")
-    monkeypatch.setattr("reference_nodes._display.names.PATIENCE", 60.0)
+    monkeypatch.setattr("reference_nodes._display.names.STATUS_TIMEOUT_S", 60.0)
     async with (
         open_node(called(town, "default", Role.LEADER)) as leader,
         open_node(called(town, "two", Role.VERIFIER, leader)) as other,

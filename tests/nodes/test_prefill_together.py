@@ -17,10 +17,10 @@ from dsdplab.bench._prefill import VERIFIER, Machines, bench_prefill, prefill_te
 from dsdpmodels.compute import ONE_THREAD
 from dsdproto import madeup
 from dsdproto.effects import Received
-from dsdproto.policy._pipelining import MIN_POSITIONS, balanced
+from dsdproto.policy._pipelining import MIN_POSITIONS, balance_layers
 from dsdproto.policy.splitting import Holding
 from dsdproto.registry import Role
-from dsdproto.roles.verifier._pipeline import PIECE
+from dsdproto.roles.verifier._pipeline import CHUNK_ROWS
 from dsdproto.wire.messages import Kept, Release
 from reference_nodes.node import open_node
 from reference_nodes.runtime.holding import LoadedStage, load_some
@@ -34,7 +34,7 @@ from tests.live import Town, in_trio
 
 SEED = 11
 SHAPE = SMALL | {"layers": 3}
-PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=MIN_POSITIONS + 3 * PIECE + 5))
+PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=MIN_POSITIONS + 3 * CHUNK_ROWS + 5))
 
 
 @dataclass
@@ -83,7 +83,9 @@ def test_three_machines_compute_a_layer_each_with_the_bits_of_one(loaded: Loaded
     machines, before = loaded.machines(), loaded.target.backend.counters.rows
     assert machines.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
     assert helped(machines) == [len(PROMPT) - 1] * 2 and machines.verifier.pipeline.positions == len(PROMPT) - 1
-    assert loaded.target.backend.counters.rows - before < PIECE, "nothing of the prompt went through all layers here"
+    assert loaded.target.backend.counters.rows - before < CHUNK_ROWS, (
+        "nothing of the prompt went through all layers here"
+    )
     assert is_clean(loaded, machines)
     machines.ask(PROMPT[:MIN_POSITIONS])
     assert helped(machines) == [len(PROMPT) - 1] * 2
@@ -180,19 +182,19 @@ def test_the_layers_that_machines_take_make_equal_shares() -> None:
     held: list[tuple[int, int]] = []
     for slowest in (12, 8):
         held.append(share(24, held))
-        assert balanced(24, [Holding(at, *each, 1.0) for at, each in enumerate(held)])[0] == slowest
+        assert balance_layers(24, [Holding(at, *each, 1.0) for at, each in enumerate(held)])[0] == slowest
     assert held == [(12, 24), (8, 16)]
 
 
 def test_a_slow_machine_gets_few_layers_or_none() -> None:
-    assert balanced(24, [Holding(1, 12, 24, 3.0)]) == (18, [Holding(1, 18, 24, 3.0)])
-    assert balanced(24, [Holding(1, 12, 24, 30.0)])[1] == [] == balanced(24, [Holding(1, 8, 16, 1.0)])[1]
+    assert balance_layers(24, [Holding(1, 12, 24, 3.0)]) == (18, [Holding(1, 18, 24, 3.0)])
+    assert balance_layers(24, [Holding(1, 12, 24, 30.0)])[1] == [] == balance_layers(24, [Holding(1, 8, 16, 1.0)])[1]
 
 
 @given(st.lists(st.tuples(st.integers(0, 11), st.integers(1, 12), st.floats(0.1, 20.0)), max_size=5))
 def test_a_cut_has_each_layer_once_on_a_machine_that_holds_it(drawn: list[tuple[int, int, float]]) -> None:
     held = [Holding(at, first, min(first + count, 12), pace) for at, (first, count, pace) in enumerate(drawn)]
-    slowest, cut = balanced(12, held)
+    slowest, cut = balance_layers(12, held)
     assert [each.last for each in cut] == [each.first for each in cut[1:]] + [12] * bool(cut)
     assert len({each.machine for each in cut}) == len(cut) and 1 <= (cut[0].first if cut else 12) <= slowest <= 12
     for each in cut:
@@ -215,10 +217,12 @@ def test_the_benchmark_reads_alone_together_and_with_a_loss(loaded: Loaded) -> N
 def test_a_machine_with_room_is_told_what_it_would_fetch(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
     drafter = Part((Role.DRAFTER,), loaded.name, "ngram", "")
     assert not _helping.offer(drafter, []), "a small model reads its prompts quickly enough"
-    monkeypatch.setattr(_helping, "WORTH", 0)
+    monkeypatch.setattr(_helping, "MIN_PARAMETERS", 0)
     assert not _helping.offer(drafter, []), "with the files and room for all layers, it needs no option"
     size = _helping.size_of(loaded.name)
-    monkeypatch.setattr(_helping.memory, "free_bytes", lambda: _helping.SPARE * size.parameters * size.bits / 8 - 1)
+    monkeypatch.setattr(
+        _helping.memory, "free_bytes", lambda: _helping.MEMORY_MARGIN * size.parameters * size.bits / 8 - 1
+    )
     assert _helping.offer(drafter, []).endswith("loads layers 1 to 2 of the model for that, and downloads nothing")
     assert not _helping.offer(replace(drafter, roles=(Role.VERIFIER,)), [])
     monkeypatch.setattr(_helping.memory, "free_bytes", lambda: 1000)

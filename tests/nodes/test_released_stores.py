@@ -15,7 +15,7 @@ import trio
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.wire.codec import encode_payload
 from reference_nodes.cli.main import main
-from reference_nodes.http.guests._book import Book
+from reference_nodes.http.guests._book import GuestRegistry
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.receipts import Receipt
 from reference_nodes.text.generation import generate
@@ -75,7 +75,7 @@ def test_options_model_and_guests_of_0_4_0() -> None:
     folder = SAMPLES / "node-0.4.0"
     assert read_options(folder) == {"model": "smollm2-1.7b:q4", "max-context": 4096, "no-mdns": True}
     assert recall(folder).wish == DesiredModel(7, "smollm2-1.7b:q4")
-    assert [guest.name for guest in Book(folder).guests.values()] == ["phone"]
+    assert [guest.name for guest in GuestRegistry(folder).guests.values()] == ["phone"]
 
 
 FIRST_VERSION = f"""

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from dsdpmodels.base import Candidates
 from dsdproto import madeup
 from dsdproto.effects import Compute, Computed, Event, LinkUp, Received, Send, SetTimer, TimerFired
-from dsdproto.policy._remembered import KEPT, MOST_OWNERS, MOST_TOKENS, Remembered
+from dsdproto.policy._remembered import MAX_OWNER_TOKENS, MAX_OWNERS, RESPONSE_TTL_S, ResponseHistory
 from dsdproto.policy.acceptance import AcceptanceEstimator
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.drafter import FORGET, Drafter, DrafterConfig
@@ -26,7 +26,7 @@ from dsdproto.wire.messages import Advance, Attach, Detach, Propose
 from reference_nodes.cli.main import main
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
-from reference_nodes.runtime._recalling import BEGIN, LONGEST, Recall
+from reference_nodes.runtime._recalling import BEGIN, MAX_MATCH_TOKENS, Recall
 from reference_nodes.runtime.offers import load_drafter
 from tests.live import TARGET, Town, drafter, in_trio
 
@@ -124,25 +124,25 @@ def test_an_answer_is_forgotten_after_its_time_even_if_nobody_asks() -> None:
         desk.now = desk.timers.pop(FORGET)
         desk.handle(TimerFired(FORGET))
         assert [answer for shelf in desk.drafter.remembered.shelves.values() for _, answer in shelf.answers] == left
-    assert desk.now == 10.0 + KEPT and FORGET not in desk.timers and not desk.drafter.remembered.shelves
+    assert desk.now == 10.0 + RESPONSE_TTL_S and FORGET not in desk.timers and not desk.drafter.remembered.shelves
 
 
 def test_the_oldest_answers_make_room_and_no_owner_pushes_out_another() -> None:
-    kept, scores = Remembered(), AcceptanceEstimator()
-    owners = [(b"\1" * (number // 2), bytes([number])) for number in range(MOST_OWNERS + 1)]
+    kept, scores = ResponseHistory(), AcceptanceEstimator()
+    owners = [(b"\1" * (number // 2), bytes([number])) for number in range(MAX_OWNERS + 1)]
     for number, owner in enumerate(owners):
         kept.keep(owner, (number,), scores, 0.0)
-    assert list(kept.shelves) == owners[:MOST_OWNERS]
-    for token, size in ((1, MOST_TOKENS // 2), (2, MOST_TOKENS // 2), (3, 2)):
+    assert list(kept.shelves) == owners[:MAX_OWNERS]
+    for token, size in ((1, MAX_OWNER_TOKENS // 2), (2, MAX_OWNER_TOKENS // 2), (3, 2)):
         kept.keep((b"", b"\0"), (token,) * size, scores, 0.0)
     assert [answer[0] for _, answer in kept.shelves[b"", b"\0"].answers] == [2, 3]
-    kept.keep((b"", b"\1"), (7,) * 2 * MOST_TOKENS, scores, 0.0)
-    assert [len(answer) for _, answer in kept.shelves[b"", b"\1"].answers] == [MOST_TOKENS]
+    kept.keep((b"", b"\1"), (7,) * 2 * MAX_OWNER_TOKENS, scores, 0.0)
+    assert [len(answer) for _, answer in kept.shelves[b"", b"\1"].answers] == [MAX_OWNER_TOKENS]
 
 
 # ---------------------------------------------------------------- the votes
 
-TEXTS = st.lists(st.integers(0, 3), max_size=2 * LONGEST)
+TEXTS = st.lists(st.integers(0, 3), max_size=2 * MAX_MATCH_TOKENS)
 
 
 @given(st.lists(TEXTS, min_size=1, max_size=4), TEXTS, st.booleans())
@@ -150,7 +150,7 @@ def test_tokens_are_lifted_in_the_order_of_their_votes(answers: list[list[int]],
     votes, said = np.zeros(5), [BEGIN, *answer]
     for text in ([BEGIN, *earlier] for earlier in answers):
         for at in range(1, len(text)):
-            ends = range(1, min(at, len(said), LONGEST) + 1)
+            ends = range(1, min(at, len(said), MAX_MATCH_TOKENS) + 1)
             votes[text[at]] += max((n for n in ends if text[at - n : at] == said[-n:]), default=0) ** 2
     found = Candidates(np.arange(5, dtype=np.int32) if some else None, np.zeros(5, np.float32))
     logits = Recall(answers, 5).mixed(answer, found).logits

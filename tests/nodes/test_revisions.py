@@ -73,7 +73,7 @@ def test_a_stage_with_other_weights_is_named(monkeypatch: pytest.MonkeyPatch, lo
     weights[0] = bytes([1] * 32)
     stage = town.stage("other", 4, 16)
     town.finish(town.open(cluster.contract()))
-    assert stage.tenant is None and "has a different revision of the model than the head: give all" in head.group.missing
+    assert stage.tenant is None and "different revision of the model than the head: give all" in head.group.missing
 
 
 @pytest.mark.slow

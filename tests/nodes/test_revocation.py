@@ -25,7 +25,7 @@ from reference_nodes.cli.main import main as dsdp
 from reference_nodes.errors import NodeError
 from reference_nodes.joining.join import join, offer
 from reference_nodes.network import tls
-from reference_nodes.network._known import Known, keep_known
+from reference_nodes.network._known import KnownAddresses, save_known
 from reference_nodes.node import open_node
 from reference_nodes.trust import NodeIdentity, create_identity, init_cluster
 from reference_nodes.trust._backup import back_up, restore
@@ -161,7 +161,7 @@ async def test_another_member_takes_over_from_a_backup(town, command) -> None:
     async with open_node(town.config(Role.LEADER, identity=third)) as node:
         assert (await command(second, "restore", backup, "--peer", node.address))[0] == 0
         assert heir.trust_store.is_revoked(early.certificate)
-        keep_known(heir.directory, Known(nodes={node_id_text(late.node_id): ()}))
+        save_known(heir.directory, KnownAddresses(nodes={node_id_text(late.node_id): ()}))
         code, report = await command(second, "revoke", short_node_id(late.node_id), "--peer", node.address)
         assert (code, report["told"], report["unreached"]) == (0, 1, [])
         for identity in (early, late_client):

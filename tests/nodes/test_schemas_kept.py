@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from dsdproto.sampling.grammar import GrammarError
 from reference_nodes.text._formats import ZOD_DURATION
-from reference_nodes.text._patterns import Unkept, translated
+from reference_nodes.text._patterns import Unenforceable, translated
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.exact import COUNTS
 from reference_nodes.text.shapes import schema_text
@@ -215,7 +215,7 @@ def test_what_is_too_large_is_refused_before_it_is_read() -> None:
 def test_any_text_is_translated_as_a_pattern_or_refused(pieces: list[str]) -> None:
     try:
         assert all(isinstance(pattern, str) for pattern in translated("".join(pieces)))
-    except Unkept as error:
+    except Unenforceable as error:
         assert re.match("look-around|a class|a back-reference", str(error))
 
 

@@ -22,7 +22,7 @@ from reference_nodes.cli.main import main
 from reference_nodes.cli.output import Painter
 from reference_nodes.cli.status_command import overview_text
 from reference_nodes.healing import GRACE, Room
-from reference_nodes.network._known import Known, keep_known
+from reference_nodes.network._known import KnownAddresses, save_known
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from reference_nodes.text.figures import Generation, Stall
@@ -160,7 +160,7 @@ async def test_status_names_missing_members_and_lost_models(town: Town, capsys: 
         ]
         await leader.wait_for(Role.VERIFIER, 2)
         met = {node_id_text(each.node.node_id): () for each in (two, three)}
-        keep_known(leader.identity.directory, Known(nodes=met))
+        save_known(leader.identity.directory, KnownAddresses(nodes=met))
         asleep, revoked = town.identity(), town.identity()
         for member, name in ((asleep, "laptop"), (revoked, "stolen")):
             remember(town.cluster, Member(member.node_id, None, name, "", ""))

@@ -15,7 +15,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from reference_nodes.errors import NodeError
-from reference_nodes.network._gate import ALL_FAILURES, FAILURES, Arrival, Gate
+from reference_nodes.network._gate import FAILURE_LIMIT, GLOBAL_FAILURE_LIMIT, Arrival, Gate
 
 HELLO = b"\x16\x03\x01\x00\x07\x06dsdp/1"
 UPGRADE = (
@@ -64,7 +64,7 @@ def test_a_stranger_costs_a_handshake_a_second_and_a_line_a_minute(caplog: pytes
         for number in range(600):  # four a second
             await port.visit(f"2001:db8::{number:x}", HELLO if number % 2 else HELLO + b"more")
             await trio.sleep(0.25)
-        assert port.handshakes == pytest.approx(FAILURES[0] + 150, abs=1)
+        assert port.handshakes == pytest.approx(FAILURE_LIMIT[0] + 150, abs=1)
         assert await port.visit("2001:db8:1::1", member=True)
 
     run(main)
@@ -75,9 +75,9 @@ def test_many_strangers_are_bounded_together_and_keep_no_known_member_out() -> N
     async def main() -> None:
         port = Port()
         assert await port.visit("192.0.2.1", member=True)
-        for number in range(ALL_FAILURES[0] + 50):
+        for number in range(GLOBAL_FAILURE_LIMIT[0] + 50):
             await port.visit(f"10.0.{number // 250}.{number % 250}")
-        assert port.handshakes == 1 + ALL_FAILURES[0]
+        assert port.handshakes == 1 + GLOBAL_FAILURE_LIMIT[0]
         assert await port.visit("192.0.2.1", member=True)
         await trio.sleep(1)
         assert await port.visit("192.0.2.2", member=True)

@@ -18,7 +18,7 @@ from dsdproto.registry import Role
 from dsdproto.wire.messages import Join, Renew
 from reference_nodes.cli.main import main
 from reference_nodes.client import open_session
-from reference_nodes.joining._reception import Reception, invite
+from reference_nodes.joining._reception import JoinHandler, invite
 from reference_nodes.joining.join import JoinRefused, join
 from reference_nodes.joining.join_service import MAX_WRONG
 from reference_nodes.node import open_node
@@ -28,7 +28,7 @@ from reference_nodes.renewal import Renewal, rejoined
 from reference_nodes.trust import NodeIdentity, create_identity, issue, load_identity, new_key, renew_identity, utc_now
 from reference_nodes.trust._limits import RoleNotCertified
 from reference_nodes.trust._lists import fleet_entry
-from reference_nodes.trust._tokens import Terms, keep_token, kept_tokens, new_token
+from reference_nodes.trust._tokens import TokenPolicy, load_tokens, new_token, store_token
 from reference_nodes.trust.certificates import Expired
 from reference_nodes.trust.members import founded_alone
 from reference_nodes.trust.revoked import read_revoked
@@ -36,12 +36,12 @@ from tests.live import Town, contract, drafter, in_trio
 from tests.support.membership import join_request as request
 
 DRAFTER = frozenset({Role.DRAFTER})
-FLEET = Terms(DRAFTER, 2, timedelta(seconds=900))
+FLEET = TokenPolicy(DRAFTER, 2, timedelta(seconds=900))
 
 
-def stored(town: Town, terms: Terms, address: str = "a:1", ttl: float = 3000) -> JoinToken:
+def stored(town: Town, terms: TokenPolicy, address: str = "a:1", ttl: float = 3000) -> JoinToken:
     token = new_token(town.cluster, [address], time.time() + ttl)
-    keep_token(town.cluster, token, terms, time.time())
+    store_token(town.cluster, token, terms, time.time())
     return token
 
 
@@ -66,7 +66,7 @@ async def test_one_port_lets_a_drafter_join_once_and_renewal_keeps_it_one(tmp_pa
             with pytest.raises(JoinRefused, match=r"used already|not known"):
                 await join(tokens[0], tmp_path / "other")
         assert identity.roles == load_identity(tmp_path / "new", CLIENT_NAME).roles == DRAFTER
-        assert not kept_tokens(town.cluster)
+        assert not load_tokens(town.cluster)
         with pytest.raises(
             RoleNotCertified, match=r"joined as drafter, and cannot be verifier.*--roles drafter,verifier"
         ):
@@ -101,12 +101,12 @@ def test_a_fleet_has_so_many_places_for_so_long_and_outlives_restarts_and_guesse
 
     def at(seconds: float, asked: Join) -> str:
         try:
-            joined = Reception(town.cluster, lambda: begin + seconds).decide(asked)
+            joined = JoinHandler(town.cluster, lambda: begin + seconds).decide(asked)
         except PeerError as refusal:
             return refusal.text
         return "in" if joined.client_certificate is None else "with a client"
 
-    guessed = Reception(town.cluster)
+    guessed = JoinHandler(town.cluster)
     for _ in range(2 * MAX_WRONG):
         with pytest.raises(PeerError, match="not known here"):
             guessed.decide(request(replace(token, secret=bytes(16))))
@@ -120,17 +120,17 @@ def test_a_fleet_has_so_many_places_for_so_long_and_outlives_restarts_and_guesse
 
 def test_a_token_for_one_machine_ends_with_its_command_or_after_five_guesses(tmp_path: Path) -> None:
     town = Town.found(tmp_path)
-    reception, token = Reception(town.cluster), stored(town, Terms())
+    reception, token = JoinHandler(town.cluster), stored(town, TokenPolicy())
     for asked in (*[replace(token, secret=bytes(16))] * MAX_WRONG, token):
         with pytest.raises(PeerError, match="not known here"):
             reception.decide(request(asked))
-    token = stored(town, Terms())
-    (kept,) = kept_tokens(town.cluster)
+    token = stored(town, TokenPolicy())
+    (kept,) = load_tokens(town.cluster)
     (kept.directory / "held").touch()  # as a command leaves it that was killed
     with pytest.raises(PeerError, match="not known here"):
         reception.decide(request(token))
-    token = stored(town, Terms())
-    (kept,) = kept_tokens(town.cluster)
+    token = stored(town, TokenPolicy())
+    (kept,) = load_tokens(town.cluster)
     (kept.directory / "terms.json").write_text("[]")
     with pytest.raises(PeerError, match="see its log"):
         reception.decide(request(token))
@@ -162,7 +162,7 @@ async def test_a_machine_of_a_fleet_is_renewed_joins_again_and_is_put_out_with_i
             assert node.identity.renew_before == timedelta(seconds=450) and node.identity.roles == DRAFTER
             listed = await dsdp("revoke")
             assert [(each["id"], each["joined"]) for each in listed["fleets"]] == [(made["fleet"], 1)]
-            (kept,) = kept_tokens(town.cluster)
+            (kept,) = load_tokens(town.cluster)
             terms_file = (kept.directory / "terms.json").rename(tmp_path / "aside")
             asked = Renew(name="pod", public_key=spki_of(identity.key.public_key()))
             assert Renewal(first, print).take(node.node_id, asked).certificate is None

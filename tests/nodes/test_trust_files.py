@@ -19,7 +19,7 @@ from dsdproto.errors import PeerError
 from dsdproto.identity import JoinToken
 from dsdproto.registry import MAX_REVOKED
 from reference_nodes.cli.main import main
-from reference_nodes.joining._reception import Reception
+from reference_nodes.joining._reception import JoinHandler
 from reference_nodes.joining.join import JoinDesk
 from reference_nodes.paths import AlreadyThere
 from reference_nodes.process_file import announced
@@ -28,7 +28,7 @@ from reference_nodes.trust import TrustError, _tokens, begin
 from reference_nodes.trust._backup import BadBackup, _checksum, back_up, restore
 from reference_nodes.trust._lists import fleet_entry
 from reference_nodes.trust._store import TrustStore
-from reference_nodes.trust._tokens import Terms, fleet_tokens, keep_token, new_token
+from reference_nodes.trust._tokens import TokenPolicy, fleet_tokens, new_token, store_token
 from reference_nodes.trust.members import members
 from reference_nodes.trust.revoked import read_revoked, revoke, revoke_fleet, revoke_nodes
 from tests.support.membership import fleet_machine, join_machine, join_request, new_fleet
@@ -141,8 +141,8 @@ def test_a_refused_join_leaves_the_token_valid(cluster, tmp_path, monkeypatch, k
     desk = JoinDesk(cluster, ["a:1"])
     token = desk.token
     if kind != "in memory":
-        keep_token(cluster, token, Terms(None, 1 if kind == "fleet" else None), time.time())
-        desk = Reception(cluster)
+        store_token(cluster, token, TokenPolicy(None, 1 if kind == "fleet" else None), time.time())
+        desk = JoinHandler(cluster)
     with pytest.raises(PeerError, match=r"was revoked.*dsdp leave"):
         desk.decide(join_request(token, lost.key))
     with monkeypatch.context() as patch, pytest.raises(PeerError, match="cannot record the join"):
@@ -157,7 +157,7 @@ def test_a_denied_machine_of_a_fleet_cannot_renew_by_joining(cluster, tmp_path):
     pod = fleet_machine(fleet, tmp_path / "pod")
     deny(cluster, pod.node_id)
     with pytest.raises(PeerError, match="denied"):
-        Reception(cluster).decide(join_request(token, pod.key))
+        JoinHandler(cluster).decide(join_request(token, pod.key))
 
 
 def test_half_a_line_does_not_hide_the_other_members(cluster, tmp_path, caplog):
@@ -168,22 +168,22 @@ def test_half_a_line_does_not_hide_the_other_members(cluster, tmp_path, caplog):
 
 
 def test_only_a_full_fleet_reads_its_seats_and_only_once(cluster, tmp_path, monkeypatch):
-    (token, fleet), read, reads = new_fleet(cluster, 4), _tokens._read_seat, []
-    monkeypatch.setattr(_tokens, "_read_seat", lambda path: reads.append(path) or read(path))
+    (token, fleet), read, reads = new_fleet(cluster, 4), _tokens._read_enrollment, []
+    monkeypatch.setattr(_tokens, "_read_enrollment", lambda path: reads.append(path) or read(path))
     pods = [fleet_machine(fleet, tmp_path / f"pod{number}") for number in range(4)]
-    Reception(cluster).decide(join_request(token, pods[0].key))
+    JoinHandler(cluster).decide(join_request(token, pods[0].key))
     assert not reads
     for _ in range(3):
         with pytest.raises(PeerError, match="limit of 4"):
-            Reception(cluster).decide(join_request(token))
+            JoinHandler(cluster).decide(join_request(token))
     assert len(reads) == 4
 
 
 def test_wrong_secrets_are_forgotten_with_their_token(cluster):
-    reception = Reception(cluster)
+    reception = JoinHandler(cluster)
     for _ in range(3):
         token = new_token(cluster, ["a:1"], time.time() + 60)
-        with keep_token(cluster, token, Terms(), time.time()).held(), pytest.raises(PeerError):
+        with store_token(cluster, token, TokenPolicy(), time.time()).held(), pytest.raises(PeerError):
             reception.decide(join_request(replace(token, secret=bytes(16))))
     assert len(reception._wrong) == 1
 

@@ -29,13 +29,13 @@ from dsdproto.identity import spki_of
 from dsdproto.registry import ALPN, Role
 from dsdproto.wire.messages import Renew
 from reference_nodes import paths, renewal
-from reference_nodes.joining._reception import Reception
+from reference_nodes.joining._reception import JoinHandler
 from reference_nodes.joining.join import JoinDesk
 from reference_nodes.network.peers import Peers
 from reference_nodes.revocation import Revocation
 from reference_nodes.trust import _store, authority, begin, new_key, renew_identity, save_identity
 from reference_nodes.trust._backup import back_up, restore
-from reference_nodes.trust._tokens import RETENTION_S, Terms, keep_token, kept_token, new_token
+from reference_nodes.trust._tokens import RETENTION_S, TokenPolicy, load_token, new_token, store_token
 from reference_nodes.trust.members import members
 from reference_nodes.trust.revoked import revoke_fleet, revoke_nodes
 from tests.support.membership import join_request
@@ -103,7 +103,7 @@ class Cluster(RuleBasedStateMachine):
         self.cluster, identity = begin(self.root / "first", "test")
         self.first = self.add(Machine(self.root / "first", [identity]))
         self.token = new_token(self.cluster, ["a:1"], self.now + 10 * DAY)
-        self.fleet = keep_token(self.cluster, self.token, Terms(None, 9, timedelta(days=50)), self.now).id
+        self.fleet = store_token(self.cluster, self.token, TokenPolicy(None, 9, timedelta(days=50)), self.now).id
         for in_fleet in (False, False, False, True):
             self.join(in_fleet)
         self.back_up()
@@ -144,7 +144,7 @@ class Cluster(RuleBasedStateMachine):
         return peer not in self.ever_revoked and not (peer.in_fleet and "fleet" in self.ever_revoked)
 
     def redeem(self, in_fleet, *keys):
-        desk = Reception(self.cluster, lambda: self.now) if in_fleet else JoinDesk(self.cluster, ["a:1"])
+        desk = JoinHandler(self.cluster, lambda: self.now) if in_fleet else JoinDesk(self.cluster, ["a:1"])
         with suppress(PeerError):
             return desk.decide(join_request(self.token if in_fleet else desk.token, *keys))
 
@@ -178,7 +178,7 @@ class Cluster(RuleBasedStateMachine):
             if der is not None:
                 certificate = x509.load_der_x509_certificate(der)
                 machine.identities.append(save_identity(machine.home, name, key, certificate, self.cluster.certificate))
-        seats = kept_token(self.cluster, self.fleet).seats(self.now) if in_fleet else ()
+        seats = load_token(self.cluster, self.fleet).seats(self.now) if in_fleet else ()
         recorded = [seat.node_id for seat in seats] + [member.node for member in members(self.cluster.directory)]
         assert machine.identities[0].node_id in recorded
         if len(self.machines) < 6:

@@ -130,7 +130,7 @@ async def test_read_prompts_overrides_a_trial_that_chose_verifying(tmp_path, mon
 
     monkeypatch.setattr(_first_part, "explore", explore)
     monkeypatch.setattr("reference_nodes.up.trying._LISTEN_S", 0)
-    monkeypatch.setattr("reference_nodes.up._helping._unfit", lambda files: "")
+    monkeypatch.setattr("reference_nodes.up._helping._unsupported_reason", lambda files: "")
     identity = (await enter(tmp_path, "default", None)).identity
     part, _ = await Preparation(UpSettings(read_prompts=True), identity, (), None).run(ChoosePart(""))
     assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "8:16")

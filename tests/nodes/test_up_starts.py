@@ -19,7 +19,7 @@ from reference_nodes.cli.main import make_parser
 from reference_nodes.paths import node_dir
 from reference_nodes.up._controller import Controller
 from reference_nodes.up._first_part import Preparation
-from reference_nodes.up._options import keep_option
+from reference_nodes.up._options import save_option
 from reference_nodes.up.admission import enter
 from reference_nodes.up.memory import FILE, Memory, keep, recall
 from reference_nodes.up.part import FOUNDER, Part
@@ -47,7 +47,7 @@ async def test_the_first_machine_keeps_its_model_until_another_is_named(tmp_path
     for words in ((), ("--forget", "model"), ("--draft-model", "ngram")):
         again, _ = await start(tmp_path, *words)
         assert again.part and (again.part.model, again.wish, again.keeps) == (TARGET, first.wish, True), words
-    keep_option(node_dir(tmp_path, "default"), "model", OTHER)  # as a person edits the file
+    save_option(node_dir(tmp_path, "default"), "model", OTHER)  # as a person edits the file
     edited, _ = await start(tmp_path)
     assert edited.part and edited.wish and edited.wish > first.wish and edited.part.model == edited.wish.model == OTHER
 

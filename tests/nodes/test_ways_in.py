@@ -167,7 +167,7 @@ async def test_each_address_of_a_name_gets_a_link_as_the_name_changes(
         return list(records)
 
     monkeypatch.setattr(_lookup, "addresses_of", resolve)
-    monkeypatch.setattr(_lookup, "LOOK_EVERY", 0.01)
+    monkeypatch.setattr(_lookup, "LOOKUP_INTERVAL_S", 0.01)
     async with (
         open_node(town.config(Role.LEADER, peers=("dns:pods:1",))) as leader,
         open_node(town.config(Role.VERIFIER)) as one,

@@ -17,7 +17,7 @@ import pytest
 from dsdpmodels.base import TreeRequest
 from dsdpmodels.compute import NO_GPU, OWN_BUILD, Compute
 from dsdpmodels.llamacpp import library, loading, open_target
-from dsdpmodels.llamacpp._offload import BUFFERS, layers_fitting
+from dsdpmodels.llamacpp._offload import COMPUTE_BUFFER_BYTES, layers_fitting
 from reference_nodes.up.trial import forward_here
 from tests.platforms.place import PLATFORMS
 from tests.support.tiny_gguf import write_gguf
@@ -65,7 +65,7 @@ def test_as_many_layers_as_fit_lie_on_the_device(
     model: Path, monkeypatch: pytest.MonkeyPatch, layers: int | None, hardware: str
 ) -> None:
     compute = Compute(threads=1, cache_tokens=1024)
-    frees = (BUFFERS + (size << 14) for size in range(1000))
+    frees = (COMPUTE_BUFFER_BYTES + (size << 14) for size in range(1000))
     free = next(free for free in frees if layers_fitting(model, free, compute) == layers)
     monkeypatch.setattr(loading, "free_bytes_of", lambda library, device: free)
     wanted = logits(open_target(model, "m", Compute(device="cpu", threads=1), 1024, 256))

@@ -167,7 +167,7 @@ def test_patience_counts_for_a_testees_start(monkeypatch: pytest.MonkeyPatch, pa
 
 @pytest.mark.slow
 def test_mutants_start_where_nothing_is_forked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(warm, "FORKS", False)
+    monkeypatch.setattr(warm, "CAN_FORK", False)
     monkeypatch.setattr(warm, "_server", None)
     probe = trial_runs.PROBES["verifier"]
     answer = trial_runs.carry_out(trial_runs.Order("none", "verifier", (), (), (probe,), 1, 3.0, 1))

@@ -132,7 +132,9 @@ def test_a_file_is_extended_with_zeros(tmp_path: Path) -> None:
 def test_a_process_is_killed_with_its_children() -> None:
     child = "import time; print(flush=True); time.sleep(3600)"
     parent = f"import subprocess, sys; subprocess.run([sys.executable, '-S', '-c', {child!r}], stdout=sys.stdout)"
-    with subprocess.Popen([sys.executable, "-S", "-c", parent], stdout=subprocess.PIPE, **_processes.APART) as process:
+    with subprocess.Popen(
+        [sys.executable, "-S", "-c", parent], stdout=subprocess.PIPE, **_processes.NEW_PROCESS_GROUP
+    ) as process:
         assert process.stdout is not None and process.stdout.readline()
         _processes.kill_all(process.pid)
         process.communicate(timeout=HANG)  # The output ends with the last process that has it.

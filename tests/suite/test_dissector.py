@@ -24,7 +24,7 @@ import pytest
 import trio
 from trio.testing import memory_stream_pair
 
-from conformance._dissector import HOLDS, NAMED_BY
+from conformance._dissector import EMBEDDED_RECORDS, ENUM_FIELDS
 from conformance.cli import main
 from conformance.pages import message_table
 from dsdproto import registry
@@ -317,7 +317,7 @@ def test_every_list_of_names_has_its_fields() -> None:
     table = message_table()
     records = {message["name"]: message["fields"] for message in table["messages"]} | table["records"]
     paths = {f"{record}.{field['name']}" for record, fields in records.items() for field in fields}
-    assert {*NAMED_BY, *HOLDS} <= paths
-    assert {path for path in paths if path.endswith((".role", ".finish"))} <= NAMED_BY.keys()
+    assert {*ENUM_FIELDS, *EMBEDDED_RECORDS} <= paths
+    assert {path for path in paths if path.endswith((".role", ".finish"))} <= ENUM_FIELDS.keys()
     lists = {name for name, each in table.items() if isinstance(each, dict) and {*map(type, each.values())} == {int}}
-    assert lists | {"types"} == {*NAMED_BY.values()}
+    assert lists | {"types"} == {*ENUM_FIELDS.values()}

@@ -142,7 +142,9 @@ def test_a_requirement_is_held_if_all_its_cases_that_apply_passed() -> None:
 
 
 def test_a_failed_case_names_its_requirements(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_documents, "holders", lambda: {"C-5.1": ("verifier/greedy",), "F-1.1": ("verifier/greedy",)})
+    monkeypatch.setattr(
+        _documents, "cases_by_requirement", lambda: {"C-5.1": ("verifier/greedy",), "F-1.1": ("verifier/greedy",)}
+    )
     about = About("x", "1", "--exec x", ("verifier",))
     results = [result(CASES["verifier/greedy"], failed("C-5")), result(CASES[FOLLOWS], NO)]
     made = report(results, about, Options(1), started="", seconds=1, command="", platform="", suite=SUITE)

@@ -8,7 +8,7 @@ import trio
 
 from conformance.case import load
 from conformance.door.exec import ExecDoor
-from conformance.live._by_hand import Asked
+from conformance.live._by_hand import SteppedVoter
 from conformance.runner import Options, Runner
 from conformance.trial import Trial
 from conformance.verdict import Failed, Inconclusive, Verdict
@@ -32,7 +32,7 @@ def test_the_suite_blames_itself_only_for_a_measured_delay(message, delay):
 
     readers = {name: lambda name=name: meters[name] for name in meters}
     trial = Trial(load()["leader/quorum-voter-returns"], seed=1, slowness=lambda: 8.0, **readers)
-    voter = Asked(SimpleNamespace(name="voter", trial=trial, anything=anything), 2, None, None, since=0.0)
+    voter = SteppedVoter(SimpleNamespace(name="voter", trial=trial, anything=anything), 2, None, None, since=0.0)
     with pytest.raises(Inconclusive if delay else Failed) as caught:
         trio.run(voter.told, 1, "Q-39")
     if delay:

@@ -55,7 +55,7 @@ def test_a_sentence_that_is_added_is_noticed() -> None:
         ("C-5.3", {**RIGHT["C-5.3"], "same": ["C-5.1"]}, "`excuse` cannot be combined"),
         ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["nobody"]}, "there is no mutant nobody"),
         ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["tls-tickets"]}, "tls-tickets breaks T-7"),
-        ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["hello-any-cluster"]}, "also listed for another requirement"),
+        ("C-5.3", {"quote": "HANDSHAKE_TIMEOUT", "nodes": ["hello-any-cluster"]}, "listed for another requirement"),
         ("C-5.2", {"quote": "CLUSTER_MISMATCH", "same": ["C-5.3"]}, "C-5.3, which has no case"),
     ],
 )

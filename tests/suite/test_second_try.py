@@ -194,11 +194,11 @@ def test_a_mutant_is_not_waited_for_twice() -> None:
 
 def test_a_testee_that_is_silent_everywhere_is_not_waited_for_everywhere() -> None:
     bench = Bench()
-    for number in range(_second_try.ENOUGH + 3):
+    for number in range(_second_try.MAX_FAILED_RETRIES + 3):
         bench.add(str(number), SILENT, SILENT)
     results = bench.run()
     assert {result.outcome.verdict for result in results} == {Verdict.FAIL}
-    assert sum(trial.again for trial in bench.trials) == _second_try.ENOUGH
+    assert sum(trial.again for trial in bench.trials) == _second_try.MAX_FAILED_RETRIES
     assert "not retried" in results[-1].outcome.notes[-1]
 
 

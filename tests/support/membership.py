@@ -12,7 +12,7 @@ from dsdproto.identity import spki_of
 from dsdproto.wire.messages import Join
 from reference_nodes.joining.join import JoinDesk, _proof
 from reference_nodes.trust import new_key, save_identity
-from reference_nodes.trust._tokens import Terms, keep_token, new_token
+from reference_nodes.trust._tokens import TokenPolicy, new_token, store_token
 
 
 def join_request(token, key=None, client_key=None, name="pod"):
@@ -35,7 +35,7 @@ def join_machine(cluster, home):
 def new_fleet(cluster, machines=8, address="a:1"):
     """Return a fleet's token, and its record next to the authority."""
     token = new_token(cluster, [address], time.time() + 3000)
-    return token, keep_token(cluster, token, Terms(None, machines, timedelta(seconds=900)), time.time())
+    return token, store_token(cluster, token, TokenPolicy(None, machines, timedelta(seconds=900)), time.time())
 
 
 def fleet_machine(fleet, home):

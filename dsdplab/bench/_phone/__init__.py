@@ -78,9 +78,9 @@ def bench_phone(plan: Plan, chromium: str, progress: Report) -> dict[str, Any]:
         "draft_model": image.manifest["name"],
         "prompts": len(asked),
         "max_tokens": plan.max_tokens,
-        **report.of_steps(times, tab.kinds[0], image),
-        **report.of_replays(told, plan.rtts, [prompt.kind for prompt in plan.prompts]),
-        **report.of_texts(told, recording.answers, live, drafted, alone),
+        **report.summarize_steps(times, tab.kinds[0], image),
+        **report.summarize_replays(told, plan.rtts, [prompt.kind for prompt in plan.prompts]),
+        **report.compare_outputs(told, recording.answers, live, drafted, alone),
     }
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dsdplab.bench._phone.recording import Recording
-from dsdplab.bench._phone.stand_ins import Engine, StandIns
+from dsdplab.bench._phone.stand_ins import Engine, StubModels
 from dsdplab.bench.stage import HOUR, AsNodes, Nodes, Stage, Told
 from dsdplab.profile.measure import Report
 from dsdplab.simulator.cluster import node_id
@@ -44,7 +44,7 @@ def replay_all(
     asked = Asked((offer.vocabulary_size, offer.vocabulary_digest), first.stop_tokens, prompts)
     settings = [Setting(rtt, own) for own in (False, True) for rtt in (None, *rtts)]
     engines = {TAB: tab, NATIVE: native}
-    stages = {each: Stage(_scenario(each), StandIns(recording, engines), asked, _WithGuest) for each in settings}
+    stages = {each: Stage(_scenario(each), StubModels(recording, engines), asked, _WithGuest) for each in settings}
     told: dict[Setting, list[Told]] = {setting: [] for setting in settings}
     # Prompts are the outer loop, because the draft engines keep the KV cache of only one sequence.
     for number in range(len(prompts)):

@@ -26,7 +26,7 @@ SIMULATED = (
 Replays = Mapping[Setting, Sequence[Told]]
 
 
-def of_steps(times: Mapping[str, Times], kind: str, image: Image) -> dict[str, Any]:
+def summarize_steps(times: Mapping[str, Times], kind: str, image: Image) -> dict[str, Any]:
     """Summarize token times, with ratios per repetition. ``kind`` is the WebAssembly module that the web UI picks."""
     native = times[NATIVE]
     engines: dict[str, dict[str, Any]] = {}
@@ -47,7 +47,7 @@ def of_steps(times: Mapping[str, Times], kind: str, image: Image) -> dict[str, A
     }
 
 
-def of_replays(told: Replays, rtts: Sequence[float], kinds: Sequence[str]) -> dict[str, Any]:
+def summarize_replays(told: Replays, rtts: Sequence[float], kinds: Sequence[str]) -> dict[str, Any]:
     """Summarize the replays. ``kinds`` are the prompt classes. Raises UsageError if no response can be timed."""
     alone, own = told[Setting()], told[Setting(native=True)]
     apart = {f"{rtt:g}": _cell(told[Setting(rtt)], alone, kinds) for rtt in rtts}
@@ -86,7 +86,7 @@ def _cell(answers: Sequence[Told], without: Sequence[Told], kinds: Sequence[str]
     }
 
 
-def of_texts(
+def compare_outputs(
     told: Replays,
     recorded: Sequence[tuple[int, ...]],
     contracts: Sequence[Contract],

@@ -40,14 +40,14 @@ class Engine:
     times: Times
 
 
-class StandIns(LiveModels):
+class StubModels(LiveModels):
     """The stub models for one simulated cluster.
 
     :param engines: draft engines, keyed by the model name of the scenario's devices.
     """
 
     def __init__(self, recording: Recording, engines: Mapping[str, Engine]) -> None:
-        watch = _Watch()
+        watch = _Clock()
         super().__init__(lambda: watch.now)
         target = _Target(recording, watch)
         self._target = LoadedTarget(recording.files, target, VerifyExecutor(target), recording.offer)
@@ -63,7 +63,7 @@ class StandIns(LiveModels):
 
 
 @dataclass(slots=True)
-class _Watch:
+class _Clock:
     now: float = 0.0
 
 
@@ -90,7 +90,7 @@ class _Cache:
 class _Target(_Cache):
     """A `TargetBackend` for greedy sessions that follow the recorded responses."""
 
-    def __init__(self, recording: Recording, watch: _Watch) -> None:
+    def __init__(self, recording: Recording, watch: _Clock) -> None:
         super().__init__()
         offer = recording.offer
         self.name, self.vocab_size, self.max_context = offer.name, offer.vocabulary_size, offer.max_context
@@ -138,7 +138,7 @@ class _Rows:
 class _Draft(_Cache):
     """A `DraftBackend`. A forward pass costs one draft token, plus one prompt token for each additional row."""
 
-    def __init__(self, name: str, engine: Engine, target: TargetBackend, watch: _Watch) -> None:
+    def __init__(self, name: str, engine: Engine, target: TargetBackend, watch: _Clock) -> None:
         super().__init__()
         self.name, self.vocab_size, self.max_context = name, target.vocab_size, target.max_context
         self.counters = Counters()

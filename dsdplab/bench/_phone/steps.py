@@ -13,7 +13,7 @@ from dsdpmodels.base import Candidates, DraftBackend, ExpandRequest
 
 PROMPT, POSITIONS = 128, 176
 """Each repetition prefills `PROMPT` tokens, then decodes one token at a time up to `POSITIONS`."""
-TURNS = 5
+REPETITIONS = 5
 NATIVE = "native"
 
 
@@ -55,8 +55,8 @@ def time_steps(tab: Tab, native: Native, words: Sequence[int], progress: Report)
         **{kind: (tab.clock, partial(tab.read, kind), partial(tab.draft, kind)) for kind in tab.kinds},
     }
     found = {name: Times() for name in ways}
-    for turn in range(TURNS + 1):
-        progress("draft tokens", turn, TURNS + 1)
+    for turn in range(REPETITIONS + 1):
+        progress("draft tokens", turn, REPETITIONS + 1)
         for name, (clock, read, draft) in ways.items():
             begin = clock()
             read(text[:PROMPT])

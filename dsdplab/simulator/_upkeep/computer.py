@@ -9,7 +9,7 @@ from itertools import permutations
 from math import inf
 from typing import Any, Protocol
 
-from dsdplab.simulator._upkeep.nodes import NOTICE, REDIAL, WHOLE, Lan
+from dsdplab.simulator._upkeep.nodes import PEER_TIMEOUT_S, REDIAL, WHOLE, Lan
 from dsdplab.simulator.cluster import MODEL, _offer, node_id
 from dsdplab.simulator.violation import Violation
 from dsdpmodels.base import ModelError
@@ -33,12 +33,12 @@ OBSERVE_S = 0.5
 """Maximum delay before a machine notices a change in its own node or a peer's report."""
 PROBE_S = 8.0
 """Maximum time that a machine takes to find out how many layers fit in its memory."""
-NOISE, DISTURBED = 0.03, 0.15
+NOISE, OUTLIER_FRACTION = 0.03, 0.15
 """Relative error of a speed measurement, and the fraction of measurements that other load slows by up to 5x."""
 DRAFTER = "ngram"
 
 
-class Judge(Protocol):
+class Observer(Protocol):
     """Callbacks through which the scenario observes and checks the machines."""
 
     def changes(self, computer: Computer) -> None: ...
@@ -56,7 +56,7 @@ class Site:
 
     lan: Lan
     rng: random.Random
-    judge: Judge
+    judge: Observer
     computers: dict[str, Computer] = field(default_factory=dict)
     limited: tuple[Peer, ...] = ()
     """Nodes with limited certificates, whose reports reach all machines."""
@@ -84,8 +84,8 @@ class Site:
         for computer, other in permutations(self.computers.values(), 2):
             if self.lan.reaches(computer.name, other.name) != (other.name in computer.near):
                 computer.near ^= {other.name}
-                computer.gone[other.name] = inf if other.name in computer.near else self.lan.now + NOTICE
-                self.later(0.0 if other.name in computer.near else NOTICE, computer.wake)
+                computer.gone[other.name] = inf if other.name in computer.near else self.lan.now + PEER_TIMEOUT_S
+                self.later(0.0 if other.name in computer.near else PEER_TIMEOUT_S, computer.wake)
 
 
 @dataclass(eq=False, slots=True)
@@ -309,7 +309,7 @@ class Computer:
             case e.MeasureSpeed():
                 # Two slow measurements in a row would be a change of speed, which is a separate event.
                 rng = self.site.rng
-                self._disturbed = not self._disturbed and rng.random() < DISTURBED
+                self._disturbed = not self._disturbed and rng.random() < OUTLIER_FRACTION
                 return self.seconds * (rng.uniform(1.3, 5.0) if self._disturbed else rng.uniform(1 - NOISE, 1 + NOISE))
             case e.Fetch(_, span):
                 self._stored = self._stored or span == e.ALL

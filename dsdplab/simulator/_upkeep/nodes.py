@@ -29,7 +29,7 @@ from dsdproto.testmodel import LAYERS, TestModel
 from reference_nodes.healing import Span
 
 WHOLE = (0, LAYERS)
-NOTICE = 4.0
+PEER_TIMEOUT_S = 4.0
 """Seconds of silence after which a machine is considered lost."""
 REDIAL = 1.0
 """Maximum seconds to reconnect a link."""
@@ -37,14 +37,16 @@ STEP = 0.002
 """Duration in seconds of a message, a disk sync, and any work other than a forward pass."""
 SLOTS = 1 << 16
 DRAFT_MODEL = TestModel(VOCABULARY, MODEL_SEED, agreement_q16=52429, drafter=1)
-LEADING = LeaderConfig(gather_for=0.0)
+LEADER_CONFIG = LeaderConfig(gather_for=0.0)
 
 
 class Lan(FaultyWorld):
     """A fully connected network. An unreachable node is redialed only once it is reachable again."""
 
     def __init__(self, rng: random.Random) -> None:
-        super().__init__(rng, Conditions(heartbeat=NOTICE, redial=REDIAL - 4 * STEP, redial_longest=REDIAL - 4 * STEP))
+        super().__init__(
+            rng, Conditions(heartbeat=PEER_TIMEOUT_S, redial=REDIAL - 4 * STEP, redial_longest=REDIAL - 4 * STEP)
+        )
         self.forward = STEP
         """Seconds per verifier forward pass."""
         self.away: frozenset[str] = frozenset()
@@ -110,7 +112,7 @@ class Lan(FaultyWorld):
             node.run[Role.STAGE] = StageTable().run, self._takes
         elif layers is not None:
             machine.roles[Role.VERIFIER] = self._verifier(node, machine, layers[1], VerifierConfig(target))
-            machine.roles[Role.LEADER] = Leader(LEADING, machine.channel)
+            machine.roles[Role.LEADER] = Leader(LEADER_CONFIG, machine.channel)
         self.restart(name, machine)
         node.perform(machine.perform(Role.VOTER, voter.wake(node.now), node.now))
         self._dial_again()

@@ -15,7 +15,7 @@ from typing import Any
 from dsdplab.simulator._upkeep.asking import Answer, ask
 from dsdplab.simulator._upkeep.computer import OBSERVE_S, Computer, Site
 from dsdplab.simulator._upkeep.limited import arbitrary_peer
-from dsdplab.simulator._upkeep.nodes import NOTICE, REDIAL, STEP, WHOLE, Lan
+from dsdplab.simulator._upkeep.nodes import PEER_TIMEOUT_S, REDIAL, STEP, WHOLE, Lan
 from dsdplab.simulator.checks import Checker
 from dsdplab.simulator.cluster import contract_of, name_of
 from dsdplab.simulator.host import SimNode
@@ -26,17 +26,17 @@ from dsdproto.roles.group import SHUNNED
 from dsdproto.testmodel import LAYERS
 from reference_nodes.healing import AGREE, GRACE, Machine, Room, Span, copies, survival
 
-HEAR, LOOK = 4 * OBSERVE_S, 1.0
+PROPAGATION_S, RETRY_INTERVAL_S = 4 * OBSERVE_S, 1.0
 """Seconds for a report and its replies to propagate, and seconds between client retries."""
-HEALS = NOTICE + HEAR + GRACE + AGREE + GRACE + SHUNNED + 2 * (LOOK + REDIAL)
+RECOVERY_TIMEOUT_S = PEER_TIMEOUT_S + PROPAGATION_S + GRACE + AGREE + GRACE + SHUNNED + 2 * (RETRY_INTERVAL_S + REDIAL)
 """Maximum seconds from the last event until the model responds again, excluding load time."""
-RESTS = 900.0
+SETTLE_TIMEOUT_S = 900.0
 """Seconds after which a cluster that has not settled counts as a violation."""
-MOST = 6
+MAX_MACHINES = 6
 """Maximum number of machines in a run."""
 SPEEDS = tuple([0.1 * 1.25**step for step in range(10)])
 """Forward pass times in seconds. The steps exceed the noise, and are near the threshold for "clearly faster"."""
-OFF = 1.2
+SPEED_TOLERANCE = 1.2
 """Permitted lasting error in a machine's measured speed, as a ratio: 15 % agreement tolerance plus noise."""
 SIZES = ((20,), (20, 20, 10, 0), (20, 10, 10, 6), (12, 10, 8, 6), (9, 7, 5, 3))
 """Memory sizes in layers; each run draws from one tuple. A head needs the memory of two extra layers."""
@@ -59,7 +59,7 @@ def can_hold(machines: Sequence[Machine], layers: int) -> bool:
 
 
 @dataclass(slots=True)
-class Healed:
+class PlacementOutcome:
     """The result of one run."""
 
     violation: Violation | None = None
@@ -79,9 +79,9 @@ class Healed:
         return sha256(repr((self.lines, self.trace, self.events, str(self.violation))).encode()).hexdigest()
 
 
-def play(seed: int) -> Healed:
+def play(seed: int) -> PlacementOutcome:
     """Run a seed to its end or to the first violation. Exceptions are reported as violations."""
-    story = Story(seed)
+    story = PlacementScenario(seed)
     healed = story.healed
     try:
         story.tell()
@@ -93,14 +93,14 @@ def play(seed: int) -> Healed:
     return healed
 
 
-class Story:
+class PlacementScenario:
     """A randomized scenario: generates events, sends requests, and raises :class:`Violation` if a check fails."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(f"dsdp machines {seed}")
         self.lan = Lan(self.rng)
         self.site = Site(self.lan, self.rng, self)
-        self.healed = Healed()
+        self.healed = PlacementOutcome()
         self._checker = Checker(self.lan, contract_of(Scenario(0)), ())
         self.lan.observe, self.lan.on_sent = self._observed, self._checker.sent
         self._sizes = self.rng.choice(SIZES)
@@ -149,7 +149,7 @@ class Story:
         living, dead = [each for each in all_of if each.alive], [each for each in all_of if not each.alive]
         measured, holders = [each for each in living if each.room.whole], [each for each in living if each.runs]
         choices: list[tuple[Callable[[], None], float]] = [
-            (self._join, 1.0 * (len(all_of) < MOST)),
+            (self._join, 1.0 * (len(all_of) < MAX_MACHINES)),
             (lambda: self._die(rng.choice(living + holders), at_rest), 4.0 * bool(living)),
             (lambda: self._come_back(rng.choice(dead)), 6.0 * bool(dead)),
             (lambda: self._change_speed(rng.choice(measured)), 2.0 * bool(measured)),
@@ -196,7 +196,7 @@ class Story:
         computer = Computer(site, said, room, rng.choice(SPEEDS), rng.choice((1.0, 5.0, 20.0)), not site.computers)
         traits = [trait for trait in ("fixed", "drafts", "stored") if getattr(said, trait)]
         facts = [f"memory for {size} layers", f"{computer.seconds:.2f} s a forward", *traits]
-        self._event("joins", f"{name} joins with {_said(said.holds)}: {', '.join(facts)}")
+        self._event("joins", f"{name} joins with {_describe_layers(said.holds)}: {', '.join(facts)}")
         self.lan.plug_in(name, self._checker.durable)
         site.computers[name] = computer
         computer.start()
@@ -240,8 +240,8 @@ class Story:
             lan.step()
             if not self._judged:
                 self._judge()
-            if lan.now > max(began, self._struck) + RESTS:
-                raise Violation("rest", f"the cluster has not come to rest in {RESTS:g} s")
+            if lan.now > max(began, self._struck) + SETTLE_TIMEOUT_S:
+                raise Violation("rest", f"the cluster has not come to rest in {SETTLE_TIMEOUT_S:g} s")
 
     def _dues(self) -> list[float]:
         return [each.state.speed.due for each in self._measuring()]
@@ -269,8 +269,12 @@ class Story:
             self._owe(self._struck, "an event")
         while True:
             self._run(self._at_rest)
-            stale = [each for each in self._measuring() if not 1 / OFF < (each.said.seconds or 0) / each.seconds < OFF]
-            if stale and self.lan.now < self._struck + RESTS:
+            stale = [
+                each
+                for each in self._measuring()
+                if not 1 / SPEED_TOLERANCE < (each.said.seconds or 0) / each.seconds < SPEED_TOLERANCE
+            ]
+            if stale and self.lan.now < self._struck + SETTLE_TIMEOUT_S:
                 self._skip(min(each.state.speed.due for each in stale))
             elif stale:
                 raise Violation("rest", f"{stale[0].name} never learns how fast it is")
@@ -289,14 +293,16 @@ class Story:
     def changes(self, computer: Computer) -> None:
         """Check a Reconciler's decision to hold different layers."""
         name, holds = computer.name, computer.said.holds
-        self._note("changes", f"{name} is to hold {_said(holds)}{' (urgent)' if computer.state.urgent else ''}")
+        self._note(
+            "changes", f"{name} is to hold {_describe_layers(holds)}{' (urgent)' if computer.state.urgent else ''}"
+        )
         if computer.said.fixed or (holds is not None and not computer.room.takes(holds, LAYERS)):
             raise Violation("room", f"{name} is told to hold what it has no room for, or its owner did not choose")
         self._changes[name] += 1
         if self._changes[name] > self._events:
             raise Violation("flap", f"change {self._changes[name]} of {name} after {self._events} events")
         before, self._changed[name] = self._changed.get(name, -inf), self.lan.now
-        if max(self._struck, self._measured) < before - NOTICE - HEAR:
+        if max(self._struck, self._measured) < before - PEER_TIMEOUT_S - PROPAGATION_S:
             raise Violation("flap", f"{name} changes again though nothing has happened since its last change")
 
     def measured(self, computer: Computer) -> None:
@@ -332,7 +338,7 @@ class Story:
         """Record that a node runs with different layers, or that a head has restarted."""
         self._switched, anew = self.lan.now, before == computer.runs and self.lan.head(computer.name) is not None
         self.healed.counts["heads started anew"] += anew
-        text = "starts anew" if anew else f"runs with {_said(computer.runs)}"
+        text = "starts anew" if anew else f"runs with {_describe_layers(computer.runs)}"
         self.healed.lines.append((self.site.now, f"{computer.name} {text}"))
         answered = self._owed is None and self._answer is not None and self._answer.began >= self._struck
         if before is not None and answered:
@@ -370,11 +376,13 @@ class Story:
     def _insist(self, owed: tuple[float, str]) -> None:
         if owed is not self._owed:
             return
-        if self.lan.now > owed[0] + HEALS + self._loading:
-            raise Violation("answers", f"no answer {HEALS:g} s and {self._loading:.0f} s of loading after {owed[1]}")
+        if self.lan.now > owed[0] + RECOVERY_TIMEOUT_S + self._loading:
+            raise Violation(
+                "answers", f"no answer {RECOVERY_TIMEOUT_S:g} s and {self._loading:.0f} s of loading after {owed[1]}"
+            )
         if self._judged:
             self._ask(2, False, STEP)
-        self.site.later(LOOK, self._insist, owed)
+        self.site.later(RETRY_INTERVAL_S, self._insist, owed)
 
     def _ask(self, tokens: int, quorum: bool, forward: float, at: str = "") -> Answer | None:
         """Send a request to a machine that serves the model, preferably ``at``. Return None if there is none."""
@@ -384,7 +392,7 @@ class Story:
         if not leaders or lan.now < self._switched + 4 * STEP:
             return None
         lan.forward, self._judged, self._sessions = forward, False, self._sessions + 1
-        self._calm = lan.now > max(self._struck + NOTICE + HEAR, self._switched + REDIAL)
+        self._calm = lan.now > max(self._struck + PEER_TIMEOUT_S + PROPAGATION_S, self._switched + REDIAL)
         leader = at if at in leaders else self.rng.choice(leaders)
         self._answer = ask(lan, self._checker, self._sessions, leader, tokens, quorum)
         self._wake_all()
@@ -395,8 +403,10 @@ class Story:
         assert answer is not None
         if answer.broken and answer.started and self._calm and self._struck < answer.began:
             raise Violation("mid-answer", f"an answer broke off though no machine had failed: {answer.broken}")
-        if answer.quorum and now > max(answer.began, self._struck) + HEALS:
-            raise Violation("survives", f"an answer under `quorum` stands at {answer.tokens} tokens for {HEALS:g} s")
+        if answer.quorum and now > max(answer.began, self._struck) + RECOVERY_TIMEOUT_S:
+            raise Violation(
+                "survives", f"an answer under `quorum` stands at {answer.tokens} tokens for {RECOVERY_TIMEOUT_S:g} s"
+            )
         if not answer.done:
             return
         self._judged = True
@@ -415,5 +425,5 @@ class Story:
         self.healed.lines.append((self.site.now, text))
 
 
-def _said(layers: Span | None) -> str:
+def _describe_layers(layers: Span | None) -> str:
     return "nothing" if layers is None else "the model" if layers == WHOLE else f"layers {layers[0]} to {layers[1] - 1}"

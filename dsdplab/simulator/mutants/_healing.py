@@ -25,7 +25,7 @@ def everybody_has_room(original: Callable[[Machine], Room]) -> Callable[[Machine
     return lambda each: replace(original(each), whole=True)
 
 
-@mutant(RULE, (_plan, "QUORUM"), machines=True)
+@mutant(RULE, (_plan, "MIN_QUORUM_MACHINES"), machines=True)
 def nobody_stands_by(original: int) -> int:
     """A cluster of three machines keeps only one copy of the model."""
     return original + 1
@@ -37,7 +37,7 @@ def any_machine_may_die(original: Callable[..., bool]) -> Callable[..., bool]:
     return lambda *_: True
 
 
-@mutant(RULE, (_plan, "_copied"), machines=True)
+@mutant(RULE, (_plan, "_add_replicas"), machines=True)
 def plan_forgets_who_has_the_model(original: Callable[..., Any]) -> Callable[..., Any]:
     """Copies are assigned to the highest-ranked machines, ignoring which have already loaded the model."""
 

@@ -18,7 +18,7 @@ GROUPED = re.compile(r"[1-9]\d{0,2}([.,'’\s])\d{3}(?:\1\d{3})*")
 DATE = re.compile(r"(\d{1,4})([./-])(\d\d?)\2(\d{1,4}),?\s+(\d\d?):(\d\d)(?::(\d\d(?:[.,]\d+)?))?\s*([AP]M)?", re.I)
 CLOCK = re.compile(r"\d\d?(:\d\d){1,2}([.,]\d+)?")
 """A time without a date. Excel displays timestamps with fractional seconds as 15:46.7, and saves what it displays."""
-FORMAT = "give the column the format yyyy-mm-dd hh:mm:ss.000 and save it again"
+DATE_FORMAT_HINT = "give the column the format yyyy-mm-dd hh:mm:ss.000 and save it again"
 
 
 class BadCell(ValueError):
@@ -63,7 +63,7 @@ def times(cells: Sequence[Any], unit: float, point: bool) -> list[float]:
                 advice = "save it without thousands separators, and with commas between columns"
                 raise BadCell(row, f"is {cell!r}, which may have a decimal or a thousands separator; {advice}")
         elif one - found[0][0] != other - found[-1][0]:
-            raise BadCell(row, f"is {cell!r}, in which day and month cannot be told apart; {FORMAT}")
+            raise BadCell(row, f"is {cell!r}, in which day and month cannot be told apart; {DATE_FORMAT_HINT}")
     return found[0]
 
 
@@ -83,7 +83,7 @@ def _time(cell: Any, unit: float, mark: str) -> float:
     """Parse one time. `mark` is the decimal separator; a comma implies day-first dates. Raises ValueError."""
     text = cell.strip() if isinstance(cell, str) else ""
     if CLOCK.fullmatch(text):
-        raise ValueError(f"is {text!r}, which has lost its day; {FORMAT}")
+        raise ValueError(f"is {text!r}, which has lost its day; {DATE_FORMAT_HINT}")
     if not re.search(r"[^eE]-|[:/]", text):
         return _number(cell, mark) * unit
     try:
@@ -100,7 +100,7 @@ def _local_date(text: str, day_first: bool) -> float:
         raise wrong
     first, between, second, third, hour, minute, seconds, half = found.groups()
     if seconds is None:  # all requests in a minute would arrive at once
-        raise ValueError(f"is {text!r}, which has lost its seconds; {FORMAT}")
+        raise ValueError(f"is {text!r}, which has lost its seconds; {DATE_FORMAT_HINT}")
     if len(first) == 4:
         year, month, day = int(first), int(second), int(third)
     else:

@@ -20,7 +20,7 @@ def costs_of(scenario: Scenario, window: Window, end: float) -> dict[str, Any] |
         groups = [group for group in scenario.group if name in _names(group)]
         if not groups or not (device.price or device.idle_watts or device.busy_watts):
             continue
-        there = sum([_there(group, window.began, end) for group in groups])
+        there = sum([_node_seconds(group, window.began, end) for group in groups])
         busy = min(window.busy.get(name, 0.0) / groups[0].slots, there)
         joules = there * device.idle_watts + busy * (device.busy_watts - device.idle_watts)
         devices[name] = {"joules": joules, "money": there / HOUR * device.price}
@@ -41,7 +41,7 @@ def _names(group: Group) -> set[str]:
     return {group.computes_on(role)[1] for role in ("verifier", "drafter") if role in group.roles}
 
 
-def _there(group: Group, begin: float, end: float) -> float:
+def _node_seconds(group: Group, begin: float, end: float) -> float:
     """Return the total seconds that the group's nodes are present between `begin` and `end`."""
     seconds = 0.0
     for index in range(group.count):

@@ -13,7 +13,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from dsdplab.simulator.plan._columns import FORMAT, BadCell, counts, times
+from dsdplab.simulator.plan._columns import DATE_FORMAT_HINT, BadCell, counts, times
 from dsdplab.simulator.plan.schema import ScenarioError
 from reference_nodes import textfiles
 
@@ -123,5 +123,7 @@ def _lines(rows: Sequence[Row], form: Format, separator: str, path: Path) -> Ite
     at = column(time, partial(times, unit=form.unit, point=separator == ","))
     # Azure's times are dates. If serial days were read as seconds, a week would pass in seven seconds.
     if form.name == "Azure" and SPREADSHEET_DAYS[0] < min(at) < max(at) < min(SPREADSHEET_DAYS[1], min(at) + 8):
-        raise ScenarioError(f"line {rows[0][0]}", f"{time} counts days, as spreadsheets do; {FORMAT}", str(path))
+        raise ScenarioError(
+            f"line {rows[0][0]}", f"{time} counts days, as spreadsheets do; {DATE_FORMAT_HINT}", str(path)
+        )
     return map(TraceLine, at, column(prompt, counts), column(output, counts))

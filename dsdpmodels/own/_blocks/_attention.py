@@ -24,7 +24,7 @@ from ._tensors import Tensors
 
 
 @dataclass(frozen=True)
-class Attending(Kind):
+class AttentionKind(Kind):
     """The attention block kind. A row of the work buffer `wide` is [queries | keys | values | gates]."""
 
     shape: Shape
@@ -34,7 +34,7 @@ class Attending(Kind):
     rope: tuple[tuple[str, object], ...]
 
     @classmethod
-    def of(cls, c: LlamaConfig, short: bool) -> Attending:
+    def of(cls, c: LlamaConfig, short: bool) -> AttentionKind:
         assert c.stack is not None
         heads = c.heads, c.kv_heads, c.head_dim
         shape = Shape(1, c.hidden, *heads, 0, c.eps, head_norms=c.head_norms, unturned=c.head_dim - c.stack.rotated)
@@ -93,7 +93,7 @@ class Attending(Kind):
 class KeysAndValues(Memory):
     """The KV cache of all attention blocks."""
 
-    def __init__(self, kind: Attending, size: Size) -> None:
+    def __init__(self, kind: AttentionKind, size: Size) -> None:
         shape, cell = kind.shape, np.uint16 if kind.short else np.float32
         self.pool = Pool(size.blocks, shape.kv_heads, shape.head_dim, size.slots, cell)
         cos, sin = tables(dict(kind.rope), shape.turned, size.max_context)

@@ -35,7 +35,7 @@ STRIPS = (32, 24, 16, 8)
 """Candidate strip widths in columns. The first that divides a head is used. With 128 rows, a strip has 16 kB."""
 UNIT_EPS = 1e-6
 """Epsilon under the square root when normalizing queries and keys to unit length."""
-FORGOTTEN = 1e-20
+MIN_DECAY = 1e-20
 """A smaller decay is flushed to 0. It would produce denormals, which are 100 times slower on some processors."""
 _DIGITS = Context(prec=30, traps=[])
 
@@ -155,12 +155,12 @@ class GatedDelta(Kind):
                 e.store8(silu(e, total), e.at(out, i))
             for first, length in ((0, d.key_dim**-0.5), (self._keys, 1.0)):
                 with e.loop(i64(first), i64(first + self._keys), d.key_dim) as head:
-                    _give_length(e, e.at(out, head), d.key_dim, length)
+                    _scale_to_length(e, e.at(out, head), d.key_dim, length)
             with e.loop(i64(0), i64(self._gates), LANES) as i:
                 for_decay, for_rate = (e.load8(e.at(window[-1], i, self._columns[name][0])) for name in "ab")
                 time = _softplus(e, b.fadd(for_decay, e.load8(e.at(biases, i))))
                 decay = e.exp8(b.fmul(e.load8(e.at(slopes, i)), time))
-                decay = b.select(b.fcmp_ordered("<", decay, e.const8(FORGOTTEN)), e.const8(0.0), decay)
+                decay = b.select(b.fcmp_ordered("<", decay, e.const8(MIN_DECAY)), e.const8(0.0), decay)
                 e.store8(decay, e.at(out, i, self._channels))
                 e.store8(sigmoid(e, for_rate), e.at(out, i, self._channels + self._gates))
         return e.finish()
@@ -215,7 +215,7 @@ class GatedDelta(Kind):
         return e.finish()
 
 
-def _give_length(e: Emitter, vector: ir.Value, size: int, length: float) -> None:
+def _scale_to_length(e: Emitter, vector: ir.Value, size: int, length: float) -> None:
     b, squares = e.b, e.var(e.const8(0.0))
     with e.loop(i64(0), i64(size), LANES) as i:
         value = e.load8(e.at(vector, i))

@@ -27,11 +27,11 @@ from dsdpmodels.own.team import THREADS, Part, share
 from ._kind import Kernel, Kind, Product
 from ._tensors import Tensors
 
-EACH = 2
+MIN_EXPERTS_PER_THREAD = 2
 """Active experts per thread from which threads take whole experts. With fewer, they split each expert's columns."""
 
 
-def _between(inner: int) -> int:
+def _intermediate_stride(inner: int) -> int:
     """Return the stride in floats of an intermediate row [gate | up]."""
     return padded(2 * inner) + GROUP
 
@@ -50,7 +50,7 @@ def _mlp(
 ) -> None:
     """Emit down(silu(gate(x)) * up(x)). `sizes` is (hidden, inner); `rows` is (x, buffer for [gate | up], output)."""
     e, (hidden, inner), (source, between, out) = product.e, sizes, rows
-    stride = _between(inner)
+    stride = _intermediate_stride(inner)
     for matrix, first in zip(matrices, (0, inner)):
         product(matrix, (inner, hidden), source, (e.at(between, first), stride), expert=expert)
     share(e, product.team, silu_rows(e.module, inner), [between, i64(stride)], product.rows)
@@ -67,7 +67,7 @@ class Dense(Kind):
 
     @property
     def width(self) -> int:
-        return _between(self.inner)
+        return _intermediate_stride(self.inner)
 
     def matrices(self, tensors: Tensors) -> Mapping[str, Sequence[Matrix]]:
         shapes = _shapes(self.hidden, self.inner)
@@ -113,8 +113,8 @@ class Mixture(Kind):
     def _widths(self) -> _Wide:
         """Floats per row of each array."""
         x, small = self.experts, padded(2 * self.experts.chosen)
-        routed = x.chosen * self.hidden, x.chosen * _between(x.inner)
-        return _Wide(padded(x.count) + GROUP, small, small, small, *routed, _between(x.shared), self.hidden)
+        routed = x.chosen * self.hidden, x.chosen * _intermediate_stride(x.inner)
+        return _Wide(padded(x.count) + GROUP, small, small, small, *routed, _intermediate_stride(x.shared), self.hidden)
 
     @property
     def width(self) -> int:
@@ -152,7 +152,7 @@ class Mixture(Kind):
         nobody, threads = ir.Constant(i64p, None), e.var(i64(1))
         with b.if_then(b.icmp_unsigned("!=", e.team, nobody)):
             e.set(threads, b.load(e.at(e.team, THREADS)))
-        whole = b.icmp_signed(">=", count, b.mul(e.get(threads), i64(EACH)))
+        whole = b.icmp_signed(">=", count, b.mul(e.get(threads), i64(MIN_EXPERTS_PER_THREAD)))
         given = [groups, wide.sources, e.normed[0], wide.gathered, wide.between, e.product.scratch]
         given += [e.common("scratch floats"), b.select(whole, nobody, e.team), *map(e.matrix, PROJECTIONS)]
         share(e, b.select(whole, e.team, nobody), self._compute(e.module), given, count)
@@ -166,7 +166,7 @@ class Mixture(Kind):
         with e.loop(e.first, e.last) as r:
             scores = e.at(e.given[0], b.mul(r, i64(self._widths.scores)))
             weights, experts = (e.at(each, b.mul(r, i64(x.chosen))) for each in e.given[1:])
-            top, total = b.load(e.at(scores, _best(e, scores, x.count))), e.var(f32(0))
+            top, total = b.load(e.at(scores, _argmax(e, scores, x.count))), e.var(f32(0))
 
             def counted(score: ir.Value, counts: bool, top: ir.Value = top, total: ir.Value = total) -> ir.Value:
                 weight = b.extract_element(e.exp8(e.splat(b.fsub(score, top))), i32(0))
@@ -178,7 +178,7 @@ class Mixture(Kind):
                 with e.loop(i64(0), i64(x.count)) as expert:
                     counted(b.load(e.at(scores, expert)), True)
             with e.loop(i64(0), i64(x.chosen)) as rank:
-                expert = _best(e, scores, x.count)
+                expert = _argmax(e, scores, x.count)
                 b.store(expert, e.at(experts, rank))
                 b.store(counted(b.load(e.at(scores, expert)), x.normalised), e.at(weights, rank))
                 b.store(f32(-math.inf), e.at(scores, expert))
@@ -229,7 +229,10 @@ class Mixture(Kind):
                 row = e.at(normed, b.mul(b.load(e.at(sources, place)), hidden))
                 with e.loop(i64(0), hidden, LANES) as i:
                     e.store8(e.load8(e.at(row, i)), e.at(gathered, b.mul(place, hidden), i))
-            its, inner = (e.at(gathered, b.mul(first, hidden)), self.hidden), b.mul(first, i64(_between(x.inner)))
+            its, inner = (
+                (e.at(gathered, b.mul(first, hidden)), self.hidden),
+                b.mul(first, i64(_intermediate_stride(x.inner))),
+            )
             product = Product(e, rows, e.at(scratch, b.mul(e.worker, scratch_floats)), team)
             _mlp(product, matrices, (self.hidden, x.inner), (its, e.at(between, inner), its), expert=(expert, x.count))
         return e.finish()
@@ -256,7 +259,7 @@ class Mixture(Kind):
         return e.finish()
 
 
-def _best(e: Emitter, scores: ir.Value, count: int) -> ir.Value:
+def _argmax(e: Emitter, scores: ir.Value, count: int) -> ir.Value:
     """Return the index of the first maximum score. The index is valid even if the scores are NaN."""
     b, best, top = e.b, e.var(i64(0)), e.var(f32(-math.inf))
     with e.loop(i64(0), i64(count)) as number:

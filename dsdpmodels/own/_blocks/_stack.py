@@ -24,14 +24,14 @@ from dsdpmodels.own.panels import padded
 from dsdpmodels.own.pool import Pool
 from dsdpmodels.own.team import Team
 
-from ._attention import Attending, KeysAndValues
+from ._attention import AttentionKind, KeysAndValues
 from ._delta import GatedDelta
 from ._kind import KERNEL, MATRIX, Kind, Rows, Size, Words, compile_kind, record
 from ._mlp import Dense, Mixture
 from ._tensors import Tensors
 
 KINDS: Mapping[str, Callable[[LlamaConfig, bool], Kind]] = {
-    ATTENTION: Attending.of, DELTA: GatedDelta.of, DENSE: Dense.of, EXPERTS: Mixture.of,
+    ATTENTION: AttentionKind.of, DELTA: GatedDelta.of, DENSE: Dense.of, EXPERTS: Mixture.of,
 }  # fmt: skip
 """Block kind factories by their names in `Stack.layers`. The second argument: whether the KV cache holds bfloat16."""
 NORMS = ("input_layernorm.weight", "post_attention_layernorm.weight")
@@ -154,12 +154,12 @@ class Forward:
         words = {kind: {**always, **memory.of_forward(rows)} for kind, memory in self._memories.items()}
         for kind, common in self._common.items():
             common[:] = record(self._compiled[kind].common, words[kind])
-        team.run(_in_turn(), self._table.ctypes.data, len(self._blocks[:blocks]))
+        team.run(_block_runner(), self._table.ctypes.data, len(self._blocks[:blocks]))
         return self._x[:count, : self._hidden].copy()
 
 
 @cache
-def _in_turn() -> Callable[..., None]:
+def _block_runner() -> Callable[..., None]:
     """Return `f(table, blocks, team)`, which calls each kernel. Worker threads would sleep between Python calls."""
     e = Emitter(ir.Module("dsdp_blocks"), "in_turn", [i64p, i64, i64p], public=True)
     (table, blocks, team), b = e.fn.args, e.b

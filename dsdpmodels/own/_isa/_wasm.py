@@ -78,10 +78,12 @@ class WebAssembly(InstructionSet):
                     values = e.load8(e.at(row, vector * SIDE), i16x8)
                     for side in SIDES:
                         products = self._times(e, weights[side], values)
-                        sums[r, side] = _now(b, b.add(sums[r, side], products) if (r, side) in sums else products)
+                        sums[r, side] = _order_barrier(
+                            b, b.add(sums[r, side], products) if (r, side) in sums else products
+                        )
                 vector += 1
-        wide = {at: _now(b, e.call("llvm.wasm.extadd.pairwise.signed.v4i32", i32x4, sums[at])) for at in sums}
-        return {at: _now(b, e.floats(whole)) for at, whole in wide.items()}
+        wide = {at: _order_barrier(b, e.call("llvm.wasm.extadd.pairwise.signed.v4i32", i32x4, sums[at])) for at in sums}
+        return {at: _order_barrier(b, e.floats(whole)) for at, whole in wide.items()}
 
     def _unpacked(self, e: Emitter, word: ir.Value) -> list[ir.Value]:
         """Unpack a side's weights for eight k, in the order of the vectors that `arrange` produces."""
@@ -114,7 +116,7 @@ def with_short_scales(panels: np.ndarray) -> np.ndarray:
     return panels
 
 
-def _now(b: ir.IRBuilder, value: ir.Value) -> ir.Value:
+def _order_barrier(b: ir.IRBuilder, value: ir.Value) -> ir.Value:
     """Return the value unchanged, but force it to be computed before any later load. Emits no instruction."""
     kind = ir.FunctionType(value.type, [value.type])
     return b.call(ir.InlineAsm(kind, "", "=r,0,~{memory}", side_effect=True), [value])

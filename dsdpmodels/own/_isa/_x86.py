@@ -17,7 +17,7 @@ from dsdpmodels.own.products import Products, WordSums, has, i8, i16x32
 
 from ._portable import LOW_HALVES, VECTORS, Accumulator, InstructionSet, Places, Sums, nibbles
 
-TALL = 6
+AVX2_TILE_ROWS = 6
 """Rows of a four-bit tile that fit 16 registers: 12 sums, two panels' weights, a row's activations, one temporary."""
 ONES = 0x00010001
 SCALES = 32
@@ -37,7 +37,7 @@ class X86(InstructionSet):
     def tallest(self, bits: int) -> int:
         if self.avx512:
             return AVX512_TILE_ROWS
-        return TALL if bits == 4 and self.avx2 and self.f16c and self.fma else TILE_ROWS
+        return AVX2_TILE_ROWS if bits == 4 and self.avx2 and self.f16c and self.fma else TILE_ROWS
 
     def streams(self) -> int:
         # One stream leaves a tenth of a Zen 3 core's bandwidth unused. A Zen 4 prefers one for 16-bit weights.

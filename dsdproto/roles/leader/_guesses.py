@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dsdproto.errors import PeerError
-from dsdproto.policy._guessing import Guessing
+from dsdproto.policy._guessing import DraftHeadStats
 from dsdproto.policy._planner import DraftPlanner
 from dsdproto.policy.acceptance import UNSCORED
 from dsdproto.registry import ErrorCode, Feature, Role
@@ -12,7 +12,7 @@ from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER, Guess, Session, Ve
 from dsdproto.session import check_token_ids
 from dsdproto.wire.messages import DrafterEntry, Verdict
 
-HEAD = "draft head"
+DRAFT_HEAD_MODEL = "draft head"
 """Model name under which a draft head is listed among a session's drafters."""
 
 
@@ -28,7 +28,7 @@ def wanted(verifier: Neighbour, session: Session, seat: VerifierSeat, planner: D
     most = min(offered(verifier, session), seat.max_nodes)
     if not most or not session.max_drafters or not _number(verifier, session):
         return 0
-    cost, policy = verifier.cost_of(session.model), verifier.heads.setdefault(session.model, Guessing())
+    cost, policy = verifier.cost_of(session.model), verifier.heads.setdefault(session.model, DraftHeadStats())
     return policy.count(planner.rounds(most), cost.price, planner.budget)
 
 
@@ -36,7 +36,7 @@ def _number(verifier: Neighbour, session: Session) -> int:
     """Return the draft head's drafter number, allocating one if needed, or 0 if none is left (clause S-18)."""
     number = len(session.entries) + 1
     if verifier.node_id not in session.heads and number <= MAX_DRAFTER_NUMBER:
-        session.entries[number] = DrafterEntry(number=number, node_id=verifier.node_id, model=HEAD)
+        session.entries[number] = DrafterEntry(number=number, node_id=verifier.node_id, model=DRAFT_HEAD_MODEL)
         session.heads[verifier.node_id] = number
     return session.heads.get(verifier.node_id, 0)
 

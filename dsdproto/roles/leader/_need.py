@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dsdproto.policy._need import DRAFTED, LEAST, Load, Need
+from dsdproto.policy._need import MIN_VERIFIERS, SESSIONS_PER_DRAFTER, CapacityModel, Load
 from dsdproto.roles.leader.session import Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Verdict
 
-MOST_TARGETS = 64
+MAX_TARGETS = 64
 """Maximum number of targets with stored measurements. The limit is needed because peers choose the names."""
 
 
@@ -16,13 +16,13 @@ def verifiers_needed(leader: LeaderState, now: float) -> float:
     by_target: dict[str, list[Session]] = {}
     for session in leader.sessions.values():
         by_target.setdefault(_target(leader, session), []).append(session)
-    needs = [leader.needs.get(name, Need()).verifiers(_load(each), now) for name, each in by_target.items()]
-    return max(sum(needs), LEAST)
+    needs = [leader.needs.get(name, CapacityModel()).verifiers(_load(each), now) for name, each in by_target.items()]
+    return max(sum(needs), MIN_VERIFIERS)
 
 
 def drafters_needed(leader: LeaderState) -> float:
     """Return the fractional number of drafters needed for the sessions that allow drafts."""
-    return sum([session.max_drafters > 0 for session in leader.sessions.values()]) / DRAFTED
+    return sum([session.max_drafters > 0 for session in leader.sessions.values()]) / SESSIONS_PER_DRAFTER
 
 
 def computed(leader: LeaderState, session: Session, seat: VerifierSeat, verdict: Verdict, now: float) -> None:
@@ -48,12 +48,12 @@ def waits(leader: LeaderState, session: Session, link: int) -> None:
         _need(leader, session).full = Load(round(times * len(inside)), round(times * tokens))
 
 
-def _need(leader: LeaderState, session: Session) -> Need:
+def _need(leader: LeaderState, session: Session) -> CapacityModel:
     name = _target(leader, session)
     if name not in leader.needs:
-        if len(leader.needs) >= MOST_TARGETS:
+        if len(leader.needs) >= MAX_TARGETS:
             del leader.needs[next(iter(leader.needs))]
-        leader.needs[name] = Need()
+        leader.needs[name] = CapacityModel()
     return leader.needs[name]
 
 

@@ -187,11 +187,11 @@ def sources_of(session: Session, links: Mapping[int, Neighbour], link: int) -> b
     asked = [*[seat.key[0] for seat in seats], *session.full_verifiers, *sorted(session.failed_verifiers)]
     known = [links[each] for each in dict.fromkeys(asked) if each != link and each in links]
     nodes = [neighbour.node_id for neighbour in known if neighbour.has(Feature.STATE)]
-    nodes += [node for node in _with_beginning(session, links, link) if node not in nodes]
+    nodes += [node for node in _prefix_holders(session, links, link) if node not in nodes]
     return b"".join(nodes[:MAX_GROUP]) or None
 
 
-def _with_beginning(session: Session, links: Mapping[int, Neighbour], link: int) -> list[bytes]:
+def _prefix_holders(session: Session, links: Mapping[int, Neighbour], link: int) -> list[bytes]:
     """Return the node ids of verifiers that have cached clearly more of the session's prefix than the one on ``link``,
     longest first. They computed it for other sessions in the same cache domain (clause V-20).
     """

@@ -128,7 +128,7 @@ def from_voter(leader: LeaderState, session: Session, key: Key, message: object,
                 propose_gathered(leader, session, now)
                 return
             if ballot.adopted:
-                _bring_up(leader, session, ballot, member, now)
+                _catch_up_member(leader, session, ballot, member, now)
                 return
             ask_members(leader, session, ballot, now)
             if ballot.ready_to_adopt:
@@ -163,15 +163,15 @@ def _adopt(leader: LeaderState, session: Session, ballot: Ballot, now: float) ->
         session.finish = None if finish is None else Finish(finish)
         ballot.propose(session.chain, finish, (), now)
     for member in ballot.enlisted:
-        _bring_up(leader, session, ballot, member, now)
+        _catch_up_member(leader, session, ballot, member, now)
     if rest or finish is not None:
         ending.let_go(leader, session)  # Release the founder's workers, which received only the prompt.
         session.trie = leader.new_trie(session.chain)
     if finish is None:  # Otherwise it only remains to commit the end of the stream.
-        _employ(leader, session, now)
+        _start_workers(leader, session, now)
 
 
-def _employ(leader: LeaderState, session: Session, now: float) -> None:
+def _start_workers(leader: LeaderState, session: Session, now: float) -> None:
     """Attach workers and start rounds, now that a majority has promised this view."""
     if session.verifier is None:
         workers.assign(leader, session, now)
@@ -195,7 +195,7 @@ def _contradicted(leader: LeaderState, session: Session, culprit: Member, error:
     resign(leader, session, _no_quorum(session, f"voter {culprit.node_id.hex()[:8]}: {error.text}"), now)
 
 
-def _bring_up(leader: LeaderState, session: Session, ballot: Ballot, member: Member, now: float) -> None:
+def _catch_up_member(leader: LeaderState, session: Session, ballot: Ballot, member: Member, now: float) -> None:
     assert member.key is not None
     prepare = ballot.catch_up(member, session.chain, session.finish)
     if prepare is not None:
@@ -259,7 +259,7 @@ def propose(leader: LeaderState, session: Session, now: float) -> None:
     for member in ballot.enlisted:
         assert member.key is not None
         if member.sent == 0:
-            _bring_up(leader, session, ballot, member, now)
+            _catch_up_member(leader, session, ballot, member, now)
             continue
         if member.untold:
             _tell(leader, session, ballot, member)

@@ -66,7 +66,7 @@ def _hand_over(leader: LeaderState, session: Session, now: float) -> None:
     if session.moves_to is not None or abreast(session) is not None:
         return
     most = leader.config.following.most_busy
-    if any(_taken(leader.links[link].load, False) <= most for link, _ in session.followers):
+    if any(_load_fraction(leader.links[link].load, False) <= most for link, _ in session.followers):
         return
     to = find(leader, session, now, moving=True)
     if to is not None and leader.links[to].has(Feature.PROGRESS):
@@ -126,8 +126,8 @@ def find(leader: LeaderState, session: Session, now: float, moving: bool = False
         offers = [o for o in each.offers(Role.VERIFIER) if o.max_context > session.chain.position + ABREAST]
         if any(same_target(session.answers, answers_of(offer)) and _applies(session, each, offer) for offer in offers):
             links.append(link)
-            places.append(Place(_taken(each.load, moving), together=each.up.place == at and not moving))
-    heir = _heir(session)
+            places.append(Place(_load_fraction(each.load, moving), together=each.up.place == at and not moving))
+    heir = _next_leader(session)
     for link in links:
         if link in followers or (leader.links[link].node_id == heir and not moving):
             return link
@@ -143,7 +143,7 @@ def _applies(session: Session, neighbour: Neighbour, offer: ModelOffer) -> bool:
     return True
 
 
-def _taken(load: Capacity | None, moving: bool) -> float:
+def _load_fraction(load: Capacity | None, moving: bool) -> float:
     """Return a verifier's load as a fraction. For a follower, which gets only idle time, this is the utilization. For a
     migration it is based on the session slots in use, because active sessions share each forward pass.
     """
@@ -152,7 +152,7 @@ def _taken(load: Capacity | None, moving: bool) -> float:
     return load.sessions / (2 * (load.sessions + load.room)) if moving else (load.busy or 0) / WHOLE
 
 
-def _heir(session: Session) -> bytes | None:
+def _next_leader(session: Session) -> bytes | None:
     """Return the node id of the next leader if this one fails (clause Q-41). A follower on that node also has the KV
     cache ready after a takeover (clause V-12).
     """

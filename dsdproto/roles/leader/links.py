@@ -6,7 +6,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 from dsdproto.effects import LinkUp
-from dsdproto.policy._guessing import Guessing
+from dsdproto.policy._guessing import DraftHeadStats
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.pace import Pace
 from dsdproto.policy.worth import Worth
@@ -39,7 +39,7 @@ class Neighbour:
     teams: dict[Hashable, object] = field(default_factory=dict)
     sharing: object = None
     """both unused, and kept for programs written against 0.4.0: see ``Leader.planners``"""
-    heads: dict[str, Guessing] = field(default_factory=dict)
+    heads: dict[str, DraftHeadStats] = field(default_factory=dict)
     """statistics of its draft head, by target"""
     foreign_sessions: int = 0
     """sessions of other leaders at its verifier, as of its last CAPACITY"""

@@ -30,10 +30,10 @@ def offered(module: ModuleType) -> dict[str, Any]:
     found = {**vars(LEFT.get(module, module)), **vars(module)}
     found = {name: value for name, value in found.items() if not name.startswith("__")}
     changed = {function.__name__: function for function in CHANGED.get(module, ())}
-    return {name: with_list(value) if _speaks(value) else value for name, value in found.items()} | changed
+    return {name: with_list(value) if _emits_effects(value) else value for name, value in found.items()} | changed
 
 
-def _speaks(value: Any) -> bool:
+def _emits_effects(value: Any) -> bool:
     """Return whether ``value`` is a function that appends its effects to ``leader.out``."""
     return isinstance(value, FunctionType) and next(iter(signature(value).parameters), "") == "leader"
 

@@ -56,10 +56,10 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     if contract.commit_profile == CommitProfile.QUORUM:
         group = commit.form_group(leader.links, leader.met, leader.config.group_size, contract)
         session.answers = answers
-        _keep(leader, session)
+        _register(leader, session)
         commit.begin(leader, session, 0, group, now)
     else:
-        _keep(leader, session)
+        _register(leader, session)
     workers.assign(leader, session, now, link=link)
     workers.attach_drafters(leader, session)
 
@@ -108,7 +108,7 @@ def take_over(leader: LeaderState, event: TakeOver, now: float) -> None:
             text = "not taking over: no verifier here has the numeric profile of the contract"
             leader.note(text, event.session)
             return
-    _keep(leader, session)
+    _register(leader, session)
     leader.totals.takeovers += 1
     commit.begin(leader, session, event.view, event.group, now)
 
@@ -133,7 +133,7 @@ def _session(
     )
 
 
-def _keep(leader: LeaderState, session: Session) -> None:
+def _register(leader: LeaderState, session: Session) -> None:
     leader.sessions[session.id] = session
     if session.client is not None:
         leader.seats[session.client] = Seat(Role.CLIENT, session)

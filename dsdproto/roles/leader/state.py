@@ -9,7 +9,7 @@ from typing import NamedTuple
 from dsdproto.effects import Deliver, Key, Speaker
 from dsdproto.errors import PeerError
 from dsdproto.policy._estimates import DrafterCosts
-from dsdproto.policy._need import Need
+from dsdproto.policy._need import CapacityModel
 from dsdproto.policy._planner import DraftPlanner
 from dsdproto.policy.admission import Turnover
 from dsdproto.policy.shared_prefixes import SharedPrefixes
@@ -95,7 +95,7 @@ class LeaderState(Speaker):
     """node ids of preferred verifiers, best first; others get a session only if none of these can take it"""
     due: dict[bytes, Session] = field(default_factory=dict)
     """sessions whose next round may begin after the current event is handled"""
-    needs: dict[str, Need] = field(default_factory=dict)
+    needs: dict[str, CapacityModel] = field(default_factory=dict)
     """capacity model of one verifier, by target name"""
     planners: dict[tuple[bytes, str], DraftPlanner] = field(default_factory=dict)
     """by node id of the verifier and name of the target, the most recently used last"""

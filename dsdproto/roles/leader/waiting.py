@@ -23,7 +23,7 @@ def progress(leader: LeaderState, session: Session, seat: VerifierSeat, message:
             changing_over.leave(leader, session, seat, now)
             leader.mark_due(session)
             return
-        link = _with_room(leader, session, now)
+        link = _free_verifier(leader, session, now)
         if link is not None:
             _move(leader, session, seat, link, now)
             return
@@ -38,12 +38,12 @@ def spread(leader: LeaderState, now: float) -> None:
     if not waiting:
         return
     session = min(waiting, key=lambda each: each.since or 0.0)
-    link, seat = _with_room(leader, session, now), session.verifier
+    link, seat = _free_verifier(leader, session, now), session.verifier
     if link is not None and seat is not None:
         _move(leader, session, seat, link, now)
 
 
-def _with_room(leader: LeaderState, session: Session, now: float) -> int | None:
+def _free_verifier(leader: LeaderState, session: Session, now: float) -> int | None:
     """Return the link of a verifier where no session of this leader is queued or awaiting ASSIGNED, or None."""
     seats = [other.verifier for other in leader.sessions.values() if other.verifier is not None]
     crowded = {seat.key[0] for seat in seats if seat.place or not seat.ready}

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from dsdproto.effects import CancelTimer, Key, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
-from dsdproto.policy._need import DRAFTED
+from dsdproto.policy._need import SESSIONS_PER_DRAFTER
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Feature, Role, Scope
 from dsdproto.roles.leader import _local_drafts, changing_over, ending, shared_prefixes
 from dsdproto.roles.leader._drafting import compare as compare  # Version 0.3.0 had all "as" names here.
@@ -56,7 +56,7 @@ def assign(
         if not session.opened and session.client is not None:
             ending.drop(leader, session, DismissReason.SESSION_ENDED)
             # The last verifier's error is more useful to the client than "no verifier".
-            leader.out.append(Refuse(*session.client, nobody) if last is None else _passed_on(session.client, last))
+            leader.out.append(Refuse(*session.client, nobody) if last is None else _forward_error(session.client, last))
         return
     changing_over.make_way(leader, session, link)
     key, sources = (link, leader.open_channel(link)), sources_of(session, leader.links, link)
@@ -225,7 +225,7 @@ def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterSeat]:
                 release_drafter(leader, session, least, "is replaced by the session's guest")
             # When the guest disconnects, refill its seat: with a cluster member, or with its own new link.
             session.passed_over = True
-        elif neighbour.drafts >= DRAFTED and _has_member_with(session, entry.model):
+        elif neighbour.drafts >= SESSIONS_PER_DRAFTER and _has_member_with(session, entry.model):
             # If every session used every replica, all would fill up together, and scaling out would add no capacity.
             session.passed_over = True
             continue
@@ -279,7 +279,7 @@ def release_drafter(leader: LeaderState, session: Session, seat: DrafterSeat, wh
     ending.unseat_drafter(leader, session, seat.key)
 
 
-def _passed_on(client: Key, said: Error) -> Refuse | Send:
+def _forward_error(client: Key, said: Error) -> Refuse | Send:
     """Forward a verifier's refusal to the client, preserving even an unknown error code (clause L-3)."""
     if said.code not in ErrorCode._value2member_map_:
         return Send(*client, replace(said, message_type=None, offset=None))

@@ -20,7 +20,7 @@ from typing import Any
 
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Key, LinkUp, Received, Refuse, Send, SetTimer, Speaker
 from dsdproto.errors import PeerError
-from dsdproto.policy._pipelining import MIN_POSITIONS, balanced, worth_assisting
+from dsdproto.policy._pipelining import MIN_POSITIONS, balance_layers, worth_assisting
 from dsdproto.policy.splitting import Holding
 from dsdproto.registry import ErrorCode, Feature, Role, Scope
 from dsdproto.roles.layout import fits
@@ -31,11 +31,11 @@ from dsdproto.wire.messages import Error, Kept, ModelOffer, Passed, Seat, Seated
 
 PIPELINE = "pipeline"
 """Timer key for stage timeouts. Also the model's key for the scratch sequence."""
-PIECE = 32
+CHUNK_ROWS = 32
 """Rows per chunk: enough to amortize streaming the weights, but few compared with a prompt."""
-GAIN = 0.85
+MAX_TIME_RATIO = 0.85
 """Maximum expected time of a pipelined prefill, as a fraction of the time without help."""
-SHUNNED = 60.0
+FAILURE_COOLDOWN_S = 60.0
 """Cooldown in seconds for a stage that refused, failed or timed out."""
 BUSY_RETRY_S = 2.0
 """Cooldown in seconds for a stage that is busy with other work."""
@@ -190,7 +190,7 @@ class Pipeline(Speaker):
         if not offers:
             return False
         slowest, holdings = self._split(offers, now)
-        if slowest * positions > GAIN * self._layers * session.missing:
+        if slowest * positions > MAX_TIME_RATIO * self._layers * session.missing:
             return False
         seats = []
         for each in holdings:
@@ -200,7 +200,7 @@ class Pipeline(Speaker):
             name = offers[each.machine].name
             message = Seat(model=name, first=each.first, last=each.last, slots=positions, max_context=positions)
             self.out.append(Send(*key, message))
-        piece = max(1, min(PIECE, *[seat.most // self._sizes[0] for seat in seats]))
+        piece = max(1, min(CHUNK_ROWS, *[seat.most // self._sizes[0] for seat in seats]))
         await_seats = any(each.machine in self._busy for each in holdings)
         self.run = _Run(session, session.chain.tokens[:-1], holdings[0].first, seats, piece, await_seats)
         self._watch(now)
@@ -220,14 +220,14 @@ class Pipeline(Speaker):
                     yield link, offer
 
     def _split(self, offers: Mapping[int, ModelOffer], now: float) -> tuple[float, list[Holding]]:
-        """See :func:`balanced`. A stage that has not been measured counts as equally fast."""
+        """See :func:`balance_layers`. A stage that has not been measured counts as equally fast."""
         holdings = []
         for link, offer in offers.items():
             assert offer.layers is not None
             first, last = offer.layers
             pace, measured = self._paces.get(link, (1.0, now))
             holdings.append(Holding(link, first, last, pace if now < measured + PACE_TTL_S else 1.0))
-        return balanced(self._layers, holdings)
+        return balance_layers(self._layers, holdings)
 
     def _measure(self, run: _Run, seat: StageSeat, piece: Piece, now: float) -> None:
         """Update a stage's pace. Stop the run if the rest is faster alone, or all of it with another split."""
@@ -245,7 +245,7 @@ class Pipeline(Speaker):
         left, restart = len(run.tokens) - run.begun, inf
         if run.session.assisted_runs < MAX_RUNS:
             offers = dict(self._available(len(run.tokens), run.session.assist == 1, now))
-            restart = self._split(offers, now)[0] * len(run.tokens) / GAIN
+            restart = self._split(offers, now)[0] * len(run.tokens) / MAX_TIME_RATIO
         if min(self._layers * left, restart) < pace * layers * left:
             self._fail()
 
@@ -270,7 +270,7 @@ class Pipeline(Speaker):
             self._end(run, done is not None and done.differs)
         elif done is None or len(done.begun) != item.count * self._sizes[0]:
             # The scratch sequence is now unreliable. The session continues from its own state.
-            self._shun(run.seats, now + SHUNNED)
+            self._shun(run.seats, now + FAILURE_COOLDOWN_S)
             self.run, self.abandoned = None, True
         elif item.count and not run.failed:
             places = tuple(range(run.begun, run.begun + item.count))
@@ -304,10 +304,10 @@ class Pipeline(Speaker):
                     self._busy.add(event.link)
                     return self._shun([seat], now + BUSY_RETRY_S, closed=True)
                 case Error():
-                    return self._shun([seat], now + SHUNNED, closed=True)
+                    return self._shun([seat], now + FAILURE_COOLDOWN_S, closed=True)
         except PeerError as error:
             self.out.append(Refuse(*seat.key, error))
-            return self._shun([seat], now + SHUNNED, closed=True)
+            return self._shun([seat], now + FAILURE_COOLDOWN_S, closed=True)
         if seat.key in self.seats:
             self._send(seat, None, now)
 
@@ -352,7 +352,7 @@ class Pipeline(Speaker):
     def fired(self, now: float) -> None:
         """Handle the timer: put overdue stages on cooldown."""
         if late := [seat for seat in self.seats.values() if seat.late is not None and seat.late <= now + 1e-6]:
-            self._shun(late, now + SHUNNED)
+            self._shun(late, now + FAILURE_COOLDOWN_S)
         self._watch(now)
 
     def _shun(self, seats: list[StageSeat], until: float, closed: bool = False) -> None:

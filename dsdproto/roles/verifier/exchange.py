@@ -67,7 +67,7 @@ class Prefix:
 
 
 @dataclass(slots=True)
-class _Taking:
+class _Download:
     """A download of one session's KV state."""
 
     key: Key
@@ -120,9 +120,9 @@ class Exchange(Speaker):
     """remaining time budget for uploads while sessions are active, in seconds"""
     _seen: float = 0.0
     """time at which the budget was last updated"""
-    _takings: dict[Key, _Taking] = field(default_factory=dict)
+    _takings: dict[Key, _Download] = field(default_factory=dict)
     """downloads by session"""
-    _portions: dict[Key, _Taking] = field(default_factory=dict)
+    _portions: dict[Key, _Download] = field(default_factory=dict)
     """downloads by channel"""
     _numbers: dict[int, int] = field(default_factory=dict)
     """next channel, by link that this side dialed"""
@@ -290,7 +290,7 @@ class Exchange(Speaker):
         most = self.policy.blocks(len(names), size, others)
         if not most:
             return
-        taking = _Taking(session.key, Taker(names, size, most, session.covered // STATE_BLOCK), nodes)
+        taking = _Download(session.key, Taker(names, size, most, session.covered // STATE_BLOCK), nodes)
         self._takings[session.key] = taking
         self._next_source(taking, now)
 
@@ -298,7 +298,7 @@ class Exchange(Speaker):
         """Return the number of blocks that a session's download holds or still expects."""
         return self._takings[key].taker.wants if key in self._takings else 0
 
-    def _next_source(self, taking: _Taking, now: float) -> None:
+    def _next_source(self, taking: _Download, now: float) -> None:
         """Continue with the next source. If none is left, the blocks already received are still used."""
         self._hang_up(taking)
         taking.taker.again()
@@ -327,7 +327,7 @@ class Exchange(Speaker):
             del taking.portions[channel]
             self._next_source(taking, now)
 
-    def _ask(self, taking: _Taking, link: int) -> None:
+    def _ask(self, taking: _Download, link: int) -> None:
         """Ask for the next portion, if anything is missing."""
         portion = taking.taker.next()
         if portion is None:
@@ -410,7 +410,7 @@ class Exchange(Speaker):
             del self._numbers[link]
             self.out.append(CloseLink(link, "no more state is needed"))
 
-    def _hang_up(self, taking: _Taking) -> None:
+    def _hang_up(self, taking: _Download) -> None:
         for key in taking.portions:
             del self._portions[key]
             self.out.append(Send(*key, Done()))

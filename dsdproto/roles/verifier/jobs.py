@@ -38,14 +38,14 @@ def begin(verifier: VerifierState, now: float) -> None:
     running = verifier.running
     if running and not (verifier.requests and verifier.stopped()):
         return
-    count = _abreast(verifier) if verifier.config.forwards > 1 else 1
+    count = _concurrent_passes(verifier) if verifier.config.forwards > 1 else 1
     if verifier.gathering.open:
         if verifier.together is None or len(verifier.requests) < verifier.together:
             return
         verifier.gathering.end()  # The next batch is full.
     if running:
         if sum([bool(job.sessions) for job in running.values()]) < count:
-            _begin_beside(verifier, now)
+            _begin_concurrent(verifier, now)
         return
     _settle(verifier, now)
     verifier.pipeline.look(verifier.queue.admission.inside, verifier.exchange.wants, verifier.pieces.position_s, now)
@@ -54,7 +54,7 @@ def begin(verifier: VerifierState, now: float) -> None:
         _submit(verifier, task, now)
 
 
-def _abreast(verifier: VerifierState) -> int:
+def _concurrent_passes(verifier: VerifierState) -> int:
     """Return the number of forward passes to keep in flight, and set the size of the next batch accordingly."""
     asking = [session for job in verifier.running.values() for session in job.sessions] + verifier.requests
     count = verifier.abreast([session.rows for session in asking]) if len(asking) > 1 else 1
@@ -62,14 +62,14 @@ def _abreast(verifier: VerifierState) -> int:
     return count
 
 
-def _begin_beside(verifier: VerifierState, now: float) -> None:
+def _begin_concurrent(verifier: VerifierState, now: float) -> None:
     """Start another forward pass for waiting sessions while all running passes are on remote stages.
 
     Admission and followers are handled only when no pass is in flight.
     """
     if verifier.queue.admission.unsettled(now):
         return
-    _forget_kept(verifier, now)
+    _trim_prefix_cache(verifier, now)
     task = _choose(verifier, now)
     if task is None or not task.batch or verifier.memory.concerns(verifier.computing):
         return
@@ -122,12 +122,12 @@ def _settle(verifier: VerifierState, now: float) -> None:
     for session in verifier.followers.in_the_way(verifier.queue.admission, kept) if verifier.followers.all else ():
         text = "this follower was evicted to free capacity for active sessions"
         refuse(verifier, session.key, PeerError(ErrorCode.OVERLOADED, "V-9", text))
-    _forget_kept(verifier, now)
+    _trim_prefix_cache(verifier, now)
     for session, error in verifier.queue.late(now):
         refuse(verifier, session.key, error)
 
 
-def _forget_kept(verifier: VerifierState, now: float) -> None:
+def _trim_prefix_cache(verifier: VerifierState, now: float) -> None:
     """Trim the prefix cache to the capacity that running sessions and followers do not need."""
     if not verifier.memory.cache.kept:
         return

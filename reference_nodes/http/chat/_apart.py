@@ -23,13 +23,13 @@ log = logging.getLogger("dsdp.http")
 
 Result = TypeVar("Result")
 WORKER = Path(__file__).with_name("_worker.py")
-LEAST_SECONDS, MOST_SECONDS = 2.0, 8.0
+MIN_CPU_S, MAX_CPU_S = 2.0, 8.0
 """Minimum and maximum CPU time limit for one parse, in seconds."""
-CHARACTER_SECONDS = 1e-4
+CPU_PER_CHARACTER_S = 1e-4
 """CPU seconds added to the limit per character: 5 times the cost of tables and formulas, 100 times that of prose."""
 
 
-class Apart:
+class ParserProcess:
     """A worker process that runs one call at a time. It starts on demand and restarts after it exits."""
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class Apart:
 
     def call(self, characters: int, function: Callable[..., Result], *arguments: Any) -> Result | None:
         """Call ``function`` in the worker and block. ``characters`` sets the time limit. None: a limit was exceeded."""
-        seconds = min(LEAST_SECONDS + CHARACTER_SECONDS * characters, MOST_SECONDS)
+        seconds = min(MIN_CPU_S + CPU_PER_CHARACTER_S * characters, MAX_CPU_S)
         with self._lock:
             try:
                 if self._process is None or self._process.poll() is not None:
@@ -72,7 +72,7 @@ class Apart:
                 process.kill()
 
 
-RUNNING, STORED = Apart(), Apart()
+RUNNING, STORED = ParserProcess(), ParserProcess()
 """Workers for streaming responses and for stored chats. They are separate so that stored chats never delay a stream."""
-STORED_BY_GUESTS = Apart()
+STORED_BY_GUESTS = ParserProcess()
 """One text can take seconds, so the stored chats of guests do not share a process with the owner's."""

@@ -14,7 +14,7 @@ from reference_nodes.textfiles import TextError, decode
 
 BINARY = re.compile(r"\A%PDF-|[\x00-\x06\x0e-\x19]")
 """Signs of a binary file. Other control characters occur in terminal logs and DOS files. A PDF may contain none."""
-MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
+BYTE_ORDER_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 NOT_WINDOWS_1252 = re.compile(
     rb"""
     [\x81\x8d\x8f\x90\x9d]                                # undefined in that code page
@@ -35,7 +35,7 @@ def text_of_file(data: bytes) -> str:
         text = decode(data, "It")
     except TextError as error:
         text = data.decode("cp1252", "replace").replace("\r\n", "\n").replace("\r", "\n")
-        if data.startswith(MARKS) or (NOT_WINDOWS_1252.search(data) and not BINARY.search(text)):
+        if data.startswith(BYTE_ORDER_MARKS) or (NOT_WINDOWS_1252.search(data) and not BINARY.search(text)):
             raise ApiError(400, str(error), code="unknown_encoding") from error
     if BINARY.search(text):
         why = "It is not a text file. Only plain text is supported, not images, PDFs or office documents."

@@ -39,13 +39,13 @@ def _fit_or_advise(target: Target, request: Request, begun: str, thought: str) -
 
 def _fit(target: Target, request: Request, begun: str, thought: str) -> tuple[Request, dict[str, int]]:
     prompt, left_out = fitted(target, request)
-    if said := _as_said(target.vocabulary, prompt, thought, begun):
-        prompt, left_out = _with_more(target, request, said)
+    if said := _response_prefix(target.vocabulary, prompt, thought, begun):
+        prompt, left_out = _prompt_with_prefix(target, request, said)
         request = replace(request, messages=(), tools=(), prompt=tuple(prompt), thoughts="auto" if begun else "begun")
     return request, {"size": target.max_context, "used": len(prompt), "left_out": left_out}
 
 
-def _as_said(vocabulary: Vocabulary, prompt: list[int], thought: str, text: str) -> str:
+def _response_prefix(vocabulary: Vocabulary, prompt: list[int], thought: str, text: str) -> str:
     """Rebuild a partial response with the model's reasoning tags. Without ``text``, the reasoning is left open."""
     if not (thought or text) or (opened := is_thinking(vocabulary, prompt)) is None:
         return text
@@ -57,7 +57,7 @@ def _as_said(vocabulary: Vocabulary, prompt: list[int], thought: str, text: str)
     return said + ("".join(form.words[:1]) + text if text else "")
 
 
-def _with_more(target: Target, request: Request, begun: str) -> tuple[list[int], int]:
+def _prompt_with_prefix(target: Target, request: Request, begun: str) -> tuple[list[int], int]:
     vocabulary, most = target.vocabulary, target.max_context
     try:
         vocabulary.encode(Prompt(begun, raw=True), most)  # stops early if the text is too long

@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-DEEPEST = 100
+MAX_DEPTH = 100
 """Maximum nesting depth of elements, because trees are serialized and rendered recursively."""
-NODE = 8
+NODE_BYTES = 8
 """Approximate bytes of JSON per node, excluding its text."""
-WRITTEN = ("href", "title", "value", "data-language", "mathcolor", "width", "height")
+SOURCE_ATTRIBUTES = ("href", "title", "value", "data-language", "mathcolor", "width", "height")
 """Attributes that contain source text."""
 ENTITY = re.compile(r"&#?\w{1,32};")
 """An HTML entity. Its letters name a character and are not displayed themselves."""
@@ -20,10 +20,10 @@ ENTITY = re.compile(r"&#?\w{1,32};")
 def weight(tree: Any) -> float:
     """Return the approximate size of a tree's JSON in bytes, or infinity if it is nested too deeply."""
     total, level = 0, [tree]
-    for _ in range(DEEPEST):
+    for _ in range(MAX_DEPTH):
         below: list[Any] = []
         for node in level:
-            total += NODE
+            total += NODE_BYTES
             if isinstance(node, str):
                 total += len(node)
             elif not isinstance(node, int):
@@ -34,7 +34,7 @@ def weight(tree: Any) -> float:
 
 
 def said(tree: Any) -> Iterator[str]:
-    """Yield a tree's text and its :data:`WRITTEN` attributes, each only once: a duplicate could mask lost text."""
+    """Yield a tree's text and its :data:`SOURCE_ATTRIBUTES`, each only once: a duplicate could mask lost text."""
     if isinstance(tree, str):
         yield tree
         return
@@ -47,7 +47,7 @@ def said(tree: Any) -> Iterator[str]:
         elif "data-label" in child:  # the URL is defined elsewhere in the source
             yield child["data-label"]
         else:
-            yield from (child[name] for name in WRITTEN if name in child)
+            yield from (child[name] for name in SOURCE_ATTRIBUTES if name in child)
 
 
 def lacks(shown: str, written: str) -> bool:

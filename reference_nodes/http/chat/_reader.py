@@ -12,9 +12,9 @@ from markdown_it.rules_inline import StateInline, emphasis
 
 from reference_nodes.http.chat.formulas import MOST, with_formulas
 
-NESTING = 32
+MAX_NESTING = 32
 """Maximum nesting depth of blocks; one list level counts as two."""
-MOST_TOKENS = 150_000
+MAX_PARSER_TOKENS = 150_000
 """Maximum block tokens for one text. The parser pads short table rows, so a few bytes can produce many tokens."""
 RULE = re.compile(r"[ \t>]*+[-:| \t]++")
 """The delimiter row below a table header."""
@@ -58,7 +58,7 @@ def _show_bars(state: StateCore) -> None:
 
 def _count(state: StateBlock, first: int, last: int, silent: bool) -> bool:
     """Enforce the token limit. The parser calls this rule before each block and row; it never matches."""
-    if len(state.tokens) > min(MOST_TOKENS, 1000 + 4 * len(state.src)):
+    if len(state.tokens) > min(MAX_PARSER_TOKENS, 1000 + 4 * len(state.src)):
         raise OverflowError("too many blocks and cells")
     return False
 
@@ -76,7 +76,7 @@ def _stars(state: StateInline, silent: bool) -> bool:
 
 
 reader = with_formulas(
-    _Reader("commonmark", {"html": False, "maxNesting": NESTING, "inline_definitions": True, "store_labels": True})
+    _Reader("commonmark", {"html": False, "maxNesting": MAX_NESTING, "inline_definitions": True, "store_labels": True})
 )
 reader.enable(["table", "strikethrough"]).disable("text_join")
 reader.core.ruler.before("block", "hide_bars", _hide_bars)

@@ -146,7 +146,7 @@ def _texts(body: bytes) -> list[str]:
     return [checked(text, str, f"texts[{number}]") for number, text in enumerate(texts)]
 
 
-class _Typesetting:
+class _MarkdownEndpoint:
     """Markdown endpoint with a concurrency limit, since each request holds its texts and trees until they are sent."""
 
     def __init__(self, service: Service) -> None:
@@ -175,6 +175,6 @@ def routes_of(service: Service, answers: Answers, chatting: Chatting) -> list[Ro
     return [
         Route("/dsdp/chat", chatting, methods=["POST"]),
         Route("/dsdp/chat/{name}", Reading(service, answers), methods=["GET", "DELETE"]),
-        Route("/dsdp/markdown", _Typesetting(service), methods=["POST"]),
+        Route("/dsdp/markdown", _MarkdownEndpoint(service), methods=["POST"]),
         Route("/dsdp/text", read_file, methods=["POST"]),
     ]

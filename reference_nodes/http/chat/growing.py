@@ -24,7 +24,7 @@ from reference_nodes.http.chat.formulas import UNFINISHED
 from reference_nodes.http.chat.trees import Source, Tree, reader, trees
 
 if TYPE_CHECKING:
-    from reference_nodes.http.chat._apart import Apart
+    from reference_nodes.http.chat._apart import ParserProcess
 
 Unit = tuple[int, Tree | None, Tree]
 """A rendered fragment: the index of the first unit in its parent element, that element without children (None if the
@@ -62,7 +62,7 @@ CUTS = {"p": (SENTENCE, WORD), "pre": (MARGIN, LINE_END)}
 
 
 @dataclass(frozen=True, slots=True)
-class _Found:
+class _ParsedUnit:
     """A parsed unit with its position in the source."""
 
     begin: int
@@ -109,7 +109,7 @@ class Growing:
     :param apart: the worker process that parses; None to parse in this process, without a time limit.
     """
 
-    def __init__(self, apart: Apart | None = None) -> None:
+    def __init__(self, apart: ParserProcess | None = None) -> None:
         self.units: list[Unit] = []
         self._apart = apart
         self._parts: list[str] = []
@@ -175,7 +175,7 @@ def _read(tail: _Tail, whole: bool) -> tuple[list[Unit], _Tail]:
     if len(found) > 1 and (passed := last.begin - len(tail.lead)) > 0:
         tail = tail.behind(passed, number, last.lead, _holder(found, number))
     of, holder, node = last.unit
-    place = _place(tail.text, str(node[0] if holder is None else holder[0]))
+    place = _split_point(tail.text, str(node[0] if holder is None else holder[0]))
     if place is None:
         return units, tail
     held = of, ["p"] if holder is None else holder, last.mark
@@ -184,7 +184,7 @@ def _read(tail: _Tail, whole: bool) -> tuple[list[Unit], _Tail]:
     return [*units[: tail.first - first], *before, *behind], rest
 
 
-def _place(text: str, kind: str) -> int | None:
+def _split_point(text: str, kind: str) -> int | None:
     """Return where to split a long unit, or None. A split near the end suffices however much text arrived at once."""
     if not LONG < len(text) <= MOST:
         return None
@@ -195,16 +195,18 @@ def _place(text: str, kind: str) -> int | None:
     return None
 
 
-def _find(tail: _Tail, whole: bool) -> list[_Found]:
+def _find(tail: _Tail, whole: bool) -> list[_ParsedUnit]:
     """Return the units of a tail. Each covers the text up to the next one, so there are no gaps."""
     text, lead = tail.lead + tail.text, len(tail.lead)
-    found: list[_Found] = []
+    found: list[_ParsedUnit] = []
     if len(text) <= MOST:
         source = Source(text, tail.at - _length(tail.lead))
         with suppress(Exception):  # an exceeded limit, or any error from the parser or a lexer
             found = list(_parsed(source, tail, whole))
     if not found:
-        return [_Found(lead, (tail.first, None, _plain("", tail.at, tail.text)), "", "")] if tail.text.strip() else []
+        return (
+            [_ParsedUnit(lead, (tail.first, None, _plain("", tail.at, tail.text)), "", "")] if tail.text.strip() else []
+        )
     room: float = min(LEAST_BYTES + CHARACTER_BYTES * len(text), MOST_BYTES)
     edges = [lead, *(max(each.begin, lead) for each in found[1:]), len(text)]
     for number, (each, begin, end) in enumerate(zip(found, edges, edges[1:])):
@@ -222,7 +224,7 @@ def _find(tail: _Tail, whole: bool) -> list[_Found]:
     return found
 
 
-def _parsed(source: Source, tail: _Tail, whole: bool) -> Iterator[_Found]:
+def _parsed(source: Source, tail: _Tail, whole: bool) -> Iterator[_ParsedUnit]:
     tokens = reader.parse(source.text, {UNFINISHED: not whole})
     blocks = [token for token in tokens if token.level == 0 and token.nesting >= 0]
     items = (token for token in tokens if token.type == "list_item_open" and token.level == 1)
@@ -236,7 +238,7 @@ def _parsed(source: Source, tail: _Tail, whole: bool) -> Iterator[_Found]:
         if held is not None and goes_on:
             of, holder, _ = held
         for begin, node, lead in parts:
-            yield _Found(begin, (of, holder, node), lead, mark)
+            yield _ParsedUnit(begin, (of, holder, node), lead, mark)
             number += 1
 
 
@@ -255,7 +257,7 @@ def _length(text: str) -> int:
     return len(text.encode("utf-16-le", "surrogatepass")) // 2
 
 
-def _holder(found: Sequence[_Found], number: int) -> Holder | None:
+def _holder(found: Sequence[_ParsedUnit], number: int) -> Holder | None:
     """Return the actual or possible parent of the last unit: a lone 3 after a list may become its next item."""
     of, holder, _ = found[-1].unit
     if holder is not None and of < number:

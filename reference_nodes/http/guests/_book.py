@@ -16,14 +16,14 @@ import trio
 from dsdproto.identity import guest_id
 from reference_nodes.config import ConfigError
 from reference_nodes.http.refusals import ApiError, invalid
-from reference_nodes.network._guests import MOST_GUESTS
+from reference_nodes.network._guests import MAX_GUESTS
 from reference_nodes.paths import replace_file
 from reference_nodes.textfiles import from_json
 
 FILE = "guests.json"
-MOST_TICKETS = 64
+MAX_TICKETS = 64
 """Maximum outstanding tickets. Beyond this, the one that expires first is dropped."""
-LONGEST_NAME = 40
+MAX_NAME_LENGTH = 40
 MAX_FORM_BYTES = 4096
 """The largest request body with a ticket or a name."""
 BLANKS = re.compile(r"[\u034f\u115f\u1160\u17b4\u17b5\u180b-\u180f\u2800\ufe00-\ufe0f\U000e0100-\U000e01ef]")
@@ -40,7 +40,7 @@ class Guest:
     """Unix time at which the guest joined."""
 
 
-class Book:
+class GuestRegistry:
     """The guests of the node whose identity is stored in ``directory``. Tickets do not survive a restart.
 
     Raises :class:`ConfigError` for a file that cannot be read.
@@ -55,7 +55,7 @@ class Book:
 
     def ticket(self, seconds: float = math.inf) -> str:
         """Issue a 128-bit secret that admits one browser and expires after ``seconds``."""
-        if len(self._tickets) >= MOST_TICKETS:
+        if len(self._tickets) >= MAX_TICKETS:
             del self._tickets[min(self._tickets, key=self._tickets.__getitem__)]
         ticket = secrets.token_urlsafe(16)
         self._tickets[guest_id(ticket)] = trio.current_time() + seconds
@@ -63,8 +63,8 @@ class Book:
 
     def check_room(self) -> None:
         """Raise :class:`ApiError` if the guest limit is reached."""
-        if len(self.guests) >= MOST_GUESTS:
-            text = f"This machine has reached its limit of {MOST_GUESTS} guests. Ask its owner to remove one."
+        if len(self.guests) >= MAX_GUESTS:
+            text = f"This machine has reached its limit of {MAX_GUESTS} guests. Ask its owner to remove one."
             raise ApiError(409, text, code="too_many_guests")
 
     async def enter(self, ticket: str, name: str) -> tuple[Guest, str]:
@@ -95,12 +95,12 @@ class Book:
         """Validate a name and append a number if it is taken, so the owner can tell two similar phones apart."""
         wanted = name = " ".join(text.split())
         controls = any(unicodedata.category(each) in ("Cc", "Cs") for each in name)
-        if controls or len(name) > LONGEST_NAME or not _visible(name):
-            raise invalid("name", f"has to be 1 to {LONGEST_NAME} visible characters, without control characters.")
+        if controls or len(name) > MAX_NAME_LENGTH or not _visible(name):
+            raise invalid("name", f"has to be 1 to {MAX_NAME_LENGTH} visible characters, without control characters.")
         taken, number = {_visible(other.name) for other in self.guests.values() if other.id != guest}, 1
         while _visible(name) in taken:
             number += 1
-            name = f"{wanted[: LONGEST_NAME - 3]} {number}"
+            name = f"{wanted[: MAX_NAME_LENGTH - 3]} {number}"
         return name
 
     async def _keep(self, guests: dict[bytes, Guest]) -> None:

@@ -21,7 +21,7 @@ from reference_nodes.text.errors import RequestError
 
 log = logging.getLogger("dsdp.http")
 
-AGAIN_SECONDS = 60.0
+SEARCH_RETRY_S = 60.0
 """Seconds before searching again after no draft model was found, in case one has been downloaded since."""
 
 
@@ -32,7 +32,7 @@ class Offer:
     """User-facing reason why there is no draft model; empty while the search is running."""
 
 
-class Offering:
+class GuestModels:
     """Selects the models for guests. Nothing is loaded until a guest asks, and nothing is ever downloaded for one."""
 
     def __init__(self, node: Node, catalogue: Catalogue) -> None:
@@ -69,7 +69,7 @@ class Offering:
         except Exception:  # A guest's visit must not end the node.
             log.exception("internal error while searching for a draft model for guests")
             self.offer = Offer(why="Internal server error. See the server log.")
-        self._looking, self._until = False, math.inf if self.offer.image else trio.current_time() + AGAIN_SECONDS
+        self._looking, self._until = False, math.inf if self.offer.image else trio.current_time() + SEARCH_RETRY_S
 
     def token_ms(self, target: Target) -> float | None:
         """Return ms per token without drafts on the fastest verifier, to two digits, or None if not yet measured."""

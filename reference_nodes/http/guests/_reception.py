@@ -17,10 +17,10 @@ from reference_nodes.addresses import TUNNELS, address_text, split_way
 from reference_nodes.config import parse_address
 from reference_nodes.http.exchange import read_body
 from reference_nodes.http.fields import Fields, read_json
-from reference_nodes.http.guests._book import MAX_FORM_BYTES, Book, Guest
-from reference_nodes.http.guests._offering import Offering
-from reference_nodes.http.guests._room import Room
-from reference_nodes.http.guests._visits import Visitor, Visits, guest_at, strangers_at
+from reference_nodes.http.guests._book import MAX_FORM_BYTES, Guest, GuestRegistry
+from reference_nodes.http.guests._offering import GuestModels
+from reference_nodes.http.guests._room import GuestApp
+from reference_nodes.http.guests._visits import GuestDispatcher, Visitor, anonymous_visitor, guest_visitor
 from reference_nodes.http.inviting import VALID_SECONDS, reachable
 from reference_nodes.http.options import Invitation
 from reference_nodes.http.refusals import ApiError
@@ -39,12 +39,12 @@ class Reception:
     def __init__(self, service: Service) -> None:
         assert service.node.identity is not None
         self._service, self._node = service, service.node
-        self._book = Book(service.node.identity.directory)
-        self._offering = Offering(service.node, service.catalogue)
-        self._rooms: dict[bytes, Room] = {}
+        self._book = GuestRegistry(service.node.identity.directory)
+        self._offering = GuestModels(service.node, service.catalogue)
+        self._rooms: dict[bytes, GuestApp] = {}
         self._visitors: dict[bytes, Visitor] = {}
-        lobby = strangers_at([*page_routes(), Route("/dsdp/guest/enter", self._enter, methods=["POST"])], service)
-        visits = Visits(lobby, self._visitors)
+        lobby = anonymous_visitor([*page_routes(), Route("/dsdp/guest/enter", self._enter, methods=["POST"])], service)
+        visits = GuestDispatcher(lobby, self._visitors)
         self._page = Connections(visits, visits.identify)
         self._standing: str | None = None
         """The non-expiring ticket that was passed to ``on_code``."""
@@ -134,8 +134,8 @@ class Reception:
         return JSONResponse({"key": key}, headers={"Cache-Control": "no-store"})
 
     def _welcome(self, guest: Guest) -> None:
-        room = self._rooms[guest.id] = Room(self._service, guest.id, self._book, self._offering)
-        self._visitors[guest.id] = guest_at(room.routes, room.service)
+        room = self._rooms[guest.id] = GuestApp(self._service, guest.id, self._book, self._offering)
+        self._visitors[guest.id] = guest_visitor(room.routes, room.service)
         self._node.guests.welcome(guest.id, guest.name)
         self._node.guests.page = self._page
 

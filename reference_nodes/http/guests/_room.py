@@ -19,8 +19,8 @@ from reference_nodes.http.chat.answers import Answers
 from reference_nodes.http.chat.api import Chatting, routes_of
 from reference_nodes.http.exchange import Sender, read_body
 from reference_nodes.http.fields import Fields, read_json
-from reference_nodes.http.guests._book import MAX_FORM_BYTES, Book
-from reference_nodes.http.guests._offering import Offering
+from reference_nodes.http.guests._book import MAX_FORM_BYTES, GuestRegistry
+from reference_nodes.http.guests._offering import GuestModels
 from reference_nodes.http.live import Watching
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.service import Service
@@ -29,7 +29,7 @@ from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Request
 
-CONTEXT = 4096
+GUEST_MAX_CONTEXT = 4096
 """Maximum tokens in a guest's prompt plus response. A longer prompt could delay all users for minutes."""
 
 
@@ -41,7 +41,7 @@ class _Admitted(Access):
 
 
 class _Chatting(Chatting):
-    def __init__(self, service: Service, answers: Answers, guest: bytes, offering: Offering) -> None:
+    def __init__(self, service: Service, answers: Answers, guest: bytes, offering: GuestModels) -> None:
         super().__init__(service, answers)
         self._guest, self._offering = guest, offering
 
@@ -50,7 +50,7 @@ class _Chatting(Chatting):
         target = await self._offering.target()
         if name and meant(name, [target.name]) is None:
             raise RequestError(f"Guests can only use {target.name!r}.", param="model", code="model_not_found")
-        return replace(target, max_context=min(target.max_context, CONTEXT))
+        return replace(target, max_context=min(target.max_context, GUEST_MAX_CONTEXT))
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         try:
@@ -63,10 +63,10 @@ class _Chatting(Chatting):
             raise RequestError(text, code=error.code, param=error.param) from error
 
 
-class Room:
+class GuestApp:
     """One guest's routes and its single active response."""
 
-    def __init__(self, service: Service, guest: bytes, book: Book, offering: Offering) -> None:
+    def __init__(self, service: Service, guest: bytes, book: GuestRegistry, offering: GuestModels) -> None:
         self._guest, self._book, self._offering = guest, book, offering
         self.service = replace(service, access=_Admitted())
         self.answers = Answers(service.node, single=True)

@@ -22,9 +22,9 @@ from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.service import Service
 from reference_nodes.text._callers import Caller
 
-OF_A_GUEST = 8
+MAX_GUEST_REQUESTS = 8
 """Maximum concurrent requests per guest. Requests without a key are limited by the server, which evicts by address."""
-STRANGER_SECONDS = 10.0
+ANONYMOUS_TIMEOUT_S = 10.0
 """Timeout for a request without a key. Such requests only load the small web UI files or redeem a ticket."""
 
 
@@ -33,7 +33,7 @@ class Visitor:
     """The application and limits for one guest, or for all callers without a key."""
 
     app: Starlette
-    most: float = OF_A_GUEST
+    most: float = MAX_GUEST_REQUESTS
     seconds: float = math.inf
     """Timeout for each request."""
     under_way: set[trio.CancelScope] = field(default_factory=set)
@@ -43,13 +43,13 @@ class Visitor:
             scope.cancel()
 
 
-def guest_at(routes: Sequence[Route], service: Service) -> Visitor:
+def guest_visitor(routes: Sequence[Route], service: Service) -> Visitor:
     return Visitor(_app(routes, service, ApiError(404, "Guests can only use the chat.", code="unknown_url")))
 
 
-def strangers_at(routes: Sequence[Route], service: Service) -> Visitor:
+def anonymous_visitor(routes: Sequence[Route], service: Service) -> Visitor:
     nothing = ApiError(401, "Guest access needs a QR code. Ask the owner for a new one.", code="guest_key_needed")
-    return Visitor(_app(routes, service, nothing), math.inf, STRANGER_SECONDS)
+    return Visitor(_app(routes, service, nothing), math.inf, ANONYMOUS_TIMEOUT_S)
 
 
 def _app(routes: Sequence[Route], service: Service, nothing: ApiError) -> Starlette:
@@ -64,7 +64,7 @@ def _app(routes: Sequence[Route], service: Service, nothing: ApiError) -> Starle
     return app
 
 
-class Visits:
+class GuestDispatcher:
     """An ASGI application that dispatches each request to its sender's application."""
 
     def __init__(self, strangers: Visitor, guests: Mapping[bytes, Visitor]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from reference_nodes.http._listing import look_at
+from reference_nodes.http._listing import describe_model
 from reference_nodes.http.answering import Answering
 from reference_nodes.http.api import Api
 from reference_nodes.http.exchange import Sender
@@ -30,7 +30,7 @@ class Counting(Answering):
 
     async def find(self, api: Api, name: str | None) -> Target:
         """Return a tokenizer-only target. The model is loaded only if its tokenizer is not otherwise available."""
-        return (await look_at(self._service, name)).target or await super().find(api, name)
+        return (await describe_model(self._service, name)).target or await super().find(api, name)
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         lane = lane_for(size_of_request(request))

@@ -34,7 +34,7 @@ def translate(body: Translation, answered: bool = True) -> None:
     _format(body, settings.get("format") or fields.raw("output_format"))
     body.put("reasoning_effort", settings.get("effort"), "output_config.effort")
     if (system := fields.raw("system")) is not None:
-        _say(body, "system", system, "system", set())
+        _add_message(body, "system", system, "system", set())
     loaded: set[object] = set()
     given = fields.need("messages", list)
     if not given:
@@ -45,7 +45,7 @@ def translate(body: Translation, answered: bool = True) -> None:
         role = its.choose("role", ("user", "assistant", "system"), "")
         if not role:
             raise invalid(f"{where}.role", "is missing.", "missing_required_parameter")
-        _say(body, role, its.raw("content"), f"{where}.content", loaded)
+        _add_message(body, role, its.raw("content"), f"{where}.content", loaded)
     if answered and body.messages and body.messages[-1]["role"] == "assistant":
         text = "is an assistant message, and continuing one is not supported: end with a user message."
         raise invalid(f"messages[{len(given) - 1}]", text, "unsupported_value")
@@ -62,7 +62,7 @@ def _format(body: Translation, form: object) -> None:
 # ---------------------------------------------------------------- the conversation
 
 
-def _say(body: Translation, role: str, content: object, where: str, loaded: set[object]) -> None:
+def _add_message(body: Translation, role: str, content: object, where: str, loaded: set[object]) -> None:
     """Append one Anthropic message. Tool results inside a user message become separate chat messages."""
     calls: list[object] = []
     parts: dict[str, object] = {}

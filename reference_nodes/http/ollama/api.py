@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from reference_nodes.http._listing import look_at
+from reference_nodes.http._listing import describe_model
 from reference_nodes.http.answering import Answering, tell
 from reference_nodes.http.api import Api, Translated
 from reference_nodes.http.exchange import Sender
@@ -65,7 +65,7 @@ class OllamaAnswering(Answering):
         if not isinstance(api, Ollama) or not api.unloads:
             await super()._respond(api, request, sender)
             return
-        model = await look_at(self._service, await listed_name(self._service, request.model))
+        model = await describe_model(self._service, await listed_name(self._service, request.model))
         self._report_ignored(request, sender)
         await sender.whole({**piece(model.name, "", api.chat), "done": True, "done_reason": "unload"})
 

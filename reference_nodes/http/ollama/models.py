@@ -11,12 +11,12 @@ from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from reference_nodes.http._listing import Listed, listed, look_at, weight_bytes
+from reference_nodes.http._listing import ListedModel, describe_model, listed, weight_bytes
 from reference_nodes.http.exchange import ClientGone, read_body
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.ollama.reading import LATEST
 from reference_nodes.http.service import Service
-from reference_nodes.text._infill import marks_of
+from reference_nodes.text._infill import fim_tokens_of
 from reference_nodes.text.vocabulary import Vocabulary
 
 VERSION = "0.12.6"
@@ -51,7 +51,7 @@ def model_routes(service: Service) -> list[Route]:
         except ClientGone:
             return Response()
         name = fields.take("model", str) or fields.take("name", str)
-        model = await look_at(service, await listed_name(service, name))
+        model = await describe_model(service, await listed_name(service, name))
         entry, target = _entry(service, model, 0), model.target
         context = {"dsdp.context_length": target.max_context} if target and model.loaded else {}
         return JSONResponse({
@@ -80,16 +80,20 @@ async def listed_name(service: Service, name: str | None) -> str | None:
 
 
 def _abilities(vocabulary: Vocabulary) -> list[str]:
-    able = {"tools": vocabulary.takes_tools, "thinking": vocabulary.dialect.thought, "insert": marks_of(vocabulary)}
+    able = {
+        "tools": vocabulary.takes_tools,
+        "thinking": vocabulary.dialect.thought,
+        "insert": fim_tokens_of(vocabulary),
+    }
     return [name for name, has in able.items() if has]
 
 
-async def _entries(service: Service, models: list[Listed]) -> list[dict[str, Any]]:
+async def _entries(service: Service, models: list[ListedModel]) -> list[dict[str, Any]]:
     sizes = await trio.to_thread.run_sync(weight_bytes, models)
     return [_entry(service, model, size) for model, size in zip(models, sizes)]
 
 
-def _entry(service: Service, model: Listed, size: int) -> dict[str, Any]:
+def _entry(service: Service, model: ListedModel, size: int) -> dict[str, Any]:
     """Return a model entry. Its ``model`` must be valid for ``/api/chat``: Home Assistant pulls any unlisted name."""
     # Clients tell models apart by digest. A loaded model's numeric profile identifies its weights.
     offer = service.catalogue.offers().get(model.name)

@@ -57,9 +57,9 @@ class ResponseWriter(Writer):
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
         if thought:
-            self._items.append(_said("reasoning", thought, self._status))
+            self._items.append(_text_item("reasoning", thought, self._status))
         if text or (not self._items and not calls):
-            self._items.append(_said("message", text, self._status))
+            self._items.append(_text_item("message", text, self._status))
         self._items += map(self._call, calls)
         return self._response(self._status)
 
@@ -117,7 +117,7 @@ class ResponseWriter(Writer):
     def _say(self, kind: str, text: str) -> Iterator[bytes]:
         if self._open is None or self._open["type"] != kind:
             yield from self._close()
-            self._open = _said(kind, "", "in_progress")
+            self._open = _text_item(kind, "", "in_progress")
             yield self._event("response.output_item.added", item={**self._open, "content": []}, **self._at)
             yield self._event("response.content_part.added", part=self._open["content"][0], **self._part(self._open))
         self._text.append(text)
@@ -134,7 +134,7 @@ class ResponseWriter(Writer):
             yield self._event("response.function_call_arguments.done", **said, **self._at)
             yield self._done({**item, "arguments": text, "status": "incomplete" if cut else "completed"})
             return
-        done, place = _said(kind, text, self._status, item["id"]), self._part(item)
+        done, place = _text_item(kind, text, self._status, item["id"]), self._part(item)
         yield self._event(f"response.{PARTS[kind]}.done", text=text, logprobs=[], **place)
         yield self._event("response.content_part.done", part=done["content"][0], **place)
         yield self._done(done)
@@ -184,7 +184,7 @@ def _id(kind: str) -> str:
     return f"{kind}_{os.urandom(16).hex()}"
 
 
-def _said(kind: str, text: str, status: str, its: str = "") -> dict[str, Any]:
+def _text_item(kind: str, text: str, status: str, its: str = "") -> dict[str, Any]:
     """Return a message or reasoning output item that contains ``text``."""
     head = {"type": kind, "id": its or _id("msg" if kind == "message" else "rs"), "status": status}
     part = {"type": PARTS[kind], "text": text}

@@ -54,13 +54,13 @@ def dialect_of(write: Write, literals: str, tokens: Mapping[str, int]) -> Dialec
     turn = whole.rpartition(QUESTION["content"])[2].partition(str(RESULT["content"]))[0]
     prompt = asked.rpartition(QUESTION["content"])[2]
     reply = turn[next((at for at, (one, other) in enumerate(zip(turn, prompt)) if one != other), len(prompt)) :]
-    if fitting := [form for form in CALLS if _reads(form, thought, reply if form.anchored else turn)]:
-        return Dialect(thought, max(fitting, key=lambda form: _likeness(form, turn)), True, tokens=tokens)
+    if fitting := [form for form in CALLS if _parses_sample(form, thought, reply if form.anchored else turn)]:
+        return Dialect(thought, max(fitting, key=lambda form: _similarity(form, turn)), True, tokens=tokens)
     # Some templates only instruct the model how to call tools, and leave earlier calls to the client.
     named = [form for form in CALLS if not form.anchored and _is_named(form, literals, tokens)]
     strange = "Troms" in turn or bool(asked and not whole and not named)
     named = named or [form for form in CALLS if form.name == BARE.name]
-    nearest = max(named, key=lambda form: (form.name == HERMES.name, _likeness(form, literals)))
+    nearest = max(named, key=lambda form: (form.name == HERMES.name, _similarity(form, literals)))
     return Dialect(thought, nearest, False, strange, tokens)
 
 
@@ -68,7 +68,7 @@ def _thinks(form: ThoughtForm, literals: str) -> bool:
     return form.begin.strip() in literals or (not form.opener and form.end.strip() in literals)
 
 
-def _reads(form: CallForm, thought: ThoughtForm | None, text: str) -> bool:
+def _parses_sample(form: CallForm, thought: ThoughtForm | None, text: str) -> bool:
     reader, calls = (
         Reader([thought] if thought and thought.opener else [], False, [form], TOOLS, lenient=False),
         Calls(),
@@ -81,7 +81,7 @@ def _reads(form: CallForm, thought: ThoughtForm | None, text: str) -> bool:
         return False
 
 
-def _likeness(form: CallForm, text: str) -> int:
+def _similarity(form: CallForm, text: str) -> int:
     """Score a variant of a format by how many of its marks appear verbatim in the text."""
     return sum(len(mark) if mark in text else -len(mark) for mark in form.marks() if mark != form.between)
 

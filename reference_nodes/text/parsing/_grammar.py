@@ -58,14 +58,14 @@ def calls_grammar(
         start = f"{preface} %json {answer} | {calls}"
     elif form.anchored:
         text = ANY if preface else r"/([^{\[\s][\s\S]*)?/"  # which does not begin as JSON does
-        start = f"{preface} {rules.lexeme(_unthought(dialect, text))} | {calls}"
+        start = f"{preface} {rules.lexeme(_without_reasoning(dialect, text))} | {calls}"
     else:
-        text = rules.without(_unthought(dialect, ANY), form.lead)
+        text = rules.without(_without_reasoning(dialect, ANY), form.lead)
         start = f"({rules.closed(text, atoms)}){'*' if several else '?'} {rules.lexeme(text)}"
     return f"start: {start}\n{rules.text()}"
 
 
-def _unthought(dialect: Dialect, text: str) -> str:
+def _without_reasoning(dialect: Dialect, text: str) -> str:
     """Exclude text that opens a reasoning block, or a call that the model only considers there would be enforced."""
     if dialect.thought is None or dialect.thought.opener:
         return text

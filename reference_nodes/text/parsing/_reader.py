@@ -16,11 +16,11 @@ from ._forms import ARGUMENTS, ID, NAME, CallForm, Envelope, ThoughtForm, choice
 from ._pairs import PairReader
 from ._values import copy_value
 
-LINE_ENDS = re.compile(r"\n*")
-NAME_LETTERS = re.compile(r"[A-Za-z0-9_.:/-]*")
+NEWLINES = re.compile(r"\n*")
+NAME_CHARS = re.compile(r"[A-Za-z0-9_.:/-]*")
 TOOL_NAME = re.compile(r"[A-Za-z0-9_.:/-]{1,128}")
 NAME_KEYS, ARGUMENT_KEYS = ("name", "tool_name"), ("arguments", "parameters", "args")
-IDLE_KEYS = ("id", "tool_call_id", "type")
+IGNORED_KEYS = ("id", "tool_call_id", "type")
 """Keys that are ignored in a JSON tool call. An object with any unknown key before its arguments is not a call."""
 
 
@@ -166,7 +166,7 @@ class Reader:
                 reached, cursor.at = max(cursor.at, self._read + 1), self._read
                 recover = fresh and cursor.lenient and self._read == start and not self._rejected
                 if recover and (thought := (yield from self._damaged_header())):
-                    yield from cursor.run(LINE_ENDS)
+                    yield from cursor.run(NEWLINES)
                     yield from self._thought(thought)
                     continue
                 if recover and cursor.at == 0 and self._expect_thought and (yield from self._is_unopened_thought()):
@@ -190,7 +190,7 @@ class Reader:
         cursor = self._cursor
         for thought in self._thoughts if fresh else ():
             if (yield from cursor.mark(thought.begin)):
-                yield from cursor.run(LINE_ENDS)
+                yield from cursor.run(NEWLINES)
                 yield from self._thought(thought)
                 return True
         if (yield from cursor.mark(*self._frames)):
@@ -234,7 +234,7 @@ class Reader:
         else:
             self._trailing_calls("".join(held))
         yield from cursor.mark(form.end)
-        yield from cursor.run(LINE_ENDS)
+        yield from cursor.run(NEWLINES)
         if form.opener:
             yield from self._opener()
 
@@ -331,7 +331,7 @@ class Reader:
                 if not (name := (yield from self._name())):
                     return False
             elif element is ID:
-                yield from cursor.run(NAME_LETTERS)
+                yield from cursor.run(NAME_CHARS)
             elif isinstance(element, str | tuple) and not (yield from cursor.mark(*choices_of(element))):
                 return False
         raise AssertionError(f"the form {form.name} has no arguments")
@@ -339,7 +339,7 @@ class Reader:
     def _name(self) -> Waits[str]:
         """Consume and return the name of a declared tool, or return an empty string."""
         yield from self._cursor.run(SPACE)
-        letters = yield from self._cursor.run(NAME_LETTERS)
+        letters = yield from self._cursor.run(NAME_CHARS)
         # A colon may belong to the name, or to the form.
         name = next((name for name in (letters, letters.rpartition(":")[0]) if name in self._schemas), "")
         self._cursor.at -= len(letters) - len(name) if name else 0
@@ -406,8 +406,10 @@ class Reader:
         cursor, name, early, called = self._cursor, "", None, False
         more = yield from cursor.mark("{")
         while more and (yield from cursor.mark('"')):
-            key, value = (yield from cursor.run(NAME_LETTERS)), list[str]()
-            if not (called or key in (*NAME_KEYS, *ARGUMENT_KEYS, *IDLE_KEYS)) or not (yield from cursor.mark('" :')):
+            key, value = (yield from cursor.run(NAME_CHARS)), list[str]()
+            if not (called or key in (*NAME_KEYS, *ARGUMENT_KEYS, *IGNORED_KEYS)) or not (
+                yield from cursor.mark('" :')
+            ):
                 return called
             yield from cursor.run(SPACE)
             if key in NAME_KEYS and not name:

@@ -9,32 +9,32 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from reference_nodes.text._formats import CLOSER
-from reference_nodes.text._patterns import Unkept, whole_text
+from reference_nodes.text._formats import NON_JSON_FORMATS
+from reference_nodes.text._patterns import Unenforceable, whole_text
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.keywords import resolve, schemas_in
 
 from ._forms import GEMMA, PYTHON, CallForm
 from ._rules import ANY, Rules, either, regex
-from ._values import BEGINS, WORDS, quoted, type_of
+from ._values import PYTHON_LITERALS, VALUE_STARTS, quoted, type_of
 
 Schema = dict[str, Any]
 TYPES = ("string", "number", "boolean", "null", "array", "object")
 SHARED = ("$defs", "definitions", "x-guidance")
-UNKEPT = frozenset((
+UNSUPPORTED_KEYWORDS = frozenset((
     "not", "if", "contains", "uniqueItems", "additionalItems", "unevaluatedItems", "unevaluatedProperties",
     "minProperties", "maxProperties", "patternProperties", "propertyNames", "dependentRequired", "dependentSchemas",
     "dependencies",
 ))  # fmt: skip
-TOGETHER = ({"properties", "additionalProperties"}, {"items", "prefixItems"})
+INTERDEPENDENT = ({"properties", "additionalProperties"}, {"items", "prefixItems"})
 """Groups of keywords whose meanings depend on each other."""
-MOST_STEPS = 20_000
+MAX_STEPS = 20_000
 """Maximum number of schemas to examine for one tool. References within `anyOf` can double it at each level."""
 INTEGER = r"-?(0|[1-9][0-9]*)"
 NUMBERS = {"integer": INTEGER, "number": rf"{INTEGER}(\.[0-9]+)?([eE][+-]?[0-9]+)?"}
 KEY = r"/[A-Za-z_][A-Za-z0-9_]*/"
 """The key of a property that the schema does not declare."""
-PYTHON_LETTER = r"""([^'\\]|\\[\\'"nrt])"""
+PYTHON_CHAR = r"""([^'\\]|\\[\\'"nrt])"""
 
 
 class Arguments:
@@ -59,17 +59,17 @@ class Arguments:
         try:
             objects = [option for option in self._options(self._whole) if option["type"] == "object"]
             if not objects or any("enum" in option for option in objects):
-                raise Unkept("arguments that are not an object with properties")
+                raise Unenforceable("arguments that are not an object with properties")
             return either(self._object(option, top=True) for option in objects)
-        except (Unkept, RecursionError) as error:
-            what = error if isinstance(error, Unkept) else "references that lead back to themselves"
+        except (Unenforceable, RecursionError) as error:
+            what = error if isinstance(error, Unenforceable) else "references that lead back to themselves"
             advice = "" if self._lenient else " Omit `strict` to ignore it."
             text = f"`{self._param}` was rejected: it has {what}, which {self._form.name} tool calls cannot enforce."
             raise RequestError(text + advice, param=self._param, code="invalid_value") from error
 
     def _unkept(self, what: str) -> None:
         if not self._lenient:
-            raise Unkept(what)
+            raise Unenforceable(what)
 
     def _json(self, schema: Any, whole: bool = False) -> str:
         if not isinstance(self._whole, dict):
@@ -91,8 +91,8 @@ class Arguments:
     def _options(self, schema: Any) -> Iterator[Schema]:
         """Yield the alternatives of a schema, each with one `type` and no top-level references or choices."""
         self._steps += 1
-        if self._steps > MOST_STEPS:
-            raise Unkept(f"more than {MOST_STEPS} choices")
+        if self._steps > MAX_STEPS:
+            raise Unenforceable(f"more than {MAX_STEPS} choices")
         if schema is False:
             return
         rest = {} if schema is True else {key: value for key, value in schema.items() if key not in SHARED}
@@ -109,7 +109,7 @@ class Arguments:
 
     def _target(self, reference: Any) -> Any:
         if not isinstance(target := resolve(reference, self._whole), dict | bool):
-            raise Unkept(f"the reference {reference!r} without a target")
+            raise Unenforceable(f"the reference {reference!r} without a target")
         return target
 
     def _both(self, one: Any, other: Schema) -> Any:
@@ -120,7 +120,7 @@ class Arguments:
         for keyword in one.keys() & other.keys() & {"required", "allOf"}:
             both[keyword] = [*one[keyword], *other[keyword]]
         differ = [key for key in one if key not in ("required", "allOf") and other.get(key, one[key]) != one[key]]
-        if differ or any(group & one.keys() and group & other.keys() for group in TOGETHER):
+        if differ or any(group & one.keys() and group & other.keys() for group in INTERDEPENDENT):
             self._unkept("overlapping schemas")
         return both
 
@@ -128,7 +128,7 @@ class Arguments:
         named = schema.get("type", list(TYPES))
         types = [str(name) for name in (named if isinstance(named, list) else [named])]
         if strange := [name for name in types if name not in (*TYPES, "integer")]:
-            raise Unkept(f"the type {strange[0]!r}")
+            raise Unenforceable(f"the type {strange[0]!r}")
         if "const" not in schema and "enum" not in schema:
             yield from (schema | {"type": name} for name in types)
             return
@@ -192,7 +192,7 @@ class Arguments:
         return f'"[" ({inside}){"" if least else "?"} "]"'
 
     def _check(self, schema: Schema) -> None:
-        if unkept := sorted(UNKEPT & schema.keys()):
+        if unkept := sorted(UNSUPPORTED_KEYWORDS & schema.keys()):
             self._unkept(f"`{unkept[0]}`")
 
     # ---------------------------------------------------------------- values
@@ -204,7 +204,7 @@ class Arguments:
             name = self._named[key] = self._rules.name()
             options = [self._plain(option) for option in self._options(schema)]
             if not options:
-                raise Unkept("a schema that no value matches")
+                raise Unenforceable("a schema that no value matches")
             self._rules.define(name, either(options))
         return self._named[key]
 
@@ -221,7 +221,7 @@ class Arguments:
             atoms = self._rules.atoms(quote)
             return f"{' '.join(atoms)} {self._rules.closed(self._rules.without(text, quote), atoms)}"
         counted = schema.keys() <= {"type", "minLength", "maxLength"}
-        letters = f"/{PYTHON_LETTER}{_lengths(schema)}/" if counted else rf"({text} & /[^'\\]*/)"
+        letters = f"/{PYTHON_CHAR}{_lengths(schema)}/" if counted else rf"({text} & /[^'\\]*/)"
         return either([self._rules.lexeme(f'"\'" {letters} "\'"'), self._json(schema)])
 
     def _literal(self, value: Any) -> str:
@@ -245,13 +245,13 @@ class Arguments:
         if "enum" in schema:
             return either(map(quoted, schema["enum"]))
         patterns = [part["pattern"] for part in (schema, *schema.get("allOf", ())) if "pattern" in part]
-        if "format" in schema and schema["format"] not in CLOSER:
+        if "format" in schema and schema["format"] not in NON_JSON_FORMATS:
             self._unkept(f"the format {schema['format']!r}")
-        parts = [regex(CLOSER[schema["format"]])] if schema.get("format") in CLOSER else []
+        parts = [regex(NON_JSON_FORMATS[schema["format"]])] if schema.get("format") in NON_JSON_FORMATS else []
         for pattern in patterns:
             try:
                 parts.append(regex(whole_text(pattern)))
-            except Unkept as error:
+            except Unenforceable as error:
                 self._unkept(f"a `pattern` with {error}")
         if schema.keys() & {"minLength", "maxLength"}:
             parts.append(rf"/[\s\S]{_lengths(schema)}/")
@@ -274,14 +274,16 @@ class Arguments:
                 words.append(regex(NUMBERS[option["type"]]))
             elif option["type"] != "string":
                 others.append(option)
-        if taken := sorted({BEGINS[option["type"]] for option in options if option in others or _is_few(option)}):
+        if taken := sorted(
+            {VALUE_STARTS[option["type"]] for option in options if option in others or _is_non_string_enum(option)}
+        ):
             # The parser would read such a string as a value of another type, whose schema it may not match.
             strings = [rf"({text} & ~(/\s*({'|'.join(taken)})/ {ANY}))" for text in strings]
         found = [rules.closed(either([*strings, *words]), atoms)] if strings or words else []
         if others:
             found.append(f"{self._json(others[0] if len(others) == 1 else {'anyOf': others})} {' '.join(atoms)}")
         if not found:
-            raise Unkept("a schema that no value matches")
+            raise Unenforceable("a schema that no value matches")
         return either(found)
 
 
@@ -295,11 +297,11 @@ def _values(schema: Schema) -> list[Any]:
     return found
 
 
-def _is_few(schema: Schema) -> bool:
+def _is_non_string_enum(schema: Schema) -> bool:
     return "enum" in schema and schema["type"] != "string"
 
 
 def _spellings(value: Any) -> list[str]:
     """Return a value's JSON and Python spellings, since templates may write `true` or `True`."""
     word = json.dumps(value)
-    return [word, *(python for python, same in WORDS.items() if same == word)]
+    return [word, *(python for python, same in PYTHON_LITERALS.items() if same == word)]

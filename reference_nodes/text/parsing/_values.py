@@ -23,13 +23,13 @@ RawValue = Callable[[Sink], Waits[bool]]
 """Consumes text without escapes, and its closing delimiter. Returns False if the delimiter never arrives."""
 
 TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "integer", float: "number"}
-EVERY = frozenset((*TYPES.values(), "null"))
-BEGINS = {
+ALL_TYPES = frozenset((*TYPES.values(), "null"))
+VALUE_STARTS = {
     "object": r"\{", "array": r"\[", "boolean": "true|false|True|False", "null": "null|None", "integer": r"-?[0-9]",
     "number": r"-?[0-9]",
 }  # fmt: skip
 """Patterns for the start of a value of each non-string type."""
-WORDS = {"True": "true", "False": "false", "None": "null"}
+PYTHON_LITERALS = {"True": "true", "False": "false", "None": "null"}
 OPENS, CLOSES = {"{": "{", "[": "[", "(": "["}, {"}": "}", "]": "]", ")": "]"}
 WORD = re.compile(r"""[^\n,:{}\[\]()<"']*""")
 PLAIN = {quote: re.compile(rf"[^{quote}\\]*") for quote in "\"'"}
@@ -52,7 +52,7 @@ def types_of(schema: Any, name: str) -> frozenset[str]:
             found.update(map(type_of, values))
         else:
             found.update(str(each) for each in (named if isinstance(named, list) else [named]))
-    return (EVERY & (found | {"integer"} if "number" in found else found)) or EVERY
+    return (ALL_TYPES & (found | {"integer"} if "number" in found else found)) or ALL_TYPES
 
 
 def property_names(schema: Any) -> tuple[set[str], set[str]]:
@@ -117,7 +117,7 @@ def copy_value(cursor: Cursor, out: Sink, notation: Notation = JSON, ends: Ends 
                 return False
         elif word := (yield from cursor.run(WORD)):
             bare, is_key = word.rstrip(), depth and (yield from cursor.peek()) == ":"
-            out(held + (quoted(bare) if is_key else WORDS.get(bare, bare)) + word[len(bare) :])
+            out(held + (quoted(bare) if is_key else PYTHON_LITERALS.get(bare, bare)) + word[len(bare) :])
         else:
             return False
         if not depth:
@@ -146,7 +146,7 @@ def _string(cursor: Cursor, out: Sink, quote: str, closes: Ends | None) -> Waits
     """Copy the rest of a string whose opening quote has been consumed."""
     letters = _escaping(out)
     if quote not in PLAIN:
-        return (yield from _as_it_is(out, partial(cursor.through, quote)))
+        return (yield from _raw_string(out, partial(cursor.through, quote)))
     while True:
         yield from cursor.run(PLAIN[quote], letters)
         if (yield from cursor.take(quote)):
@@ -164,7 +164,7 @@ def _string(cursor: Cursor, out: Sink, quote: str, closes: Ends | None) -> Waits
             return False
 
 
-def _as_it_is(out: Sink, raw: RawValue) -> Waits[bool]:
+def _raw_string(out: Sink, raw: RawValue) -> Waits[bool]:
     """Copy the rest of a string that has no escapes."""
     if closed := (yield from raw(_escaping(out))):
         out('"')
@@ -177,10 +177,10 @@ def copy_unquoted(cursor: Cursor, out: Sink, types: frozenset[str], raw: RawValu
     yield from cursor.run(SPACE)
     head = yield from cursor.peek(len("false"))
     cursor.at = begin
-    seems = {name for name in types & BEGINS.keys() if re.match(BEGINS[name], head)}
+    seems = {name for name in types & VALUE_STARTS.keys() if re.match(VALUE_STARTS[name], head)}
     if "string" in types and not seems:
         out('"')
-        return (yield from _as_it_is(out, raw))
+        return (yield from _raw_string(out, raw))
     pieces: list[str] = []
     if "string" not in types and seems & {"object", "array"}:
         return (yield from copy_value(cursor, out)) and (yield from raw(pieces.append)) and not "".join(pieces).strip()
