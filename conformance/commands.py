@@ -111,7 +111,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def matrix(options: argparse.Namespace) -> int:
-    from conformance._matrix import running, shown
+    from conformance._matrix import rendering, running
 
     seed = _seed(options)
     made = running.run(
@@ -125,8 +125,8 @@ def matrix(options: argparse.Namespace) -> int:
     if options.json:
         options.json.write_text(json.dumps(plain(made), indent=1, ensure_ascii=False) + "\n", "utf-8")
     if options.html:
-        options.html.write_text(shown.page(made), "utf-8")
-    print(shown.text(made, colour=_colour(sys.stdout)), end="")
+        options.html.write_text(rendering.page(made), "utf-8")
+    print(rendering.text(made, colour=_colour(sys.stdout)), end="")
     if made.run.interrupted == "interrupted":
         return INTERRUPTED
     return PASSED if made.passed else FAILED

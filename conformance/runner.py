@@ -5,7 +5,7 @@ side (:mod:`conformance.lanes`). What a case raises decides its verdict (:mod:`c
 those exceptions is a defect of the suite and comes out as ERROR, with a trace.
 
 A case that may say nothing about the testee because of time is asked once more, with more patience and with nothing
-beside it: one that was INCONCLUSIVE, and any whose failure rests on time (:mod:`conformance._second_try`).
+beside it: one that was INCONCLUSIVE, and any whose failure rests on time (:mod:`conformance._retry`).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Protocol
 
 import trio
 
-from conformance import _second_try, reference
+from conformance import _retry, reference
 from conformance.case import Case, Rung
 from conformance.clauses import Clause, Level, known
 from conformance.expectations import Expectation, applied
@@ -180,7 +180,7 @@ class Runner:
 
     def _due(self, case: Case) -> bool:
         """Whether a case is to be asked now, for the first or the second time."""
-        if self._confirmed >= _second_try.MAX_FAILED_RETRIES and case.id in self._unconfirmed:
+        if self._confirmed >= _retry.MAX_FAILED_RETRIES and case.id in self._unconfirmed:
             result = self._unconfirmed.pop(case.id)
             result.outcome.notes.append(f"not retried: the last {self._confirmed} retries all failed")
             self._settle(result)
@@ -289,8 +289,7 @@ class Runner:
             seed=self.options.seed,
             again=again,
             repeat=self.options.repeat,
-            patience=self.options.patience
-            * (_second_try.RETRY_TIMEOUT_FACTOR if again and self.options.confirm else 1.0),
+            patience=self.options.patience * (_retry.RETRY_TIMEOUT_FACTOR if again and self.options.confirm else 1.0),
             clock=self._clock,
             stalled=lambda: self._stalls.total,
             slowness=self._slowness.factor,
@@ -334,7 +333,7 @@ class Runner:
         itself was not there to listen or to answer."""
         outcome = concluded(case, trial, error, self.options.clauses)
         stall = self._stalls.worst_since(trial.began)
-        excuse = _second_try.excuse(trial, error, outcome.findings, stall) if outcome.verdict in BROKEN else ""
+        excuse = _retry.excuse(trial, error, outcome.findings, stall) if outcome.verdict in BROKEN else ""
         if stall and excuse:
             outcome = Outcome(Verdict.INCONCLUSIVE, f"{excuse}; it failed: {outcome.reason}", [], trial.notes)
         return applied(outcome, self.options.expectations.get(case.id)), excuse

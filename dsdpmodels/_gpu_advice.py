@@ -8,7 +8,7 @@ import re
 import sys
 from collections.abc import Sequence
 
-from dsdpsystem._cards import Gpu, found_gpus
+from dsdpsystem._gpus import Gpu, found_gpus
 from dsdpsystem._install import install_command, pip_command
 
 from .choice import FINDS_GPU, ON_WINDOWS, gpu_engines, is_installed

@@ -10,7 +10,7 @@ from importlib.util import find_spec
 
 from dsdpsystem._install import install_command
 
-from ._placing import place
+from ._gpu_placement import place
 from .base import UnsupportedModel
 from .compute import NO_GPU, OWN_BUILD, PINNED_BUILD, Compute
 from .engines import LLAMA_CPP, OWN, TORCH, Engine, engine_for

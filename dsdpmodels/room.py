@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from . import memory
-from ._placing import llama_cpp_bytes
+from ._gpu_placement import llama_cpp_bytes
 from .base import ModelError
 from .choice import LLAMA_CPP, OWN, TORCH, Choice, choose
 from .compute import Compute

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 
-from . import _copy
-from ._copy import NAME, Source
+from . import _provenance
+from ._provenance import NAME, Source
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ def install_command(extra: str = "") -> str:
 
     If the installation's source is gone or unknown, the command lists the extra's packages instead.
     """
-    installer, source = _installer(), _copy.source()
+    installer, source = _installer(), _provenance.source()
     if source is None or not source.usable:
         return _shell_command(*installer.pip, *_packages_of(extra))
     extras = ",".join(sorted({*installer.extras, extra} - {""}))
@@ -54,7 +54,7 @@ def install_elsewhere() -> str:
     For a local wheel or directory, they include copying it. In a checkout, this function runs git.
     """
     tool = ("uv", "tool", "install") if _installer().pip[0] == "uv" else ("pipx", "install")
-    source = _copy.published() or _copy.source()
+    source = _provenance.published() or _provenance.source()
     if source is None or not source.usable:
         return f"run {_shell_command(*tool)} with the wheel or URL that this machine was installed from"
     named = source.place + (f"@{source.commit}" if source.commit else "")
@@ -101,7 +101,7 @@ def _source_arguments(source: Source, extras: str, revision: str) -> tuple[str, 
 def _packages_of(extra: str) -> list[str]:
     """Return an extra's requirements, including those of nested extras."""
     found = []
-    for each in _copy.requirements().get(extra, []):
+    for each in _provenance.requirements().get(extra, []):
         included = re.fullmatch(rf"{NAME}\[(.+)\]", each)
         found += [one for name in included[1].split(",") for one in _packages_of(name)] if included else [each]
     return found

@@ -14,7 +14,7 @@ from dsdproto.roles.voter import VoterConfig
 from reference_nodes.addresses import peer_address
 from reference_nodes.errors import NodeError
 from reference_nodes.network._browsing import asking_places, multicast_fault
-from reference_nodes.network._known import known_here
+from reference_nodes.network._known_addresses import known_here
 from reference_nodes.network.link import MAX_OUTBOUND
 from reference_nodes.network.peers import Redial
 from reference_nodes.trust import NodeIdentity, load_identity

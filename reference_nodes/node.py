@@ -34,7 +34,7 @@ from dsdproto.wire.messages import Hello, PeerReport
 from reference_nodes.assembly import hello_of, load_models, machine_of, restore_votes, sink_of, wake_voter
 from reference_nodes.config import ConfigError, NodeConfig, config_of, parse_address
 from reference_nodes.errors import NodeError, leaves
-from reference_nodes.joining._reception import JoinHandler
+from reference_nodes.joining._handler import JoinHandler
 from reference_nodes.leaving import SIGNALS, farewell
 from reference_nodes.network._gate import Arrival, Gate
 from reference_nodes.network._guests import GuestLinks

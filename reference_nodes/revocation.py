@@ -11,7 +11,7 @@ import trio
 from dsdproto.identity import short_node_id
 from dsdproto.wire import messages as m
 from reference_nodes.config import parse_address
-from reference_nodes.network._known import known_here
+from reference_nodes.network._known_addresses import known_here
 from reference_nodes.network.link import Link
 from reference_nodes.paths import cluster_dir
 from reference_nodes.running import Node

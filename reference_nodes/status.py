@@ -19,8 +19,8 @@ from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.group import Group
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
+from dsdproto.roles.leader._autoscaling import drafters_needed, verifiers_needed
 from dsdproto.roles.leader._drafting import speedups_by_node
-from dsdproto.roles.leader._need import drafters_needed, verifiers_needed
 from dsdproto.roles.leader._unused_drafters import REASONS, unused_drafters
 from dsdproto.roles.leader.audit_book import Contradiction
 from dsdproto.roles.leader.opening import sessions_of

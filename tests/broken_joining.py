@@ -17,7 +17,7 @@ from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Join, Ping
 from reference_nodes import renewal
 from reference_nodes.cli.main import main
-from reference_nodes.joining import _reception, join, join_service, join_wire
+from reference_nodes.joining import _handler, join, join_service, join_wire
 from reference_nodes.joining.join_service import JoinDesk
 from reference_nodes.network import _gate, _websocket, tls
 from reference_nodes.trust import _tokens, authority
@@ -146,8 +146,8 @@ def counts_a_key_again() -> None:
 
 @fault
 def closes_a_fleet_to_guesses() -> None:
-    count = _reception.JoinHandler._count_wrong
-    _reception.JoinHandler._count_wrong = lambda self, token: count(self, replace(token, terms=_tokens.TokenPolicy()))
+    count = _handler.JoinHandler._count_wrong
+    _handler.JoinHandler._count_wrong = lambda self, token: count(self, replace(token, terms=_tokens.TokenPolicy()))
 
 
 @fault

@@ -131,7 +131,7 @@ conformance.referee
 conformance.case
 conformance.teaching
 conformance.coverage conformance.expectations conformance.lanes conformance.selection conformance.trial
-conformance._second_try conformance.reach conformance.testee
+conformance._retry conformance.reach conformance.testee
 conformance.runner
 conformance.live
 conformance.chaos

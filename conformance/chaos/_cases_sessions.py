@@ -8,7 +8,7 @@ from typing import Any
 from conformance.chaos.cases_client import asked_by
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node, Town
-from conformance.live._scenes import flip_last_bit
+from conformance.live._session_helpers import flip_last_bit
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.reach._answers import outcomes_of

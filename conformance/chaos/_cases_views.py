@@ -5,7 +5,7 @@ from __future__ import annotations
 from conformance.chaos.cases_voter import Road, lone, some_blocks
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Town
-from conformance.live._by_hand import ANOTHER_PROFILE, QUIET_S
+from conformance.live._quorum_stepping import ANOTHER_PROFILE, QUIET_S
 from conformance.live.hands import VerifierHand
 from conformance.live.members import MemberHand
 from conformance.live.peer import Peer

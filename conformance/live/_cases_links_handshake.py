@@ -8,7 +8,7 @@ from functools import partial
 
 import trio
 
-from conformance.live._scenes import flip_last_bit
+from conformance.live._session_helpers import flip_last_bit
 from conformance.live.cases_dialer import PEERS
 from conformance.live.cases_handshake import refused_hello
 from conformance.live.every_role import link_case

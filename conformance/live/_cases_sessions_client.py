@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from conformance.live._scenes import live_case
+from conformance.live._session_helpers import live_case
 from conformance.live.cases_client import content
 from conformance.live.serving import Serving, serve
 from conformance.live.testee import LiveTestee

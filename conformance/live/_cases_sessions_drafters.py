@@ -7,7 +7,15 @@ from dataclasses import replace
 import trio
 
 from conformance.live import hands
-from conformance.live._scenes import WATCH_S, VerdictGate, asked, flip_last_bit, forbid_sessions, live_case, under_way
+from conformance.live._session_helpers import (
+    WATCH_S,
+    VerdictGate,
+    asked,
+    flip_last_bit,
+    forbid_sessions,
+    live_case,
+    under_way,
+)
 from conformance.live.cases_leader import pace, solo, whole
 from conformance.live.hands import DrafterHand, DraftSession
 from conformance.live.peer import Peer

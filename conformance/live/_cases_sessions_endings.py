@@ -7,7 +7,15 @@ from dataclasses import replace
 import trio
 
 from conformance.live import hands
-from conformance.live._scenes import NO_ROOM, VerdictGate, asked, engaged, expect_session_error, live_case, under_way
+from conformance.live._session_helpers import (
+    NO_ROOM,
+    VerdictGate,
+    asked,
+    engaged,
+    expect_session_error,
+    live_case,
+    under_way,
+)
 from conformance.live.cases_leader import solo, whole
 from conformance.live.hands import DrafterHand, VerifierHand
 from conformance.live.sessions import Model, Session, make_session

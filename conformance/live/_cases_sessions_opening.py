@@ -8,7 +8,7 @@ from typing import Any
 import trio
 
 from conformance.live import hands
-from conformance.live._scenes import (
+from conformance.live._session_helpers import (
     NO_ROOM,
     WATCH_S,
     answering,

@@ -8,7 +8,7 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Any
 
-from conformance.live._scenes import flip_last_bit, live_case
+from conformance.live._session_helpers import flip_last_bit, live_case
 from conformance.live.cases_drafter_refusals import attach_of
 from conformance.live.cases_verifier import require_short
 from conformance.live.cases_verifier_refusals import assign_of

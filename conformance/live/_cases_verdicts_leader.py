@@ -11,7 +11,7 @@ import trio
 
 from conformance.live import hands
 from conformance.live._cases_verdicts_verifier import ROUNDS, stopping
-from conformance.live._scenes import flip_last_bit, live_case
+from conformance.live._session_helpers import flip_last_bit, live_case
 from conformance.live.cases_leader import pace, solo, whole
 from conformance.live.hands import DrafterHand, DraftSession, VerifierHand
 from conformance.live.sessions import Session, make_session

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from conformance.case import ALONE, CheckFunction, Rung, case
-from conformance.live._scenes import flip_last_bit
+from conformance.live._session_helpers import flip_last_bit
 from conformance.live.cases_verifier import decode, require_short
 from conformance.live.cases_verifier_refusals import assign_of, with_bystander
 from conformance.live.peer import Peer

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from conformance.live._by_hand import (
+from conformance.live._quorum_stepping import (
     QUIET_S,
     Log,
     SteppedVerifier,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from conformance.live import hands
-from conformance.live._by_hand import (
+from conformance.live._quorum_stepping import (
     ANOTHER_PROFILE,
     BOTH,
     AnyGroup,

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from conformance.case import CheckFunction, Rung, case
-from conformance.live._by_hand import ANOTHER_PROFILE, QUIET_S, error_of, together
-from conformance.live._scenes import flip_last_bit
+from conformance.live._quorum_stepping import ANOTHER_PROFILE, QUIET_S, error_of, together
+from conformance.live._session_helpers import flip_last_bit
 from conformance.live.cases_client import content
 from conformance.live.cases_client_quorum import circle
 from conformance.live.cases_voter import founded, with_log

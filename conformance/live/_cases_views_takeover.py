@@ -9,7 +9,7 @@ from typing import Any
 import trio
 
 from conformance.live import hands
-from conformance.live._by_hand import (
+from conformance.live._quorum_stepping import (
     ANOTHER_PROFILE,
     BOTH,
     QUIET_S,

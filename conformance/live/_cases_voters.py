@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from conformance.live._scenes import flip_last_bit
+from conformance.live._session_helpers import flip_last_bit
 from conformance.live.cases_voter import ALIVE, MISMATCH, STALE, founded, voter_case, with_log
 from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee

@@ -8,7 +8,7 @@ from dataclasses import replace
 import trio
 
 from conformance.live import hands
-from conformance.live._scenes import flip_last_bit
+from conformance.live._session_helpers import flip_last_bit
 from conformance.live.cases_leader import leader_case, pace
 from conformance.live.cases_quorum import VOTING, group_of, quorum_session
 from conformance.live.members import MemberHand

@@ -7,7 +7,7 @@ from conformance.mutants._one_killer import leader
 from conformance.mutants.kinds import Mutant
 from conformance.mutants.patching import Patch
 
-GUESSES, SESSION = "dsdproto.roles.leader._guesses", "dsdproto.roles.verifier.session"
+GUESSES, SESSION = "dsdproto.roles.leader._draft_head", "dsdproto.roles.verifier.session"
 WITH_HEAD = Patch("dsdpmodels.tm1", "model, model.agreement_q16 < Q16", "model, True")
 
 MUTANTS: tuple[Mutant, ...] = (

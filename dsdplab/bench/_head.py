@@ -13,8 +13,8 @@ from typing import Any
 import trio
 
 from dsdplab.bench import _mix, llamacpp
-from dsdplab.bench._own_home import temporary_home
 from dsdplab.bench._random_qwen import Widths, write_qwen
+from dsdplab.bench._temporary_home import temporary_home
 from dsdplab.bench.cluster import contracts, open_bench, require_whole, shortened, stream
 from dsdplab.bench.spread import spread, spread_text
 from dsdplab.profile.measure import machine

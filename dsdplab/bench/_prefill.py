@@ -34,7 +34,7 @@ from reference_nodes.cli.output import table
 from reference_nodes.runtime.holding import LoadedStage, load_some, pipeline_of
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.text.vocabulary import Vocabulary
-from reference_nodes.up._helping import share
+from reference_nodes.up._prefill_assist import share
 
 VERIFIER, LEADER = "verifier", "leader"
 SIMULATED = "Forward passes are measured, one machine at a time. The links are simulated."

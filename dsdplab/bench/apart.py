@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dsdplab.bench._read_once import CachedPrefillExecutor
+from dsdplab.bench._cached_prefill import CachedPrefillExecutor
 from dsdplab.bench.alone import decode_side_by_side
 from dsdplab.bench.llamacpp import MODES, Chosen, context_for, missing, open_llamacpp
 from dsdplab.bench.spread import by_class, over, over_classes, spread

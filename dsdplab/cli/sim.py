@@ -9,7 +9,7 @@ from contextlib import nullcontext
 from typing import Any
 
 from dsdplab.cli import _sim_replay, sim_check, sim_explore, sim_machines, sim_paper, sim_plan, sim_plot, sim_sweep
-from dsdplab.simulator._upkeep import RECOVERY_TIMEOUT_S, play
+from dsdplab.simulator._placement import RECOVERY_TIMEOUT_S, play
 from dsdplab.simulator.examples import EXAMPLES, example_chart, page
 from dsdplab.simulator.mutants import MUTANTS, planted
 from dsdplab.simulator.progress import SwarmProgress

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import fields
 
-from dsdplab.simulator._upkeep import PlacementOutcome
+from dsdplab.simulator._placement import PlacementOutcome
 from dsdplab.simulator.chart import chart
 from dsdplab.simulator.mutants import MUTANTS, planted
 from dsdplab.simulator.network import Conditions

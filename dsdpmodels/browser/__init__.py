@@ -32,7 +32,7 @@ def image_of(name: str, target: str | None = None) -> Image:
             import_module("llvmlite.binding")
         except (ImportError, OSError) as error:  # OSError: its shared library does not load
             raise Unfit("The node lacks llvmlite, which compiles the engine for a browser.") from error
-        from ._making import make
+        from ._build import make
 
         return make(files, locate(target) if target and files.kind == "draft" else None)
     except UnsupportedModel as error:

@@ -18,7 +18,7 @@ import numpy as np
 
 from dsdpmodels.base import Counters, TreeRequest
 
-from ._marks import DIVERGENCE_MARGIN, Checkpoints
+from ._checkpoints import DIVERGENCE_MARGIN, Checkpoints
 from .engine import Engine, Forward, padded
 from .model import Context, Row
 from .sessions import Session, Sessions

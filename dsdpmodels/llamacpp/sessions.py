@@ -14,7 +14,7 @@ import numpy as np
 
 from dsdpmodels.base import CacheFull, Counters
 
-from ._marks import Checkpoints
+from ._checkpoints import Checkpoints
 
 STEP = 256  # cells; the library rounds up to it
 LEAST = 512

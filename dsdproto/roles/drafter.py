@@ -38,7 +38,7 @@ from dsdproto.effects import (
     TimerFired,
 )
 from dsdproto.errors import LocalError, PeerError
-from dsdproto.policy._remembered import Owner, OwnerHistory, ResponseHistory
+from dsdproto.policy._response_history import Owner, OwnerHistory, ResponseHistory
 from dsdproto.policy.acceptance import AcceptanceEstimator, probability_of
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.flush import FlushPolicy

@@ -14,7 +14,7 @@ from reference_nodes.cli.asking import ask_status
 from reference_nodes.config import parse_address
 from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
-from reference_nodes.network._known import known_here, load_all_known
+from reference_nodes.network._known_addresses import known_here, load_all_known
 from reference_nodes.paths import cluster_dir
 from reference_nodes.trust import NodeIdentity, load_cluster
 from reference_nodes.trust.members import members

@@ -14,7 +14,7 @@ import trio
 from dsdproto.identity import IdentityError, node_id_text, parse_node_id, short_node_id
 from dsdproto.registry import Role
 from reference_nodes.cli.network import client_config
-from reference_nodes.network._known import known_here, load_known
+from reference_nodes.network._known_addresses import known_here, load_known
 from reference_nodes.node import open_node
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
 from reference_nodes.plain import plain

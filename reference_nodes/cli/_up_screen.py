@@ -8,9 +8,9 @@ import sys
 import textwrap
 
 from dsdpsystem._processes import quoted
-from reference_nodes.cli._computing import determinism_warning
+from reference_nodes.cli._advertise import print_vpn_hint, unused_vpns
 from reference_nodes.cli._context import context_text
-from reference_nodes.cli._reach import print_vpn_hint, unused_vpns
+from reference_nodes.cli._engine_report import determinism_warning
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line, json_ready
 from reference_nodes.http import HttpSide

@@ -13,9 +13,9 @@ import trio
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
-from reference_nodes.cli._computing import engine_rows
+from reference_nodes.cli._advertise import advertised
+from reference_nodes.cli._engine_report import engine_rows
 from reference_nodes.cli._enrolling import token_in_environment
-from reference_nodes.cli._reach import advertised
 from reference_nodes.cli._up_phone import GuestUrls
 from reference_nodes.cli._up_running import talk_to_node
 from reference_nodes.cli._up_screen import print_update, tell_ready
@@ -33,7 +33,7 @@ from reference_nodes.runtime.patience import still
 from reference_nodes.trust._limits import check_roles
 from reference_nodes.up._addresses import maintain_addresses
 from reference_nodes.up._controller import Controller, with_part
-from reference_nodes.up._first_part import Preparation, prefetch
+from reference_nodes.up._initial_roles import Preparation, prefetch
 from reference_nodes.up._local_models import absolute_name
 from reference_nodes.up._settings import UpSettings
 from reference_nodes.up.admission import Place, enter

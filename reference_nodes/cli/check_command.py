@@ -52,7 +52,7 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from reference_nodes._display.fetching import ensure_model, read_vocabulary
-    from reference_nodes.cli._checked import content_lines, content_of, same_text
+    from reference_nodes.cli._receipt_report import content_lines, content_of, same_text
     from reference_nodes.receipts import BadReceipt, Receipt, check_profile, check_signatures, forced_tokens
     from reference_nodes.runtime.offers import load_verifier
 
@@ -121,7 +121,7 @@ def _print_signers(receipt: Receipt, signers: list[Signer], own: bool | None) ->
 
 
 def _difference_text(receipt: Receipt, model: str, found: Difference, vocabulary: Vocabulary) -> str:
-    from reference_nodes.cli._checked import token_text
+    from reference_nodes.cli._receipt_report import token_text
 
     unit = "bits" if receipt.contract.sampling.temperature else "of a logit"
     answered, own = (repr(token_text(vocabulary, token)) for token in (found.answered, found.own))

@@ -14,7 +14,7 @@ from typing import Any
 
 from reference_nodes._display.fetching import ensure_model as ensure_model
 from reference_nodes._display.fetching import read_vocabulary
-from reference_nodes.cli._computing import engine_rows
+from reference_nodes.cli._engine_report import engine_rows
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
     Prompt,

@@ -25,7 +25,7 @@ from dsdpsystem._network import permission_hint
 from reference_nodes.cli._known_nodes import probe_addresses
 from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
-from reference_nodes.network._known import known_here
+from reference_nodes.network._known_addresses import known_here
 from reference_nodes.network.connect_errors import ConnectError, explain
 from reference_nodes.network.discovery import (
     Found,

@@ -9,8 +9,8 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from reference_nodes._display.status_view import StatusView, names_in, short, trusted_fields
-from reference_nodes.cli._computing import gpu_findings
 from reference_nodes.cli._details import with_details
+from reference_nodes.cli._engine_report import gpu_findings
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_node, address, home_of, seconds
 from reference_nodes.cli.output import Painter, say

@@ -32,7 +32,7 @@ from reference_nodes.cli.question import gather_voters, request_of
 from reference_nodes.client import Started, make_contract, open_session
 from reference_nodes.node import open_node
 from reference_nodes.sessions import SessionFailed
-from reference_nodes.text._asking import cluster_model, load_on_demand
+from reference_nodes.text._on_demand import cluster_model, load_on_demand
 from reference_nodes.text._reasons import explain
 from reference_nodes.text.answer import open_answer, prompt_of
 from reference_nodes.text.catalogue import Target, engine_of

@@ -46,7 +46,7 @@ class _Version(argparse.Action):
     """Asks git only when the version is wanted."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
-        from dsdpsystem._copy import origin  # here, for the reason given in show_anything
+        from dsdpsystem._provenance import origin  # here, for the reason given in show_anything
 
         print(", ".join(filter(None, [f"dsdp {version()}", f"protocol version {VERSION}", origin()])))
         parser.exit()

@@ -15,7 +15,7 @@ USUAL = "nodes,models"
 
 def missing_extra(package: str) -> str | None:
     """Return the extras to install when ``import package`` fails, or None if no extra has it, which is a bug."""
-    from dsdpsystem._copy import requirements  # Deferred, because this may be the missing package.
+    from dsdpsystem._provenance import requirements  # Deferred, because this may be the missing package.
 
     top = package.partition(".")[0]
     wanted = _package_name(BROUGHT_BY.get(top, top))

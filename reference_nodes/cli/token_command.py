@@ -11,8 +11,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dsdproto.registry import Role
+from reference_nodes.cli._advertise import add_advertise, advertised, print_vpn_hint, unused_vpns
 from reference_nodes.cli._home_option import add_home
-from reference_nodes.cli._reach import add_advertise, advertised, print_vpn_hint, unused_vpns
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import UsageError, add_command, add_json, count, home_of
 from reference_nodes.cli.output import say
@@ -114,7 +114,7 @@ def _node_here(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str, ..
     """Addresses of the node of ``dsdp up`` on this machine: (those to advertise, its own). Either may be empty."""
     from reference_nodes.cli.up_command import PORT
     from reference_nodes.config import parse_address
-    from reference_nodes.network._known import load_known, texts
+    from reference_nodes.network._known_addresses import load_known, texts
     from reference_nodes.network.interfaces import is_loopback
     from reference_nodes.paths import node_dir
     from reference_nodes.up._options import read_options
@@ -149,7 +149,7 @@ def _fleet(args: argparse.Namespace, cluster: Cluster) -> int:
 
 
 async def _offer(args: argparse.Namespace, cluster: Cluster) -> int:
-    from reference_nodes.joining._reception import invite
+    from reference_nodes.joining._handler import invite
     from reference_nodes.joining.join import offer
     from reference_nodes.network.interfaces import choose_interfaces
 

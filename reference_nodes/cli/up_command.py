@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from reference_nodes.cli._reach import add_advertise
+from reference_nodes.cli._advertise import add_advertise
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
     UsageError,

@@ -14,8 +14,8 @@ from dsdpmodels.files.served import served_name
 from reference_nodes.draft_models.sizes import FOUR_BITS, size_of, size_of_files
 from reference_nodes.errors import UsageError
 from reference_nodes.http.service import Service
-from reference_nodes.text._asking import cluster_model
 from reference_nodes.text._lanes import Lane, in_lane
+from reference_nodes.text._on_demand import cluster_model
 from reference_nodes.text.catalogue import UNKNOWN_CONTEXT, Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary

@@ -18,7 +18,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from reference_nodes.http._elsewhere import LinkHeaderMiddleware
+from reference_nodes.http._alternates import LinkHeaderMiddleware
 from reference_nodes.http._infill import Infilling
 from reference_nodes.http._listing import ListedModel, describe_model, listed
 from reference_nodes.http.answering import IGNORED, TRUNCATED, Answering, write_chat, write_completion

@@ -11,7 +11,7 @@ from starlette.responses import JSONResponse
 from starlette.types import Receive, Scope, Send
 
 from dsdproto.registry import Role
-from reference_nodes.http._elsewhere import for_client
+from reference_nodes.http._alternates import for_client
 from reference_nodes.http._listing import is_loaded
 from reference_nodes.http.live import leader_status
 from reference_nodes.http.service import Service

@@ -17,7 +17,7 @@ from reference_nodes.http.forms import event
 from reference_nodes.http.options import EVERYWHERE, usual_addresses
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.service import Service
-from reference_nodes.joining._reception import invite
+from reference_nodes.joining._handler import invite
 from reference_nodes.joining.join import Admitted, offer
 from reference_nodes.node import announced_hosts, places_of
 from reference_nodes.paths import cluster_dir

@@ -15,7 +15,7 @@ from dsdproto.identity import short_node_id
 from dsdproto.registry import Role
 from dsdproto.roles.client import Interrupted, Resumed
 from reference_nodes._display.names import peer_status
-from reference_nodes.http._elsewhere import others
+from reference_nodes.http._alternates import others
 from reference_nodes.http.answering import unhurried
 from reference_nodes.http.chat.heard import figures, named
 from reference_nodes.http.exchange import Sender, while_connected

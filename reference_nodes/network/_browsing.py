@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from reference_nodes.network._known import known_here
+from reference_nodes.network._known_addresses import known_here
 from reference_nodes.network.discovery import MulticastUnavailable, open_multicast
 from reference_nodes.network.interfaces import choose_interfaces, list_interfaces, present_interfaces
 from reference_nodes.trust import NodeIdentity

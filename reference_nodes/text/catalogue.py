@@ -21,7 +21,7 @@ from dsdproto.wire.messages import ModelOffer
 from reference_nodes._display.overview import tokenizer_advice
 from reference_nodes.errors import UsageError
 from reference_nodes.running import Node
-from reference_nodes.text._asking import cluster_model, load_on_demand, loadable
+from reference_nodes.text._on_demand import cluster_model, load_on_demand, loadable
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 

@@ -4,6 +4,6 @@
 steps are in :mod:`._startup`, :mod:`._targets` and :mod:`._drafting`, and its data is in :mod:`._state`.
 :mod:`._controller` feeds it from a real node, and :mod:`._runner` carries out its actions.
 
-:mod:`.admission` and :mod:`.desk` admit joining machines, :mod:`._first_part` and :mod:`.trying` choose a new
+:mod:`.admission` and :mod:`.desk` admit joining machines, :mod:`._initial_roles` and :mod:`.trying` choose a new
 machine's initial roles (its *part*), and :mod:`.memory` saves the state for the next start.
 """

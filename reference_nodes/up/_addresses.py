@@ -14,7 +14,7 @@ import trio
 
 from dsdproto.identity import IdentityError, node_id_text, parse_node_id
 from reference_nodes.addresses import address_text, peer_address
-from reference_nodes.network._known import KnownAddresses, joined, load_known, save_known
+from reference_nodes.network._known_addresses import KnownAddresses, joined, load_known, save_known
 from reference_nodes.network.interfaces import is_loopback
 from reference_nodes.network.link import Link
 from reference_nodes.network.presence import LOOK_EVERY

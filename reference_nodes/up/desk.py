@@ -10,7 +10,7 @@ import trio
 
 from dsdproto.identity import JoinToken
 from reference_nodes.errors import NodeError
-from reference_nodes.joining._reception import invite
+from reference_nodes.joining._handler import invite
 from reference_nodes.joining.join import Admitted, OfferEnded, offer
 from reference_nodes.network.interfaces import is_loopback
 from reference_nodes.network.presence import LOOK_EVERY, Presence

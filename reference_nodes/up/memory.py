@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdproto.registry import Role
-from reference_nodes.network._known import known_section
+from reference_nodes.network._known_addresses import known_section
 from reference_nodes.paths import node_dir, replace_file
 from reference_nodes.up._desired import DesiredModel, Rollback
 from reference_nodes.up.found import Draft, Found

@@ -32,12 +32,12 @@ from reference_nodes.draft_models import (
     usual,
 )
 from reference_nodes.errors import UsageError
-from reference_nodes.network._known import known_here
+from reference_nodes.network._known_addresses import known_here
 from reference_nodes.network._peer_reports import Peer
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.paths import CLIENT_NAME
 from reference_nodes.sessions import NoLeader
-from reference_nodes.text._asking import cluster_model
+from reference_nodes.text._on_demand import cluster_model
 from reference_nodes.text.generation import generate
 from reference_nodes.text.usual_prompts import USUAL
 from reference_nodes.text.vocabulary import Vocabulary

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from dsdproto.effects import LOCAL_FAR, LinkDown, LinkUp, Received, Refuse, Send
 from dsdproto.policy import shared_prefixes
-from dsdproto.policy._remembered import MAX_OWNERS, ResponseHistory
+from dsdproto.policy._response_history import MAX_OWNERS, ResponseHistory
 from dsdproto.policy.admission import IDLE_AFTER
 from dsdproto.policy.shared_prefixes import KEPT, SharedPrefixes
 from dsdproto.registry import STATE_BLOCK, DetachReason, ErrorCode, Feature, Role

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dsdproto.policy._need import (
+from dsdproto.policy._autoscaling import (
     MAX_ROUND_SLOWDOWN,
     MIN_VERIFIERS,
     PREFILL_WINDOW_S,
@@ -17,7 +17,7 @@ from dsdproto.policy._need import (
     Load,
 )
 from dsdproto.registry import Role
-from dsdproto.roles.leader._need import drafters_needed, verifiers_needed
+from dsdproto.roles.leader._autoscaling import drafters_needed, verifiers_needed
 from dsdproto.roles.verifier import Verifier
 from tests.cluster import Cluster, contract
 

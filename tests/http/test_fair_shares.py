@@ -16,7 +16,7 @@ from trio.testing import MockClock, memory_stream_pair, wait_all_tasks_blocked
 from dsdproto.registry import Role
 from reference_nodes.http import _body_budget, server
 from reference_nodes.http._body_budget import BUDGET_BYTES, SCOPE_KEY, SMALL_BODY, Reservation
-from reference_nodes.http.chat import _apart
+from reference_nodes.http.chat import _parser_process
 from reference_nodes.http.connection import MOST_AHEAD, Connection
 from reference_nodes.http.exchange import MAX_BODY, read_body, while_connected
 from reference_nodes.http.refusals import ApiError
@@ -175,7 +175,7 @@ async def test_a_guests_markdown_does_not_delay_the_owners(config, monkeypatch):
             release.wait()
         return b"[]"
 
-    monkeypatch.setattr(_apart.ParserProcess, "call", call)
+    monkeypatch.setattr(_parser_process.ParserProcess, "call", call)
     async with house(config) as home, trio.open_nursery() as nursery:
         guest, owner = await home.client(await home.key()), await home.owner()
         nursery.start_soon(partial(guest.post, "/dsdp/markdown", json={"texts": ["slow"]}))

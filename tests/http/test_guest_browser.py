@@ -16,7 +16,7 @@ from dsdplab.bench.chromium import Browser, found
 from dsdproto.registry import Role
 from reference_nodes.http import HttpOptions, HttpSide, serve_http, static
 from reference_nodes.http.guests import _reception
-from reference_nodes.http.guests._offering import GuestModels
+from reference_nodes.http.guests._models import GuestModels
 from reference_nodes.node import Node, open_node
 from tests.lan.programs import needs
 from tests.live import Brake, Town, in_trio

@@ -33,7 +33,7 @@ from reference_nodes.cli.status_command import overview_text
 from reference_nodes.config import ConfigError, NodeConfig
 from reference_nodes.http import HttpOptions, HttpSide, serve_http
 from reference_nodes.http.app import make_app
-from reference_nodes.http.guests import _book, _room, _visits
+from reference_nodes.http.guests import _app, _dispatch, _registry
 from reference_nodes.http.options import Invitation
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.network._websocket import WebSocketStream
@@ -148,7 +148,7 @@ async def test_a_ticket_is_good_once_and_its_key_outlives_the_node_as_a_digest(t
         assert code_of(await first.enter(ticket)) == code_of(await first.enter("\ufffd")) == (403, "bad_ticket")
         await first.key("Ada's <b>phone</b>")
         unused = await first.ticket()
-    kept = (config.identity.directory / _book.FILE).read_text()
+    kept = (config.identity.directory / _registry.FILE).read_text()
     assert guest_id(key).hex() in kept and key not in kept
     async with house(config) as second:
         assert code_of(await second.enter(unused)) == (403, "bad_ticket")
@@ -160,18 +160,18 @@ async def test_a_ticket_is_good_once_and_its_key_outlives_the_node_as_a_digest(t
 
 
 def test_tickets_run_out_and_the_book_has_its_bounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def refusal(book: _book.GuestRegistry, ticket: str) -> str | None:
+    async def refusal(book: _registry.GuestRegistry, ticket: str) -> str | None:
         with pytest.raises(ApiError) as raised:
             await book.enter(ticket, "phone")
         return raised.value.code
 
     async def main() -> None:
-        book = _book.GuestRegistry(tmp_path / "node")
+        book = _registry.GuestRegistry(tmp_path / "node")
         standing, late = book.ticket(), book.ticket(600)
         clock.jump(601)
         assert await refusal(book, late) == "bad_ticket"
         oldest = book.ticket(599)
-        for _ in range(_book.MAX_TICKETS):
+        for _ in range(_registry.MAX_TICKETS):
             newest = book.ticket(600)
         assert await refusal(book, oldest) == "bad_ticket"
         (tmp_path / "node").write_text("no folder")
@@ -179,7 +179,7 @@ def test_tickets_run_out_and_the_book_has_its_bounds(tmp_path: Path, monkeypatch
         (tmp_path / "node").unlink()
         (tmp_path / "node").mkdir()
         guest, _ = await book.enter(standing, "phone")
-        monkeypatch.setattr(_book, "MAX_GUESTS", 1)
+        monkeypatch.setattr(_registry, "MAX_GUESTS", 1)
         assert await refusal(book, newest) == "too_many_guests"
         await book.remove(guest.id)
         await book.enter(newest, "phone")
@@ -189,15 +189,15 @@ def test_tickets_run_out_and_the_book_has_its_bounds(tmp_path: Path, monkeypatch
 
 @pytest.mark.parametrize("text", ["", "[]", '{"guests": 1}', '{"guests": [{"id": "x", "name": "", "since": 1}]}'])
 def test_a_broken_list_of_guests_is_named_and_kept(tmp_path: Path, text: str) -> None:
-    (tmp_path / _book.FILE).write_text(text)
-    with pytest.raises(ConfigError, match=f"{_book.FILE} is not a valid guest list.*delete it"):
-        _book.GuestRegistry(tmp_path)
+    (tmp_path / _registry.FILE).write_text(text)
+    with pytest.raises(ConfigError, match=f"{_registry.FILE} is not a valid guest list.*delete it"):
+        _registry.GuestRegistry(tmp_path)
 
 
 @pytest.mark.parametrize("blank", ["\u200b", "\u202e", "\u3164", "\ufe0f", "\u2800"])
 @in_trio
 async def test_invisible_characters_make_no_name(tmp_path: Path, blank: str) -> None:
-    book = _book.GuestRegistry(tmp_path)
+    book = _registry.GuestRegistry(tmp_path)
     with pytest.raises(ApiError, match="visible"):
         await book.enter(book.ticket(), blank)
     names = [(await book.enter(book.ticket(), name))[0].name for name in ("Ada", f"Ada{blank}", "👩\u200d💻")]
@@ -226,7 +226,7 @@ async def test_who_is_put_out_loses_link_answer_and_page_at_once(town: Town) -> 
         brake.go()
         assert "left" in await tab.end() and await home.link(key) == 403
         assert code_of(await phone.get("/dsdp/cluster")) == (401, "guest_key_needed")
-    assert list(_book.GuestRegistry(config.identity.directory).guests) == [guest_id(other)]
+    assert list(_registry.GuestRegistry(config.identity.directory).guests) == [guest_id(other)]
 
 
 @pytest.mark.parametrize(
@@ -370,7 +370,7 @@ async def test_status_names_a_guest_that_has_drafted(town: Town) -> None:
 
 @in_trio
 async def test_a_guest_has_limits_of_its_own(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_room, "GUEST_MAX_CONTEXT", 16)
+    monkeypatch.setattr(_app, "GUEST_MAX_CONTEXT", 16)
     async with house(town.config(*ROLES)) as home:
         phone, other = await home.client(await home.key()), await home.client(await home.key())
         assert (await chat(phone, "x", max_tokens=999))["done"]["usage"]["total_tokens"] == 16
@@ -381,7 +381,7 @@ async def test_a_guest_has_limits_of_its_own(town: Town, monkeypatch: pytest.Mon
         first, second = await chat(phone, "x"), await chat(phone, "y")
         assert [(await phone.get(f"/dsdp/chat/{each['answer']}")).status_code for each in (first, second)] == [404, 200]
 
-        for _ in range(_visits.MAX_GUEST_REQUESTS):
+        for _ in range(_dispatch.MAX_GUEST_REQUESTS):
             assert (await home.stack.enter_async_context(phone.stream("POST", "/dsdp/cluster"))).is_success
         assert code_of(await phone.get("/dsdp/cluster")) == (429, "too_many_requests")
         assert "done" in await chat(other, "x") and (await (await home.client()).get("/")).is_success

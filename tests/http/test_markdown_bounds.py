@@ -19,7 +19,7 @@ import trio.testing
 from starlette.requests import Request as Http
 
 from reference_nodes.http import HttpSide
-from reference_nodes.http.chat import _apart, api, growing
+from reference_nodes.http.chat import _parser_process, api, growing
 from reference_nodes.http.chat.growing import Growing, as_json
 from tests.live import in_trio
 from tests.support.http_side import ROOM, living, write_caller
@@ -97,15 +97,15 @@ def test_time_and_memory_grow_with_the_text(name: str) -> None:
 
 
 def test_a_reading_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    apart = _apart.ParserProcess()
+    apart = _parser_process.ParserProcess()
     first = apart.call(0, os.getpid)
     assert first == apart.call(0, os.getpid) != os.getpid()
     with monkeypatch.context() as patch:
-        patch.setattr(_apart, "MIN_CPU_S", 0.1)
+        patch.setattr(_parser_process, "MIN_CPU_S", 0.1)
         assert apart.call(0, re.findall, "(a+)+b", "a" * 100) is None
     assert apart.call(0, os.getpid) not in (None, first)
     with monkeypatch.context() as patch:  # colours are the first thing to go
-        patch.setattr(_apart, "MIN_CPU_S", 0.9)
+        patch.setattr(_parser_process, "MIN_CPU_S", 0.9)
         assert b'["code","def\\n"]' in apart.call(0, as_json, "```python\ndef\n")
     if sys.platform == "linux":
         assert apart.call(0, eval, "len(bytearray(1 << 29))") is None
@@ -113,7 +113,7 @@ def test_a_reading_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPatch
 
 
 def test_an_answer_that_cannot_be_read_in_time_goes_on_as_plain_text() -> None:
-    class Slow(_apart.ParserProcess):
+    class Slow(_parser_process.ParserProcess):
         asked = 0
 
         def call(self, characters: int, function: Callable[..., Any], *arguments: Any) -> Any:
@@ -146,7 +146,7 @@ async def test_nothing_is_begun_for_a_client_that_has_gone(monkeypatch: pytest.M
 
         await api.markdown(Http({"type": "http", "headers": []}, receive))
 
-    monkeypatch.setattr(_apart.STORED, "call", call)
+    monkeypatch.setattr(_parser_process.STORED, "call", call)
     async with trio.open_nursery() as nursery:
         for _ in range(50):
             nursery.start_soon(ask)
@@ -194,7 +194,7 @@ def test_texts_beyond_the_bounds_are_plain(side: HttpSide) -> None:
 
 def test_an_answer_comes_while_stored_texts_wait(side: HttpSide, monkeypatch: pytest.MonkeyPatch) -> None:
     go, arrived, texts = threading.Event(), threading.Semaphore(0), api._texts
-    monkeypatch.setattr(_apart.STORED, "call", lambda *_: go.wait() and b"[]")
+    monkeypatch.setattr(_parser_process.STORED, "call", lambda *_: go.wait() and b"[]")
     monkeypatch.setattr(api, "_texts", lambda body: arrived.release() or texts(body))
     links = [send(side, "/dsdp/markdown", {"texts": ["a"]}) for _ in range(api.AT_ONCE)]
     try:

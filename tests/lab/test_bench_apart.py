@@ -14,8 +14,8 @@ import pytest
 import trio
 
 from dsdplab.bench import llamacpp
+from dsdplab.bench._cached_prefill import CachedPrefillExecutor
 from dsdplab.bench._mix import EARLIER_REQUESTS, HELD_OUT, TUNING
-from dsdplab.bench._read_once import CachedPrefillExecutor
 from dsdplab.bench.alone import decode_alone, decode_side_by_side
 from dsdplab.bench.apart import Plan, bench_apart
 from dsdplab.bench.apart_text import apart_text, differing

@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from dsdplab.simulator._upkeep import play
+from dsdplab.simulator._placement import play
 from dsdplab.simulator.mutants import planted
 from dsdplab.simulator.swarm import sweep
 from reference_nodes.cli.main import main
@@ -49,7 +49,7 @@ def test_a_broken_plan_is_caught(name: str) -> None:
 
 
 def test_believing_a_limited_node_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dsdplab.simulator._upkeep.limited.authorized", lambda report, roles: report)
+    monkeypatch.setattr("dsdplab.simulator._placement.limited.authorized", lambda report, roles: report)
     assert play(1).violation.check == "limited"
 
 

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from dsdpmodels.base import ExpandRequest, ModelError, TreeRequest
-from dsdpmodels.browser import KINDS, MOST_BYTES, Image, Unfit, _making, _modules, image_of
+from dsdpmodels.browser import KINDS, MOST_BYTES, Image, Unfit, _build, _modules, image_of
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.dense import FAMILIES, IN_GGUF
 from dsdpmodels.files.gguf_files import write_safetensors
@@ -43,7 +43,7 @@ LLAMA3 = {"rope_type": "llama3", "rope_theta": 500.0, "factor": 8.0, "low_freq_f
 def small_pieces_and_no_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     if "model" not in request.keywords:
         monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
-        monkeypatch.setattr(_making, "CHUNK_BYTES", 1 << 19)
+        monkeypatch.setattr(_build, "CHUNK_BYTES", 1 << 19)
 
 
 def embedding(rows: int, hidden: int) -> np.ndarray:
@@ -231,9 +231,9 @@ def test_the_digest_names_weights_vocabulary_and_kernels(tmp_path: Path, monkeyp
     found = [digest(), digest(seed=2), digest(rope_parameters=LLAMA3)]
     assert digest() == found[0]
     with monkeypatch.context() as patch:
-        patch.setattr(_making, "vocabulary_of", lambda *_: (SHAPE["vocab"], bytes(32)))
+        patch.setattr(_build, "vocabulary_of", lambda *_: (SHAPE["vocab"], bytes(32)))
         found.append(digest())
-    monkeypatch.setattr(_making, "source", lambda shape, kind: _modules.source(shape, kind) + "\n" * (kind == "plain"))
+    monkeypatch.setattr(_build, "source", lambda shape, kind: _modules.source(shape, kind) + "\n" * (kind == "plain"))
     assert len({*found, digest()}) == 5
 
 
@@ -257,7 +257,7 @@ def test_short_scales_stay_near_for_every_half_precision_number() -> None:
 def test_an_unfit_model_is_refused_before_its_weights_are_opened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shape: dict[str, int], changes: dict[str, Any], words: str
 ) -> None:
-    monkeypatch.delattr(_making, "open_model")
+    monkeypatch.delattr(_build, "open_model")
     with pytest.raises(Unfit, match=words) as refusal:
         image_of(str(write_model(tmp_path / "tiny", shape, **changes)))
     assert str(tmp_path) not in str(refusal.value)
@@ -272,7 +272,7 @@ def test_other_refusals_say_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     with pytest.raises(Unfit, match="cannot be converted to four-bit weights"):
         image_of(str(write_model(tmp_path / "more words", SHAPE, vocab=5000)))
     tied, untied = folder_of(tmp_path / "tied"), folder_of(tmp_path / "untied", head=True)
-    monkeypatch.setattr(_making, "MOST_BYTES", image_of(tied).manifest["memory"])
+    monkeypatch.setattr(_build, "MOST_BYTES", image_of(tied).manifest["memory"])
     with pytest.raises(Unfit, match="too large"):
         image_of(untied)
     monkeypatch.setattr(_modules, "TRIPLE", "none-unknown-unknown")

@@ -15,9 +15,9 @@ from dsdpmodels import _gpu_advice, choice
 from dsdpmodels.choice import LLAMA_CPP, TORCH
 from dsdpmodels.compute import OWN_BUILD, PINNED, PINNED_BUILD, Compute
 from dsdpmodels.files.models_store import ModelFiles
-from dsdpsystem import _cards
-from dsdpsystem._cards import Gpu, found_gpus
-from reference_nodes.cli._computing import engine_rows, gpu_findings
+from dsdpsystem import _gpus
+from dsdpsystem._gpus import Gpu, found_gpus
+from reference_nodes.cli._engine_report import engine_rows, gpu_findings
 from reference_nodes.cli.models_command import explained, text_of
 from tests.support.tiny_hf import write_folder
 
@@ -42,7 +42,7 @@ def bare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv(OWN_BUILD, raising=False)
-    monkeypatch.setattr(_cards, "DRM", tmp_path)
+    monkeypatch.setattr(_gpus, "DRM", tmp_path)
     monkeypatch.setattr(choice, "find_spec", lambda name: None)
     for engine in (LLAMA_CPP, TORCH):
         monkeypatch.setitem(choice.FINDS_GPU, engine, lambda: False)
@@ -53,10 +53,10 @@ def bare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
 
 
 def system(monkeypatch: pytest.MonkeyPatch, name: str, *said: str) -> None:
-    for module in (_cards, _gpu_advice):
+    for module in (_gpus, _gpu_advice):
         monkeypatch.setattr(module, "sys", SimpleNamespace(platform=name))
     if said:
-        monkeypatch.setattr(_cards, "_output_lines", lambda *command: list(said))
+        monkeypatch.setattr(_gpus, "_output_lines", lambda *command: list(said))
     found_gpus.cache_clear()
 
 
@@ -72,7 +72,7 @@ def test_linux_tells_them_without_a_driver_of_nvidia(monkeypatch: pytest.MonkeyP
         for name, text in zip(("vendor", "device", "mem_info_vram_total"), told):
             (device / name).write_text(f"{text}\n")
     (tmp_path / "pci.ids").write_text(PCI)
-    monkeypatch.setattr(_cards, "PCI_NAMES", (tmp_path / "none", tmp_path / "pci.ids"))
+    monkeypatch.setattr(_gpus, "PCI_NAMES", (tmp_path / "none", tmp_path / "pci.ids"))
     system(monkeypatch, "linux")
     assert names() == ["AMD Radeon RX 7900 XTX (24 GB)", "Intel GPU", "NVIDIA GeForce RTX 4070"]
     system(monkeypatch, "linux", RTX, "NVIDIA GB10, [N/A]", "No devices were found", "")
@@ -80,14 +80,14 @@ def test_linux_tells_them_without_a_driver_of_nvidia(monkeypatch: pytest.MonkeyP
 
 
 def test_a_program_that_fails_or_hangs_tells_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert _cards._output_lines(sys.executable, "-Ic", "print('a, 1'); exit(9)") == []
-    monkeypatch.setattr(_cards, "COMMAND_TIMEOUT_S", 0.01)
-    assert _cards._output_lines(sys.executable, "-Ic", "while True: pass") == []
+    assert _gpus._output_lines(sys.executable, "-Ic", "print('a, 1'); exit(9)") == []
+    monkeypatch.setattr(_gpus, "COMMAND_TIMEOUT_S", 0.01)
+    assert _gpus._output_lines(sys.executable, "-Ic", "while True: pass") == []
 
 
 def test_macos(monkeypatch: pytest.MonkeyPatch) -> None:
     for machine, found in (("arm64", ["Apple M2 Pro (16 GB)"]), ("x86_64", [])):
-        monkeypatch.setattr(_cards.platform, "machine", lambda machine=machine: machine)
+        monkeypatch.setattr(_gpus.platform, "machine", lambda machine=machine: machine)
         system(monkeypatch, "darwin", "Apple M2 Pro", str(16 << 30))
         assert names() == found
 

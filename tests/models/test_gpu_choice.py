@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dsdpmodels import _placing, _race, choice, memory, room, shelf
-from dsdpmodels._race import Times
+from dsdpmodels import _gpu_benchmark, _gpu_placement, choice, memory, room, shelf
+from dsdpmodels._gpu_benchmark import Times
 from dsdpmodels.base import NumericProfile, TreeRequest
 from dsdpmodels.choice import LLAMA_CPP, OWN, TORCH, choose
 from dsdpmodels.compute import NO_GPU, Compute
@@ -30,7 +30,7 @@ from dsdpmodels.llamacpp._offload import COMPUTE_BUFFER_BYTES, layers_fitting
 from dsdpmodels.llamacpp.exported import gguf_of
 from dsdpmodels.loading import load_stage, load_target
 from dsdproto.registry import Role
-from reference_nodes.cli._computing import determinism_warning
+from reference_nodes.cli._engine_report import determinism_warning
 from reference_nodes.draft_models.sizes import Size
 from reference_nodes.up import trial
 from tests.support.tiny_gguf import write_gguf
@@ -49,12 +49,12 @@ def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[SimpleNames
     monkeypatch.delenv(NO_GPU)
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(memory, "free_bytes", lambda: 64 * GB)
-    monkeypatch.setattr(_placing, "race", lambda *asked: gpu.races.append(asked) or gpu.times)
+    monkeypatch.setattr(_gpu_placement, "race", lambda *asked: gpu.races.append(asked) or gpu.times)
     for engine in (LLAMA_CPP, TORCH):
         monkeypatch.setitem(choice.FINDS_GPU, engine, lambda engine=engine: engine in gpu.engines)
-        monkeypatch.setitem(_placing.CARDS, engine, lambda device: Card("G", gpu.free, gpu.shared, "1"))
+        monkeypatch.setitem(_gpu_placement.CARDS, engine, lambda device: Card("G", gpu.free, gpu.shared, "1"))
     yield gpu
-    _race._cached_times.cache_clear()
+    _gpu_benchmark._cached_times.cache_clear()
 
 
 @pytest.fixture
@@ -121,7 +121,7 @@ def test_a_part_goes_there_where_that_is_faster(far: ModelFiles, gpu: Any, monke
 
 
 def test_pytorch_takes_a_model_whole_or_not_at_all(far: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_placing, "_bytes", lambda *_: (8 * GB, GB))
+    monkeypatch.setattr(_gpu_placement, "_bytes", lambda *_: (8 * GB, GB))
     files, gpu.engines = replace(far, gguf=None, kind="hf", refusal="it is no Llama"), {TORCH}
     assert choose(files, AUTO).on_gpu == 1
     gpu.free = 9 * GB
@@ -147,10 +147,10 @@ def test_a_race_is_run_once_and_a_failure_is_not_kept(monkeypatch: pytest.Monkey
         return found
 
     def started_anew(card: str, hidden: int) -> float:
-        _race._cached_times.cache_clear()
-        return _race.race(LLAMA_CPP, card, hidden, False).gpu
+        _gpu_benchmark._cached_times.cache_clear()
+        return _gpu_benchmark.race(LLAMA_CPP, card, hidden, False).gpu
 
-    monkeypatch.setattr(_race, "_time_in_subprocess", apart)
+    monkeypatch.setattr(_gpu_benchmark, "_time_in_subprocess", apart)
     assert [started_anew("G", hidden) for hidden in (4096, 4096, 8192)] == [math.inf, 1, 1]
     assert [started_anew("software", 4096) for _ in range(2)] == [math.inf] * 2
     for file in (tmp_path / "home" / "probes").iterdir():

@@ -13,8 +13,8 @@ from dsdpmodels.base import CacheFull, ExpandRequest, TreeRequest, shares_prefix
 from dsdpmodels.compute import Compute
 from dsdpmodels.llamacpp import open_draft, open_target
 from dsdpmodels.llamacpp._chains import CHECKPOINT_INTERVAL
+from dsdpmodels.llamacpp._checkpoints import DIVERGENCE_MARGIN
 from dsdpmodels.llamacpp._footprint import MAX_SAVED_STATES, MIN_SAVED_STATES
-from dsdpmodels.llamacpp._marks import DIVERGENCE_MARGIN
 from dsdpmodels.llamacpp._probe import ProbeResult
 from dsdpmodels.llamacpp.devices import PROCESSOR
 from dsdpmodels.llamacpp.library import load_library

@@ -6,7 +6,7 @@ import numpy as np
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from dsdpmodels.llamacpp._marks import Checkpoints
+from dsdpmodels.llamacpp._checkpoints import Checkpoints
 
 
 @given(st.lists(st.tuples(st.integers(0, 4), st.integers(1, 4)), max_size=12))

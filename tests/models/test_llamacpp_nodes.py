@@ -15,8 +15,8 @@ import trio
 
 from dsdpmodels.compute import Compute
 from dsdpmodels.llamacpp import loading
+from dsdpmodels.llamacpp._checkpoints import DIVERGENCE_MARGIN
 from dsdpmodels.llamacpp._footprint import plan
-from dsdpmodels.llamacpp._marks import DIVERGENCE_MARGIN
 from dsdproto.registry import Feature, Role
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.node import NodeConfig, open_node

@@ -9,7 +9,7 @@ from math import inf
 
 import pytest
 
-from dsdplab.simulator._upkeep import can_hold
+from dsdplab.simulator._placement import can_hold
 from reference_nodes.healing import (
     AGREE,
     GRACE,

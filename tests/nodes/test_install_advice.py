@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 from packaging.requirements import Requirement
 
-from dsdpsystem import _copy, _install
-from dsdpsystem._copy import origin
+from dsdpsystem import _install, _provenance
 from dsdpsystem._install import install_command, install_elsewhere, pip_command
+from dsdpsystem._provenance import origin
 from reference_nodes.cli.packages import missing_text
 from tests.support.manual import section
 
@@ -122,7 +122,7 @@ class Environment:
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Environment:
     made = Environment(tmp_path)
     monkeypatch.syspath_prepend(made.site)
-    monkeypatch.setattr(_copy, "ROOT", made.site)
+    monkeypatch.setattr(_provenance, "ROOT", made.site)
     monkeypatch.setattr(sys, "prefix", str(made.prefix))
     monkeypatch.setattr(sys, "executable", "PY")
     monkeypatch.setattr(_install, "find_spec", lambda name: name == "pip")

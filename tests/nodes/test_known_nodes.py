@@ -32,7 +32,7 @@ from reference_nodes.cli.diagnose import Severity, diagnose
 from reference_nodes.cli.network import asking_config
 from reference_nodes.http.inviting import reachable
 from reference_nodes.joining.join import join
-from reference_nodes.network._known import KnownAddresses, known_here, load_known, save_known
+from reference_nodes.network._known_addresses import KnownAddresses, known_here, load_known, save_known
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import create_identity, init_cluster
 from reference_nodes.up import desk

@@ -26,8 +26,8 @@ from reference_nodes.node import open_node
 from reference_nodes.runtime.holding import LoadedStage, load_some
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.text.generation import generate
-from reference_nodes.up import _helping
-from reference_nodes.up._helping import share
+from reference_nodes.up import _prefill_assist
+from reference_nodes.up._prefill_assist import share
 from reference_nodes.up.part import Part
 from tests.backend_models import SMALL, write_model
 from tests.live import Town, in_trio
@@ -216,14 +216,18 @@ def test_the_benchmark_reads_alone_together_and_with_a_loss(loaded: Loaded) -> N
 
 def test_a_machine_with_room_is_told_what_it_would_fetch(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
     drafter = Part((Role.DRAFTER,), loaded.name, "ngram", "")
-    assert not _helping.offer(drafter, []), "a small model reads its prompts quickly enough"
-    monkeypatch.setattr(_helping, "MIN_PARAMETERS", 0)
-    assert not _helping.offer(drafter, []), "with the files and room for all layers, it needs no option"
-    size = _helping.size_of(loaded.name)
+    assert not _prefill_assist.offer(drafter, []), "a small model reads its prompts quickly enough"
+    monkeypatch.setattr(_prefill_assist, "MIN_PARAMETERS", 0)
+    assert not _prefill_assist.offer(drafter, []), "with the files and room for all layers, it needs no option"
+    size = _prefill_assist.size_of(loaded.name)
     monkeypatch.setattr(
-        _helping.memory, "free_bytes", lambda: _helping.MEMORY_MARGIN * size.parameters * size.bits / 8 - 1
+        _prefill_assist.memory,
+        "free_bytes",
+        lambda: _prefill_assist.MEMORY_MARGIN * size.parameters * size.bits / 8 - 1,
     )
-    assert _helping.offer(drafter, []).endswith("loads layers 1 to 2 of the model for that, and downloads nothing")
-    assert not _helping.offer(replace(drafter, roles=(Role.VERIFIER,)), [])
-    monkeypatch.setattr(_helping.memory, "free_bytes", lambda: 1000)
-    assert not _helping.offer(drafter, [])
+    assert _prefill_assist.offer(drafter, []).endswith(
+        "loads layers 1 to 2 of the model for that, and downloads nothing"
+    )
+    assert not _prefill_assist.offer(replace(drafter, roles=(Role.VERIFIER,)), [])
+    monkeypatch.setattr(_prefill_assist.memory, "free_bytes", lambda: 1000)
+    assert not _prefill_assist.offer(drafter, [])

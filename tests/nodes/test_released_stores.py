@@ -15,7 +15,7 @@ import trio
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.wire.codec import encode_payload
 from reference_nodes.cli.main import main
-from reference_nodes.http.guests._book import GuestRegistry
+from reference_nodes.http.guests._registry import GuestRegistry
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.receipts import Receipt
 from reference_nodes.text.generation import generate

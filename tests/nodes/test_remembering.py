@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from dsdpmodels.base import Candidates
 from dsdproto import madeup
 from dsdproto.effects import Compute, Computed, Event, LinkUp, Received, Send, SetTimer, TimerFired
-from dsdproto.policy._remembered import MAX_OWNER_TOKENS, MAX_OWNERS, RESPONSE_TTL_S, ResponseHistory
+from dsdproto.policy._response_history import MAX_OWNER_TOKENS, MAX_OWNERS, RESPONSE_TTL_S, ResponseHistory
 from dsdproto.policy.acceptance import AcceptanceEstimator
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.drafter import FORGET, Drafter, DrafterConfig

@@ -25,7 +25,7 @@ from reference_nodes.cli.main import main as dsdp
 from reference_nodes.errors import NodeError
 from reference_nodes.joining.join import join, offer
 from reference_nodes.network import tls
-from reference_nodes.network._known import KnownAddresses, save_known
+from reference_nodes.network._known_addresses import KnownAddresses, save_known
 from reference_nodes.node import open_node
 from reference_nodes.trust import NodeIdentity, create_identity, init_cluster
 from reference_nodes.trust._backup import back_up, restore

@@ -18,7 +18,7 @@ from dsdproto.registry import Role
 from dsdproto.wire.messages import Join, Renew
 from reference_nodes.cli.main import main
 from reference_nodes.client import open_session
-from reference_nodes.joining._reception import JoinHandler, invite
+from reference_nodes.joining._handler import JoinHandler, invite
 from reference_nodes.joining.join import JoinRefused, join
 from reference_nodes.joining.join_service import MAX_WRONG
 from reference_nodes.node import open_node

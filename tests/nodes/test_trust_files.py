@@ -19,7 +19,7 @@ from dsdproto.errors import PeerError
 from dsdproto.identity import JoinToken
 from dsdproto.registry import MAX_REVOKED
 from reference_nodes.cli.main import main
-from reference_nodes.joining._reception import JoinHandler
+from reference_nodes.joining._handler import JoinHandler
 from reference_nodes.joining.join import JoinDesk
 from reference_nodes.paths import AlreadyThere
 from reference_nodes.process_file import announced

@@ -29,7 +29,7 @@ from dsdproto.identity import spki_of
 from dsdproto.registry import ALPN, Role
 from dsdproto.wire.messages import Renew
 from reference_nodes import paths, renewal
-from reference_nodes.joining._reception import JoinHandler
+from reference_nodes.joining._handler import JoinHandler
 from reference_nodes.joining.join import JoinDesk
 from reference_nodes.network.peers import Peers
 from reference_nodes.revocation import Revocation

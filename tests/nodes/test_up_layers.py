@@ -18,9 +18,9 @@ from dsdproto.wire.messages import HeadReport, PeerReport
 from reference_nodes.cli.main import make_parser
 from reference_nodes.cli.options import home_of
 from reference_nodes.network._peer_reports import Peer
-from reference_nodes.up import _first_part
+from reference_nodes.up import _initial_roles
 from reference_nodes.up._events import ChoosePart
-from reference_nodes.up._first_part import Preparation
+from reference_nodes.up._initial_roles import Preparation
 from reference_nodes.up._settings import UpSettings
 from reference_nodes.up.admission import enter
 from reference_nodes.up.layers import choose, layers_here, missing_part, spare_part, whole_or_first
@@ -108,7 +108,7 @@ async def test_the_next_one_takes_what_is_missing(small_memory: str, monkeypatch
         assert peers == ("10.0.0.1:7171",)
         return [head]
 
-    monkeypatch.setattr(_first_part, "_peers_in_reach", peers_in_reach)
+    monkeypatch.setattr(_initial_roles, "_peers_in_reach", peers_in_reach)
     part, _ = await Preparation(UpSettings(small_memory), place.identity, ("10.0.0.1:7171",), None).run(ChoosePart(""))
     assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "1:3")
 
@@ -128,9 +128,9 @@ async def test_read_prompts_overrides_a_trial_that_chose_verifying(tmp_path, mon
     async def explore(*_):
         return Part((Role.VERIFIER, Role.VOTER), TARGET, None, "it is as fast"), None
 
-    monkeypatch.setattr(_first_part, "explore", explore)
+    monkeypatch.setattr(_initial_roles, "explore", explore)
     monkeypatch.setattr("reference_nodes.up.trying._LISTEN_S", 0)
-    monkeypatch.setattr("reference_nodes.up._helping._unsupported_reason", lambda files: "")
+    monkeypatch.setattr("reference_nodes.up._prefill_assist._unsupported_reason", lambda files: "")
     identity = (await enter(tmp_path, "default", None)).identity
     part, _ = await Preparation(UpSettings(read_prompts=True), identity, (), None).run(ChoosePart(""))
     assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "8:16")

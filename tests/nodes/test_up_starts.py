@@ -18,7 +18,7 @@ from reference_nodes.cli._up_start import settings_of
 from reference_nodes.cli.main import make_parser
 from reference_nodes.paths import node_dir
 from reference_nodes.up._controller import Controller
-from reference_nodes.up._first_part import Preparation
+from reference_nodes.up._initial_roles import Preparation
 from reference_nodes.up._options import save_option
 from reference_nodes.up.admission import enter
 from reference_nodes.up.memory import FILE, Memory, keep, recall

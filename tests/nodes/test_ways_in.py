@@ -20,7 +20,7 @@ from wsproto import ConnectionType, WSConnection, events
 from dsdplab.bench.delay import SlowRelay
 from dsdproto.registry import Role
 from reference_nodes.addresses import address_text, from_token, into_token, peer_address
-from reference_nodes.cli._reach import add_advertise, advertised
+from reference_nodes.cli._advertise import add_advertise, advertised
 from reference_nodes.network import _lookup, _websocket, tls
 from reference_nodes.network.connect_errors import NoTunnel
 from reference_nodes.node import open_node

@@ -23,7 +23,7 @@ from reference_nodes.trust import NodeIdentity
 from reference_nodes.up import _runner
 from reference_nodes.up._controller import Controller, with_part
 from reference_nodes.up._desired import DesiredModel
-from reference_nodes.up._first_part import Preparation
+from reference_nodes.up._initial_roles import Preparation
 from reference_nodes.up._settings import UpSettings
 from reference_nodes.up.memory import Memory, keep
 from reference_nodes.up.part import AS_ASKED, FOUNDER, Part

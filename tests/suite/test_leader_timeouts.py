@@ -8,7 +8,7 @@ import trio
 
 from conformance.case import load
 from conformance.door.exec import ExecDoor
-from conformance.live._by_hand import SteppedVoter
+from conformance.live._quorum_stepping import SteppedVoter
 from conformance.runner import Options, Runner
 from conformance.trial import Trial
 from conformance.verdict import Failed, Inconclusive, Verdict

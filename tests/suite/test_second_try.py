@@ -14,7 +14,7 @@ import pytest
 import trio
 
 import conformance
-from conformance import _second_try
+from conformance import _retry
 from conformance.case import Case, Registry, Rung, case, load
 from conformance.door import dial
 from conformance.live.cases_lives.leader import LeaderLife
@@ -148,7 +148,7 @@ def test_a_timer_of_the_testee_excuses_on_a_busy_machine(
     stalled[0] += lost
     trial.delays += ["it said VERIFIER_LOST"] * delays
     error = Failed("L-4", "a session failed")
-    assert bool(_second_try.excuse(trial, error, [error.finding], 0.0)) is excused
+    assert bool(_retry.excuse(trial, error, [error.finding], 0.0)) is excused
 
 
 def test_a_join_that_the_suite_sent_slowly_is_a_delay() -> None:
@@ -194,11 +194,11 @@ def test_a_mutant_is_not_waited_for_twice() -> None:
 
 def test_a_testee_that_is_silent_everywhere_is_not_waited_for_everywhere() -> None:
     bench = Bench()
-    for number in range(_second_try.MAX_FAILED_RETRIES + 3):
+    for number in range(_retry.MAX_FAILED_RETRIES + 3):
         bench.add(str(number), SILENT, SILENT)
     results = bench.run()
     assert {result.outcome.verdict for result in results} == {Verdict.FAIL}
-    assert sum(trial.again for trial in bench.trials) == _second_try.MAX_FAILED_RETRIES
+    assert sum(trial.again for trial in bench.trials) == _retry.MAX_FAILED_RETRIES
     assert "not retried" in results[-1].outcome.notes[-1]
 
 

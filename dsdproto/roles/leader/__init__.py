@@ -19,7 +19,7 @@ and mark a session that can continue with ``leader.mark_due``.
 ``changing_over``  switching a session to a follower
 ``balance``        migrating sessions to a less loaded verifier
 ``waiting``        sessions that are queued at a verifier
-``_need``          how many verifiers and drafters the load needs, for autoscaling
+``_autoscaling``   how many verifiers and drafters the load needs, for autoscaling
 ``ending``         ending a session and releasing its workers
 ``audits``         a second verifier checks a sample of the responses; ``audit_book`` holds the results
 ``old_names``      compatibility with earlier attribute names; ``old_calls`` does the same for signatures

@@ -6,7 +6,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 from dsdproto.effects import LinkUp
-from dsdproto.policy._guessing import DraftHeadStats
+from dsdproto.policy._draft_head import DraftHeadStats
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.pace import Pace
 from dsdproto.policy.worth import Worth

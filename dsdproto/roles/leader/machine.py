@@ -44,11 +44,11 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Feature, Finish, Role
 from dsdproto.roles._turns import TurnDone
 from dsdproto.roles.leader import (
+    _autoscaling,
+    _draft_head,
     _drafting,
-    _guesses,
     _idle_scoring,
     _local_drafts,
-    _need,
     audits,
     balance,
     changing_over,
@@ -347,17 +347,17 @@ class Leader(OldNames):
             return
         self.out.append(CancelTimer(("drafts", session.id)))
         changing_over.catch_up(self, session, seat)
-        guesses = _guesses.wanted(verifier, session, seat, _drafting.planner_of(self, session))
+        guesses = _draft_head.wanted(verifier, session, seat, _drafting.planner_of(self, session))
         self.out.append(Send(*seat.key, ask(session, seat, plan.subtree, now, guesses)))
 
     def _verdict(self, session: Session, seat: VerifierSeat, flight: InFlight, verdict: Verdict, now: float) -> None:
         sender = self.links[seat.key[0]]
         cost = sender.cost_of(session.model)
         outcome = take_verdict(session, seat, flight, verdict, cost, now)
-        _guesses.take(sender, session, seat, outcome.block.tokens, verdict, flight.guesses)
+        _draft_head.take(sender, session, seat, outcome.block.tokens, verdict, flight.guesses)
         audits.said(self, session, seat, len(outcome.block.tokens))
         if outcome.computed:
-            _need.computed(self, session, seat, verdict, now)
+            _autoscaling.computed(self, session, seat, verdict, now)
             _drafting.time_forward(self, session, seat, verdict)
         if self.config.never_slower and outcome.computed:
             waited = (verdict.queue_us or 0) / 1e6

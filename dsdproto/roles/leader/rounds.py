@@ -20,7 +20,7 @@ from dsdproto.policy.pace import CROWD
 from dsdproto.policy.windows import Arrival, Outlook, Round
 from dsdproto.prefix import short_digest
 from dsdproto.registry import MAX_NODES, ErrorCode, Finish, Scope
-from dsdproto.roles.leader import _guesses, _measuring
+from dsdproto.roles.leader import _draft_head, _measuring
 from dsdproto.roles.leader.receipts import collect
 from dsdproto.roles.leader.session import BlockRecord, DrafterSeat, InFlight, Session, VerifierSeat
 from dsdproto.roles.verdict_check import check_verdict
@@ -230,7 +230,7 @@ def take_verdict(
     """Check a verdict, learn from it, extend the prefix and re-root the trie. Raises PeerError(VERDICT_INVALID)."""
     subtree = flight.subtree
     path, tokens = check_verdict(session.contract, session.chain, seat.max_context, seat.round, subtree, verdict)
-    _guesses.check(session, flight.guesses, verdict)
+    _draft_head.check(session, flight.guesses, verdict)
     unpack_logprobs(verdict.logprobs, session.logprobs, len(tokens), session.contract, ErrorCode.VERDICT_INVALID)
     collect(session, seat, verdict, session.chain.position + len(tokens))
     session.in_flight = None

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from dsdproto.effects import Deliver, Key, Speaker
 from dsdproto.errors import PeerError
+from dsdproto.policy._autoscaling import CapacityModel
 from dsdproto.policy._estimates import DrafterCosts
-from dsdproto.policy._need import CapacityModel
 from dsdproto.policy._planner import DraftPlanner
 from dsdproto.policy.admission import Turnover
 from dsdproto.policy.shared_prefixes import SharedPrefixes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dsdproto.effects import Send
 from dsdproto.errors import PeerError
 from dsdproto.registry import Feature
-from dsdproto.roles.leader import _need, changing_over, workers
+from dsdproto.roles.leader import _autoscaling, changing_over, workers
 from dsdproto.roles.leader.choosing import choose_verifier
 from dsdproto.roles.leader.following import ASK_AGAIN
 from dsdproto.roles.leader.session import Session, VerifierSeat
@@ -17,7 +17,7 @@ def progress(leader: LeaderState, session: Session, seat: VerifierSeat, message:
     """Handle PROGRESS: move a queued session to a verifier with free capacity, or else send WAIT to its client."""
     seat.heard, seat.place = now, message.place
     if message.place:
-        _need.waits(leader, session, seat.key[0])
+        _autoscaling.waits(leader, session, seat.key[0])
         session.full_verifiers[seat.key[0]] = now
         if changing_over.abreast(session) is not None:
             changing_over.leave(leader, session, seat, now)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from dsdproto.effects import CancelTimer, Key, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
-from dsdproto.policy._need import SESSIONS_PER_DRAFTER
+from dsdproto.policy._autoscaling import SESSIONS_PER_DRAFTER
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Feature, Role, Scope
 from dsdproto.roles.leader import _local_drafts, changing_over, ending, shared_prefixes
 from dsdproto.roles.leader._drafting import compare as compare  # Version 0.3.0 had all "as" names here.

@@ -1,4 +1,4 @@
-"""The worker process of :mod:`~reference_nodes.http.chat._apart`. Run as a script; exits when stdin closes.
+"""The worker process of :mod:`~reference_nodes.http.chat._parser_process`. Run as a script; exits when stdin closes.
 
 It reads pickles of ``(seconds, function, arguments)``, and writes a pickle of each result.
 """

@@ -19,9 +19,9 @@ from starlette.types import Receive, Scope, Send
 
 from reference_nodes.http.answering import QUIET_SECONDS, Answering
 from reference_nodes.http.api import Api
-from reference_nodes.http.chat._apart import STORED, STORED_BY_GUESTS
-from reference_nodes.http.chat._attached import read_file
+from reference_nodes.http.chat._attachments import read_file
 from reference_nodes.http.chat._fitting import fit
+from reference_nodes.http.chat._parser_process import STORED, STORED_BY_GUESTS
 from reference_nodes.http.chat.answers import Answers
 from reference_nodes.http.chat.growing import as_json
 from reference_nodes.http.chat.heard import Heard

@@ -24,7 +24,7 @@ from reference_nodes.http.chat.formulas import UNFINISHED
 from reference_nodes.http.chat.trees import Source, Tree, reader, trees
 
 if TYPE_CHECKING:
-    from reference_nodes.http.chat._apart import ParserProcess
+    from reference_nodes.http.chat._parser_process import ParserProcess
 
 Unit = tuple[int, Tree | None, Tree]
 """A rendered fragment: the index of the first unit in its parent element, that element without children (None if the

@@ -13,7 +13,7 @@ import trio
 from dsdproto.identity import short_node_id
 from dsdproto.roles.client import Interrupted, Resumed
 from reference_nodes.http.answering import unhurried
-from reference_nodes.http.chat._apart import RUNNING
+from reference_nodes.http.chat._parser_process import RUNNING
 from reference_nodes.http.chat.growing import Growing, Unit, units_of
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.text.answer import Answer, Said

@@ -17,10 +17,10 @@ from reference_nodes.addresses import TUNNELS, address_text, split_way
 from reference_nodes.config import parse_address
 from reference_nodes.http.exchange import read_body
 from reference_nodes.http.fields import Fields, read_json
-from reference_nodes.http.guests._book import MAX_FORM_BYTES, Guest, GuestRegistry
-from reference_nodes.http.guests._offering import GuestModels
-from reference_nodes.http.guests._room import GuestApp
-from reference_nodes.http.guests._visits import GuestDispatcher, Visitor, anonymous_visitor, guest_visitor
+from reference_nodes.http.guests._app import GuestApp
+from reference_nodes.http.guests._dispatch import GuestDispatcher, Visitor, anonymous_visitor, guest_visitor
+from reference_nodes.http.guests._models import GuestModels
+from reference_nodes.http.guests._registry import MAX_FORM_BYTES, Guest, GuestRegistry
 from reference_nodes.http.inviting import VALID_SECONDS, reachable
 from reference_nodes.http.options import Invitation
 from reference_nodes.http.refusals import ApiError

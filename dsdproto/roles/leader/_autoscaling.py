@@ -1,8 +1,8 @@
-"""Collect verifier measurements and report how many workers the load needs (:mod:`dsdproto.policy._need`)."""
+"""Collect verifier measurements and report how many workers the load needs (:mod:`dsdproto.policy._autoscaling`)."""
 
 from __future__ import annotations
 
-from dsdproto.policy._need import MIN_VERIFIERS, SESSIONS_PER_DRAFTER, CapacityModel, Load
+from dsdproto.policy._autoscaling import MIN_VERIFIERS, SESSIONS_PER_DRAFTER, CapacityModel, Load
 from dsdproto.roles.leader.session import Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Verdict

@@ -5,6 +5,6 @@
 random events and checks the outcome.
 """
 
-from dsdplab.simulator._upkeep.story import RECOVERY_TIMEOUT_S, PlacementOutcome, can_hold, play
+from dsdplab.simulator._placement.story import RECOVERY_TIMEOUT_S, PlacementOutcome, can_hold, play
 
 __all__ = ["RECOVERY_TIMEOUT_S", "PlacementOutcome", "can_hold", "play"]

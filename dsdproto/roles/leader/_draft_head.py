@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dsdproto.errors import PeerError
-from dsdproto.policy._guessing import DraftHeadStats
+from dsdproto.policy._draft_head import DraftHeadStats
 from dsdproto.policy._planner import DraftPlanner
 from dsdproto.policy.acceptance import UNSCORED
 from dsdproto.registry import ErrorCode, Feature, Role

@@ -12,10 +12,10 @@ from itertools import permutations
 from math import inf
 from typing import Any
 
-from dsdplab.simulator._upkeep.asking import Answer, ask
-from dsdplab.simulator._upkeep.computer import OBSERVE_S, Computer, Site
-from dsdplab.simulator._upkeep.limited import arbitrary_peer
-from dsdplab.simulator._upkeep.nodes import PEER_TIMEOUT_S, REDIAL, STEP, WHOLE, Lan
+from dsdplab.simulator._placement.asking import Answer, ask
+from dsdplab.simulator._placement.computer import OBSERVE_S, Computer, Site
+from dsdplab.simulator._placement.limited import arbitrary_peer
+from dsdplab.simulator._placement.nodes import PEER_TIMEOUT_S, REDIAL, STEP, WHOLE, Lan
 from dsdplab.simulator.checks import Checker
 from dsdplab.simulator.cluster import contract_of, name_of
 from dsdplab.simulator.host import SimNode

@@ -9,7 +9,7 @@ from itertools import permutations
 from math import inf
 from typing import Any, Protocol
 
-from dsdplab.simulator._upkeep.nodes import PEER_TIMEOUT_S, REDIAL, WHOLE, Lan
+from dsdplab.simulator._placement.nodes import PEER_TIMEOUT_S, REDIAL, WHOLE, Lan
 from dsdplab.simulator.cluster import MODEL, _offer, node_id
 from dsdplab.simulator.violation import Violation
 from dsdpmodels.base import ModelError

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from . import memory
-from ._race import race
+from ._gpu_benchmark import race
 from .base import BackendError, ModelError
 from .compute import Compute
 from .engines import LLAMA_CPP, TORCH, engine_for

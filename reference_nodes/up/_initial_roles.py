@@ -18,8 +18,8 @@ from reference_nodes.errors import UsageError
 from reference_nodes.trust import NodeIdentity
 from reference_nodes.trust._limits import check_roles
 from reference_nodes.up import _events as e
-from reference_nodes.up._helping import helping, offer
 from reference_nodes.up._local_models import source_at
+from reference_nodes.up._prefill_assist import helping, offer
 from reference_nodes.up._settings import DEFAULT_MODEL, UpSettings
 from reference_nodes.up._startup import changed_options
 from reference_nodes.up.found import Found

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from math import inf
 
-from dsdplab.simulator._upkeep.nodes import Lan
+from dsdplab.simulator._placement.nodes import Lan
 from dsdplab.simulator.checks import Checker
 from dsdplab.simulator.cluster import SimCluster
 from dsdplab.simulator.driver import ClientDriver

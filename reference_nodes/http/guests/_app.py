@@ -19,8 +19,8 @@ from reference_nodes.http.chat.answers import Answers
 from reference_nodes.http.chat.api import Chatting, routes_of
 from reference_nodes.http.exchange import Sender, read_body
 from reference_nodes.http.fields import Fields, read_json
-from reference_nodes.http.guests._book import MAX_FORM_BYTES, GuestRegistry
-from reference_nodes.http.guests._offering import GuestModels
+from reference_nodes.http.guests._models import GuestModels
+from reference_nodes.http.guests._registry import MAX_FORM_BYTES, GuestRegistry
 from reference_nodes.http.live import Watching
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.service import Service

@@ -47,7 +47,7 @@ def determinism_warning(node: Node) -> str:
 
 def gpu_findings() -> list[Finding]:
     """Return the GPU findings for ``dsdp doctor``; empty if there is no GPU."""
-    from dsdpsystem._cards import found_gpus
+    from dsdpsystem._gpus import found_gpus
     from dsdpsystem._install import install_command
     from reference_nodes.cli.diagnose import Finding, Severity
 
