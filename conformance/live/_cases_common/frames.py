@@ -10,7 +10,7 @@ from dataclasses import replace
 import trio
 
 from conformance.case import Rung, case
-from conformance.live._cases_verdicts_leader import in_turn
+from conformance.live._cases_leader.verdicts import in_turn
 from conformance.live._session_helpers import live_case
 from conformance.live.cases_bytes import HANDSHAKE_MAX
 from conformance.live.cases_handshake import refused_hello

@@ -9,7 +9,7 @@ from functools import partial
 import trio
 
 from conformance.case import ALONE
-from conformance.live._cases_verdicts_verifier import verifier_case
+from conformance.live._cases_verifier.verdicts import verifier_case
 from conformance.live._session_helpers import flip_last_bit
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session

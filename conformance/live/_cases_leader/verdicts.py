@@ -10,7 +10,7 @@ from typing import Any
 import trio
 
 from conformance.live import hands
-from conformance.live._cases_verdicts_verifier import ROUNDS, stopping
+from conformance.live._cases_verifier.verdicts import ROUNDS, stopping
 from conformance.live._session_helpers import flip_last_bit, live_case
 from conformance.live.cases_leader import pace, solo, whole
 from conformance.live.hands import DrafterHand, DraftSession, VerifierHand

@@ -1,0 +1,1 @@
+"""Live cases for the voter role."""
