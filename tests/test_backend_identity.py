@@ -126,7 +126,6 @@ def smollm2() -> ModelFiles:
         pytest.skip(f"needs the SmolLM2 weights: {error}")
 
 
-@pytest.mark.slow
 @pytest.mark.model
 @pytest.mark.parametrize("options", [pytest.param("", marks=pytest.mark.slow), "q4"], ids=["16 bits", "4 bits"])
 def test_smollm2_rows_equal_decoding_alone(smollm2: ModelFiles, options: str) -> None:

@@ -69,7 +69,6 @@ def fits(text: str | None, schema: dict[str, Any]) -> bool:
     return text is not None and Draft202012Validator(schema, registry=REGISTRY).is_valid(json.loads(text))
 
 
-@pytest.mark.slow
 @pytest.mark.model
 @in_trio
 async def test_answers_fit(tmp_path: Path) -> None:
