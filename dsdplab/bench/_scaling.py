@@ -31,7 +31,7 @@ from reference_nodes.text.generation import News, generate
 from reference_nodes.text.request import FOLLOWERS
 
 USERS = 4
-REPEATS = 2
+REPEATS = 3
 WARM_UP_QUESTIONS = 2
 JOIN_TIMEOUT_S = 300.0
 """For the second machine to measure itself and load the target."""
