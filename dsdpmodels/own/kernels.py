@@ -51,15 +51,15 @@ wide, scores (`Shape.together` times `Shape.bundle` rows for each thread), their
 
 
 def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], short: bool) -> None:
-    """`team_forward`, which takes FORWARD and the address of a team or 0, and `forward`, which takes FORWARD."""
+    """Emit `forward`, which takes FORWARD, and `team_forward`, which also takes a layer count and a team (or 0)."""
     norm = norm_rows(module, rmsnorm(module, "rmsnorm", shape.hidden, shape.eps))
     silu, rope = silu_rows(module, shape.intermediate), rope_rows(module, shape, short)
     hidden, qkv_width, mlp_width = padded(shape.hidden), padded(shape.qkv), padded(2 * shape.intermediate)
-    e = Emitter(module, "team_forward", [*FORWARD, i64p], public=True)
-    rows, positions, slots, paths, ldp, table, pool, final, cos, sin, *buffers, team = e.fn.args
+    e = Emitter(module, "team_forward", [*FORWARD, i64, i64p], public=True)
+    rows, positions, slots, paths, ldp, table, pool, final, cos, sin, *buffers, layers, team = e.fn.args
     x, normed, wide, scores, lds, out, scratch = buffers
     b, attention = e.b, Attention(e, shape, short, [rows, positions, paths, ldp])
-    with e.loop(i64(0), i64(shape.layers)) as layer:
+    with e.loop(i64(0), layers) as layer:
         record = e.at(table, b.mul(layer, i64(len(LAYER_FIELDS))))
         kinds = dict.fromkeys((*MATRICES, VALUE), i32p)
         if short:
@@ -98,7 +98,7 @@ def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], shor
     share(e, team, norm, [x, i64(hidden), final, out, i64(shape.hidden)], rows, MANY)
     shared = e.finish()
     e = Emitter(module, "forward", FORWARD, public=True)
-    e.b.call(shared, [*e.fn.args, ir.Constant(i64p, None)])
+    e.b.call(shared, [*e.fn.args, i64(shape.layers), ir.Constant(i64p, None)])
     e.finish()
 
 

@@ -126,15 +126,16 @@ class Llama:
         self.max_context = min(max_context, self.config.max_positions)
         self._table, self.pool = self._layers.make_room(slots, self.part)
         self._shape = replace(self._layers.shape, layers=len(self.part))
-        library = self._library(len(self.part))
+        library = self._library()
         self._forward = library.function("team_forward")
         self._products = {packing: library.function(f"team_gemm_i{packing.bits}") for packing in self.packings}
         self._cos, self._sin = rope_tables(self.config, self.max_context)
         queries = self._shape.together * self._shape.bundle * self._team.threads
         self._scores = aligned((queries, self.max_context + 8), np.float32)
 
-    def _library(self, layers: int) -> Library:
-        shape, bits = replace(self._shape, layers=layers), tuple(packing.bits for packing in self.packings)
+    def _library(self) -> Library:
+        # One compilation serves every layer range, so that a shared prefill starts without one.
+        shape, bits = self._layers.shape, tuple(packing.bits for packing in self.packings)
         return compile_forward(shape) if bits == (16,) else compile_forward(shape, bits=bits)
 
     @property
@@ -220,7 +221,6 @@ class Llama:
     def _compute(
         self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, layers: int | None = None
     ) -> np.ndarray:
-        forward = self._forward if layers is None else self._library(layers).function("team_forward")
         rows, width = len(given), padded(self.config.hidden)
         if self._buffers is None or self._buffers[0].shape[0] < rows:
             widest = max(padded(self._shape.qkv), padded(2 * self._shape.intermediate))
@@ -237,9 +237,10 @@ class Llama:
             assert array.dtype == np.int32 and array.flags.c_contiguous
         slots, paths = self.pool.places[slots], self.pool.places[paths]
         self._team.run(
-            forward, rows, positions.ctypes.data, slots.ctypes.data, paths.ctypes.data, paths.shape[1],
+            self._forward, rows, positions.ctypes.data, slots.ctypes.data, paths.ctypes.data, paths.shape[1],
             self._table.ctypes.data, self.pool.block, self._final.ctypes.data, self._cos.ctypes.data,
             self._sin.ctypes.data, x.ctypes.data, normed.ctypes.data, wide.ctypes.data, self._scores.ctypes.data,
             self._scores.shape[1], out.ctypes.data, self.scratch.ctypes.data,
+            len(self.part) if layers is None else layers,
         )  # fmt: skip
         return out

@@ -12,7 +12,7 @@ from dsdproto.policy.splitting import Holding
 MIN_POSITIONS = 256
 """Below this, filling the pipeline costs as much as it saves."""
 MIN_PREFILL_S = 2.0
-"""A shorter prefill does not involve other verifiers: setting up a new split of the layers takes about a second."""
+"""A shorter prefill does not involve other verifiers: it would save too little to show them the prompt."""
 
 
 def worth_assisting(positions: int, position_s: float | None) -> bool:

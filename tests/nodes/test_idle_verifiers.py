@@ -9,6 +9,7 @@ import trio
 from dsdplab.simulator.parts import one_by_one
 from dsdplab.simulator.world import ALL_FEATURES, SimNode
 from dsdpmodels.compute import ONE_THREAD
+from dsdpmodels.own.kernels import compile_forward
 from dsdpmodels.tm1 import tm1_draft
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Feature, Role
@@ -164,6 +165,13 @@ def test_a_machine_without_the_verifier_role_gets_no_share_of_a_prefill(model, e
     machines = Machines(model).add("second", drafts=True, verifies=False)
     assert machines.answer()[0] == expected
     assert not {"Seat", "Assign"} & {kind for _, _, kind, _ in machines.world.log}
+
+
+def test_sharing_a_prefill_compiles_no_kernels(model):
+    machines = Machines(model).add("second")
+    compile_forward.cache_clear()
+    machines.add("third")
+    assert machines.answer()[1] < 0.55 and compile_forward.cache_info().misses == 1
 
 
 def test_the_answer_survives_the_second_machine(model, expected):
