@@ -45,7 +45,7 @@ def test_help_carries_a_newcomer(capsys: pytest.CaptureFixture[str]) -> None:
         "--exec",
         "--dial",
         "IMPLEMENTERS.md",
-        "rungs",
+        "levels",
     ):
         assert word in said
 

@@ -217,7 +217,7 @@ def test_a_testee_that_does_not_start_says_so(command: list[str]) -> None:
 
 def test_another_door_version_is_refused(script) -> None:  # type: ignore[no-untyped-def]
     command = script("said = answer(request)", "said['ok']['door'] = 2", REPLY)
-    with ExecDoor(command) as door, pytest.raises(LocalError, match="door 2"):
+    with ExecDoor(command) as door, pytest.raises(LocalError, match="`door` 2"):
         door.about()
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from dsdplab.simulator import _upkeep
+from dsdplab.simulator import _placement
 from dsdplab.simulator.mutants import MUTANTS, planted
 from dsdplab.simulator.pool import side_by_side
 from dsdplab.simulator.runner import Outcome, run
@@ -161,12 +161,12 @@ def _chunk(job: Job, machines: bool, guests: bool) -> Swarm:
 
 
 def _played(seed: int, twice: bool) -> Swarm:
-    healed = _upkeep.play(seed)
+    healed = _placement.play(seed)
     result = Swarm(1, healed.events, healed.seconds, totals=+healed.counts, longest=healed.longest)
     result.runs_with.update(result.totals.keys())
     if healed.violation is not None:
         result.found.append(Found(seed, healed.violation.check, healed.violation.text))
-    elif twice and _upkeep.play(seed).digest() != healed.digest():
+    elif twice and _placement.play(seed).digest() != healed.digest():
         result.found.append(Found(seed, "determinism", "two runs of one seed differ"))
     return result
 

@@ -207,7 +207,7 @@ def test_nested_faults_name_the_whole_path() -> None:
         (replace(HELLO, agent=b"x"), "text string"),
         (replace(HELLO, agent="\ud800"), "surrogate"),
         (replace(HELLO, roles=[1]), "tuple of unsigned"),
-        (replace(HELLO, limits=None), "a Limits belongs"),
+        (replace(HELLO, limits=None), "a Limits is expected"),
         (replace(HELLO, models=[]), "tuple of ModelOffer"),
         ("no message", "not a record"),
     ],

@@ -396,7 +396,7 @@ def test_the_command_predicts_again(folder, capsys):
         (["--rtt", "-1"], "milliseconds"),
         (["--sessions", "0"], "at least 1"),
         (["--keep", "/no/where"], "No such file or directory"),
-        (["--quick", "--sessions", "1,9"], "4 prompts are not enough for 9 sessions"),
+        (["--quick", "--sessions", "1,9"], "4 prompts are not enough for 9 concurrent"),
     ],
 )
 def test_the_command_says_what_is_wrong(capsys, options, text):

@@ -54,7 +54,7 @@ def test_list_explain_remove(
 @pytest.mark.usefixtures("empty")
 def test_an_exported_file_has_the_tokenizer(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder, path = write_folder(tmp_path / "tiny", eos_token_id=[2, 0]), tmp_path / "tiny.gguf"
-    assert main(["models", str(folder), "--export", str(path)]) == 1 and "its tokenizer" in capsys.readouterr().err
+    assert main(["models", str(folder), "--export", str(path)]) == 1 and "pre-tokenizer" in capsys.readouterr().err
     assert not path.exists(), "a tokenizer that is not byte-level BPE cannot be written"
     byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False, "use_regex": True}
     write_tokenizer(folder, {"chat_template": "{{ messages[0].content }}"}, pre_tokenizer=byte_level)
