@@ -184,6 +184,7 @@ def softmax(row: np.ndarray, parameters: SamplingParameters) -> np.ndarray:
     return p / p.sum()
 
 
+@pytest.mark.usual("parameters0", "parameters4")
 @pytest.mark.parametrize(
     "parameters",
     [

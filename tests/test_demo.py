@@ -232,6 +232,7 @@ def test_killed_and_stopped_drafters_change_no_token(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- children
 
 
+@pytest.mark.slow
 def test_a_child_that_cannot_start_shows_its_log(tmp_path: Path) -> None:
     async def play() -> None:
         broken = [Member("broken", ("--roles", "drafter", "--model", TARGET, "--draft-model", "no/such/model"))]

@@ -268,6 +268,7 @@ def test_list_uncovered(faked: FakeDoor, capsys: pytest.CaptureFixture[str]) -> 
 # ---------------------------------------------------------------- vectors
 
 
+@pytest.mark.slow
 def test_vectors_are_listed_printed_and_written(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["vectors"]) == 0
     listed = capsys.readouterr().out.splitlines()

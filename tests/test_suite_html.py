@@ -290,7 +290,7 @@ def test_the_theme_can_be_chosen(opened: chromium.Browser) -> None:
     assert opened.js("document.querySelector('#theme').textContent") == "Light"
 
 
-@pytest.mark.usual("360")
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [360, 800, 1600])
 def test_the_page_fits_its_window(opened: chromium.Browser, width: int) -> None:
     """Nothing sticks out sideways; wide tables scroll within themselves."""

@@ -81,7 +81,7 @@ def test_the_reference_nodes_pass_rung_3(part: slice) -> None:
         assert not unmet, "a field that no testee has met"
 
 
-@pytest.mark.usual("leader")
+@pytest.mark.slow
 @pytest.mark.parametrize("role", SAMPLE, ids=lambda role: role.name.lower())
 def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
     cases = cases_of(role, *LINK, *SAMPLE[role])
@@ -98,6 +98,7 @@ def test_another_persons_question_never_reaches_a_guest() -> None:
     assert faults(results) == [] and [result.outcome.verdict for result in results] == [Verdict.PASS] * 3
 
 
+@pytest.mark.slow
 @some_cases(0, 78)
 def test_the_example_alone_passes_rung_3(part: slice) -> None:
     """Its own links and store, on asyncio. It lacks the extensions state, roles, placement, websocket and guests."""

@@ -37,6 +37,7 @@ def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
     assert all_but(verdicts, "guests"), verdicts
 
 
+@pytest.mark.slow
 @needs_node
 @some_cases(2, 68)
 def test_rung_3(part: slice, tmp_path: Path) -> None:

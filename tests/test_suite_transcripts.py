@@ -228,7 +228,7 @@ FAULTS = {
 }  # fmt: skip
 
 
-@pytest.mark.usual("takes-any-handshake", "believes-every-verdict")
+@pytest.mark.usual("believes-every-verdict")
 @pytest.mark.parametrize("fault", sorted(FAULTS))
 def test_a_reader_that_errs_fails_the_right_cases(fault: str, cases: list[Case], tmp_path: Path) -> None:
     line, failing, passing = FAULTS[fault]

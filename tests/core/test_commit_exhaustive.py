@@ -170,6 +170,7 @@ def places_and_local(machine: NodeMachine) -> list[tuple[int, int]]:
     return [*places(machine), (LOCAL_NEAR, 2002), (LOCAL_FAR, 2001)]
 
 
+@pytest.mark.usual("bob", "cid")
 @pytest.mark.parametrize("name", NODES)
 def test_every_state_meets_every_message(name):
     met, refused = meet(STATES, name, SAMPLES, places_and_local)

@@ -21,6 +21,7 @@ HOT = (m.Propose, m.Advance, m.Verify, m.Verdict, m.Block)
 PROPOSE = encode_payload(m.Propose(position=300, base=bytes(16), tokens=(1, 2)))
 
 
+@pytest.mark.usual("Propose", "Verdict")
 @pytest.mark.parametrize("cls", HOT, ids=lambda cls: cls.__name__)
 @settings(deadline=None, derandomize=True)
 @given(data=st.data())

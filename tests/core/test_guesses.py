@@ -64,6 +64,7 @@ def guesses_wanted(cluster: Cluster, costs: tuple[float, float]) -> int:
     return policy.count([FORWARD * (1 + costs[0] * drafts) for drafts in range(16)], 0.0, ExplorationBudget(0.0))
 
 
+@pytest.mark.usual("costs0-1.7-counts0")
 @pytest.mark.parametrize(("costs", "least", "counts"), [(DENSE, 1.7, range(3, 7)), (MIXTURE, 1.1, range(1, 3))])
 def test_a_head_brings_what_its_costs_allow(costs: tuple[float, float], least: float, counts: range) -> None:
     """With three right guesses in four the best counts are 4 and 1, which give 1.86 and 1.17."""
@@ -73,6 +74,7 @@ def test_a_head_brings_what_its_costs_allow(costs: tuple[float, float], least: f
     assert {*next(iter(cluster.origins.values()))} == {0, 1}
 
 
+@pytest.mark.usual("0.2-costs1")
 @pytest.mark.parametrize(("right", "costs"), [(0.0, MIXTURE), (0.2, MIXTURE), (0.0, DENSE)])
 def test_a_useless_head_rests(right: float, costs: tuple[float, float]) -> None:
     cluster = with_head(right, costs)
@@ -87,6 +89,7 @@ def test_without_the_feature_or_without_drafters_nobody_guesses(how: dict[str, A
     assert 0.9 < speedup(cluster, contract(max_tokens=40), **how) <= 1
 
 
+@pytest.mark.slow
 def test_a_drafter_adds_to_the_head_and_a_perfect_one_sends_it_to_rest() -> None:
     alone, both, perfect = with_head(0.6), with_head(0.6), with_head(0.6, MIXTURE)
     both.drafter("one", 0.8)

@@ -62,7 +62,7 @@ class Watched:
         assert self.world.run(true), "it never came to that"
 
 
-@pytest.mark.usual("2-3", "0-2")
+@pytest.mark.usual("0-2")
 @pytest.mark.parametrize("machines", CUTS)
 @pytest.mark.parametrize("drafters", [0, 2])
 def test_the_text_is_that_of_the_whole_target(machines: int, drafters: int) -> None:
@@ -129,7 +129,7 @@ def test_a_machine_dies_with_two_forwards_under_way(after: int, victim: str) -> 
     assert head.group.losses == 1
 
 
-@pytest.mark.usual("0", "1", "2", "3")
+@pytest.mark.usual("0", "1")
 @pytest.mark.parametrize("seed", range(12))
 def test_whatever_happens(seed: int) -> None:
     """A cache that is too small for all, links that break under a forward, stages that die and come back."""

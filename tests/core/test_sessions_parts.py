@@ -95,6 +95,7 @@ def let_happen(town: Cluster, count: int) -> None:
     town.world.run(lambda: sum(kind in kinds for _, _, kind, _ in town.world.log) >= count)
 
 
+@pytest.mark.usual("0", "5", "10", "15", "20", "25")
 @pytest.mark.parametrize("after", range(26))
 def test_a_spare_takes_the_place_of_a_stage_that_dies(after: int) -> None:
     """Whenever it dies, no token is lost, repeated or changed."""

@@ -331,6 +331,7 @@ async def a_leaders_message(liar: Stranger, channel: int, attach: Attach, rng: r
     await liar.frame(channel, Advance(position=1 << 20, ref=0, tokens=(1, 2)))
 
 
+@pytest.mark.usual("wrong_tokens", "unknown_prefixes", "ids_outside_the_vocabulary", "more_than_the_credit")
 @pytest.mark.parametrize(
     "lie",
     [

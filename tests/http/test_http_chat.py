@@ -385,6 +385,7 @@ def test_what_released_pages_stored_opens_whole(page: Browser, side: HttpSide) -
     opens_whole(page, chats)
 
 
+@pytest.mark.slow
 def test_what_went_wrong_is_said_and_can_be_tried_again(page: Browser) -> None:
     page.js("""window.kept = window.fetch;
         window.fetch = async (path, ...more) => path !== "/dsdp/chat" ? kept(path, ...more)

@@ -130,6 +130,7 @@ def read_back(folder: Path, name: str, seeds: range) -> None:
                     assert read == (said.thought, said.words, said.calls), (seed, api.__name__, stream)
 
 
+@pytest.mark.usual("Qwen 3.5")
 @pytest.mark.parametrize("name", [pytest.param(n, marks=() if n in USUAL else pytest.mark.slow) for n in FAMILIES])
 def test_a_random_answer_is_read_back_through_all_apis(tmp_path: Path, name: str) -> None:
     read_back(tmp_path, name, range(1, 3))

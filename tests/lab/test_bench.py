@@ -205,6 +205,7 @@ def test_bench_identity_sees_a_difference(tmp_path: Path, monkeypatch: pytest.Mo
     assert found["settings"][0]["differing"] == [{"prompt": 0, "token": 5}]
 
 
+@pytest.mark.slow
 def test_bench_speed_reports_every_way(tmp_path: Path) -> None:
     found = trio.run(bench_speed, arguments(), PROMPTS[:2], tmp_path)
     json.dumps(found)

@@ -47,6 +47,7 @@ def test_all_engines_get_the_same_weights(tmp_path: Path) -> None:
     assert np.abs(ours - theirs).max() < 0.1 * ours.std()
 
 
+@pytest.mark.slow
 def test_every_cell_is_measured(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setitem(random_llama.SIZES, "tiny", TINY)
     assert main(["bench", "engines", "--models", "tiny", "--rounds", "3", "--threads", "1", "--json"]) == 0

@@ -31,6 +31,7 @@ def test_windows_hold_each_position_once(length: int, positions: int) -> None:
         windows_of(range(length), length + 1)
 
 
+@pytest.mark.slow
 def test_fitted_scales_diverge_less_from_one_reference(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

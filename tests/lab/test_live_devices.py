@@ -63,6 +63,7 @@ def test_a_run_with_real_models_moves_by_what_forwards_take() -> None:
     assert report["verifiers.rows_per_forward"] == 1.0
 
 
+@pytest.mark.slow
 def test_the_clock_alone_decides() -> None:
     first, again = (run(parse(live()), models=LiveModels(ticking())) for _ in range(2))
     assert first.figures == again.figures

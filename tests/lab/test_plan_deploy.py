@@ -25,6 +25,7 @@ from dsdplab.simulator.plan.start import commands
 from reference_nodes.cli.main import main, make_parser
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name != "home")) for name in ready()])
 def test_the_choice_beats_the_obvious_one_with_other_seeds(name: str) -> None:
     wishes = replace(load_wishes(name), duration=8.0)

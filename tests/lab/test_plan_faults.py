@@ -35,7 +35,7 @@ def test_killed_leader_costs_a_solo_stream_and_not_one_of_a_quorum() -> None:
     assert alone["faults.strikes"] == {"kill": 1}
 
 
-@pytest.mark.usual("kill", "cut", "slow")
+@pytest.mark.usual("kill")
 @pytest.mark.parametrize(
     "kind", ["kill", "power", "pause", "cut", "one-way", "pair", "isolate", "split", "clog", "slow"]
 )

@@ -68,6 +68,7 @@ def streams(rows: list[Row], node: str) -> list[float]:
     return sorted(row.arrived for row in rows if row.node == node)
 
 
+@pytest.mark.usual("poisson")
 @pytest.mark.parametrize("kind", ["closed", "poisson"])
 def test_clients_ask_while_their_node_is_there(kind: str) -> None:
     table = cluster(duration=50.0, drain=10.0)

@@ -71,6 +71,7 @@ def differences(one: Report, other: Report, within: float) -> dict[str, tuple[An
     }
 
 
+@pytest.mark.usual("window.kind=adaptive")
 @pytest.mark.parametrize(
     "settings",
     [

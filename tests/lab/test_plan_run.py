@@ -111,6 +111,7 @@ def test_static_window_has_the_rounds_of_the_closed_form() -> None:
     assert report["latency.tpot.mean"] == pytest.approx(round_time / expected, rel=0.02)
 
 
+@pytest.mark.slow
 def test_requests_add_up_and_none_vanishes() -> None:
     rows = []
     workload = {"kind": "poisson", "rate": 3.0, "prompt": 32, "output": 50}
@@ -146,6 +147,7 @@ def test_adaptive_window_is_no_slower_than_the_target_alone() -> None:
     assert adaptive["throughput.tokens_per_second"] > 1.5 * alone["throughput.tokens_per_second"]
 
 
+@pytest.mark.usual("window0")
 @pytest.mark.parametrize(
     "window",
     [
@@ -162,7 +164,7 @@ def test_every_kind_of_window_drafts_and_beats_the_target_alone(window: dict[str
     assert report["latency.tpot.mean"] < alone["latency.tpot.mean"]
 
 
-@pytest.mark.usual("random-fair", "goodput-fifo", "shortest-queue-length-aware")
+@pytest.mark.usual("random-fair")
 @pytest.mark.parametrize("batching", ["fifo", "length-aware", "fair"])
 @pytest.mark.parametrize("routing", ["random", "shortest-queue", "goodput"])
 def test_every_router_and_batcher_serves_all(routing: str, batching: str) -> None:
@@ -203,7 +205,7 @@ def test_command_refuses_what_does_not_fit(capsys: pytest.CaptureFixture[str]) -
     assert main(["sim", "run"]) == 2
 
 
-@pytest.mark.usual("datacentre", "rolling-update", "flaky-home", "edge-cloud", "system-prompt")
+@pytest.mark.usual("edge-cloud")
 @pytest.mark.parametrize("name", sorted(gallery()))
 def test_gallery_runs(name: str) -> None:
     scenario = load(name, ["duration=1.5" if name == "thousand-drafters" else "duration=3", "warmup=0"])

@@ -30,6 +30,7 @@ def read(report: Report) -> int:
     return int(report["verifiers.prefilled_positions"] + report["verifiers.prefix_positions_in_scores"])
 
 
+@pytest.mark.slow
 def test_a_system_prompt_is_read_once_and_for_nobody_else() -> None:
     together, apart = run(parse(assistants())), run(parse(assistants(shared=FRONT | {"among": "client"})))
     for report, times in ((together, 2), (apart, 4)):

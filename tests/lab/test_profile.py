@@ -309,6 +309,7 @@ def test_a_file_that_is_none_is_refused(tmp_path):
 # ---------------------------------------------------------------- the command
 
 
+@pytest.mark.slow
 def test_the_command_writes_a_profile(tmp_path, capsys):
     out = tmp_path / "t.json"
     options = ["--rows", "1,3", "--sessions", "1", "--contexts", "8", "--repeat", "2"]

@@ -242,6 +242,7 @@ def test_the_leader_is_parted_from_both_followers(cluster: Cluster) -> None:
     finish(cluster, stream)
 
 
+@pytest.mark.slow
 @mostly
 def test_nothing_gets_from_the_leader_to_the_client(cluster: Cluster) -> None:
     """Another voter serves the client."""

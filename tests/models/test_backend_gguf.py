@@ -169,7 +169,7 @@ def exactly(files: ModelFiles) -> np.ndarray:
     return norm(x, "norm") @ w["embed_tokens.weight"].T
 
 
-@pytest.mark.usual("Q4_0-Q8_0+Q5_0+F16-4, 8, 16-4", "Q8_0-F16-8-16")
+@pytest.mark.usual("Q8_0-F16-8-16")
 @pytest.mark.parametrize(
     ("kind", "others", "layers", "head"),
     [

@@ -45,6 +45,7 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tinies]:
         yield get
 
 
+@pytest.mark.usual("qwen3_5_moe_text", "mixtral")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_logits_are_those_of_transformers(tiny: Tinies, family: str) -> None:
     for files in (tiny(family).folder, tiny(family).gguf()):
@@ -201,6 +202,7 @@ def guesses_of(target: Any, key: str, text: list[int], count: int = 3) -> tuple[
     return guesses, np.stack(rows)
 
 
+@pytest.mark.usual("qwen3_5_moe_text-folder")
 @pytest.mark.parametrize(
     ("family", "form"),
     [

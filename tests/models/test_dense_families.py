@@ -88,13 +88,14 @@ def test_bits_do_not_depend_on_the_code_generation(folders: Any, family: str, mo
     assert logits(load_target(files)).tobytes() == native.tobytes()
 
 
+@pytest.mark.usual("qwen3")
 @pytest.mark.parametrize("family", OTHERS)
 def test_four_bits_stay_close(folders: Any, family: str) -> None:
     whole, four = (logits(load_target(locate(f"{folders(family)}{options}"))) for options in ("", ":q4"))
     assert 0.9 < np.corrcoef(whole.ravel(), four.ravel())[0, 1] < 0.999  # random weights lose most
 
 
-@pytest.mark.usual("qwen2-Q8_0", "qwen3-F16", "mistral-Q4_0")
+@pytest.mark.usual("qwen2-Q8_0")
 @pytest.mark.parametrize("kind", ["F16", "Q8_0", "Q4_0"])
 @pytest.mark.parametrize("family", OTHERS)
 def test_a_gguf_file_is_computed_as_llama_cpp_does(tmp_path: Path, family: str, kind: str) -> None:

@@ -143,6 +143,7 @@ def test_whole_files_are_used_where_they_are(hub: Hub) -> None:
     assert not shelf.stored()
 
 
+@pytest.mark.usual("llama-3.1-8b")
 @pytest.mark.parametrize("name", ["qwen3.6-35b-a3b", "llama-3.1-8b"])
 def test_layers_of_a_gguf_file_are_fetched_alone(hub: Hub, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setattr(_gguf_layers, "HEADER_SIZES", (1000, 16_000))

@@ -34,6 +34,7 @@ def spelled_out(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value)
     return sums
 
 
+@pytest.mark.usual("4-False-AVX2", "4-False-AVX-512", "16-False-AVX2", "16-False-AVX-512")
 @pytest.mark.parametrize("avx512", [False, True], ids=["AVX2", "AVX-512"])
 @pytest.mark.parametrize(
     ("bits", "option"),

@@ -75,6 +75,7 @@ def draft_of(folder: Path, cache_tokens: int | None = 900, max_context: int = 60
     return load_draft(files_of(folder), ONE, cache_tokens, max_context)
 
 
+@pytest.mark.usual("nemotron-3-nano", "gpt-oss-20b")
 @each(KINDS, "qwen3.6-35b-a3b-fp8", "nemotron-3-nano", "inkling-2-mini", "gpt-oss-20b", "devstral-small-2")
 def test_logits_are_those_of_transformers(folders: Folders, name: str) -> None:
     """Beyond the windows and the indexer's budget, from marks and from the tape; and the verdict is true."""

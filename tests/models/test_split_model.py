@@ -80,7 +80,7 @@ def check(files: ModelFiles, cuts: Sequence[int], layers: int, **sizes: int) -> 
     return group
 
 
-@pytest.mark.usual("two parts-four bits", "three parts-sixteen bits")
+@pytest.mark.usual("two parts-four bits")
 @pytest.mark.parametrize("options", ["", "q4"], ids=["sixteen bits", "four bits"])
 @pytest.mark.parametrize("cuts", [(1,), (1, 3)], ids=["two parts", "three parts"])
 def test_every_row_is_that_of_the_whole_model(tmp_path: Path, cuts: Sequence[int], options: str) -> None:

@@ -129,6 +129,7 @@ drafts.close()
 """
 
 
+@pytest.mark.slow
 def test_a_process_that_the_engine_forks_off_leaves_the_node_alone() -> None:
     command = [sys.executable, "-W", "ignore", "-c", FORKED]
     done = subprocess.run(command, capture_output=True, text=True, cwd=Path(__file__).parents[2], timeout=60)

@@ -130,6 +130,7 @@ class Machines(Cluster):
         return self.verifiers[name].assistant.stage
 
 
+@pytest.mark.usual("1-0.55")
 @pytest.mark.parametrize(("others", "most"), [(1, 0.55), (3, 0.33)])
 def test_idle_verifiers_share_a_long_prefill(model, expected, others, most):
     machines = Machines(model)

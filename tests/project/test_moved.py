@@ -154,6 +154,7 @@ def test_a_package_offers_what_the_module_of_its_name_did(module: object, names:
     assert [name for name in names.split() if not hasattr(module, name)] == []
 
 
+@pytest.mark.usual("program2", "program4")
 @pytest.mark.parametrize(
     "program",
     [

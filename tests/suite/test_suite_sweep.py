@@ -29,6 +29,7 @@ def test_every_kind_is_there() -> None:
     assert set(kinds) == {"check", "bound", "field", "number"} and sum(kinds.values()) > 60
 
 
+@pytest.mark.slow
 def test_what_was_tried_is_not_tried_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
