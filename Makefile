@@ -105,8 +105,8 @@ $(VENV)/.docs: $(VENV)/.made pyproject.toml
 $(VENV)/.tests: $(VENV)/.made pyproject.toml
 	@echo "installing what the tests need, PyTorch included; this takes a few minutes ..."
 	@[ "$$(uname)" != Linux ] || $(BIN)/python -m pip show --quiet torch 2>/dev/null || echo \
-	"note: PyPI's PyTorch for Linux downloads about 3 GB of CUDA libraries, which the tests do not use. To avoid that,\
-	press Ctrl-C and set PIP_EXTRA_INDEX_URL to the CPU index that pytorch.org lists under Get Started."
+	"note: PyPI's PyTorch for Linux downloads about 3 GB of CUDA libraries, which the tests do not use. To avoid that," \
+	"press Ctrl-C and set PIP_EXTRA_INDEX_URL to the CPU index that pytorch.org lists under Get Started."
 	@$(PIP) -e '.[torch,bench,test]'
 	@touch $@ $(VENV)/.nodes $(VENV)/.core
 
