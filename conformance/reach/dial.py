@@ -88,8 +88,9 @@ class Dial:
 
         Raises :class:`Unreachable`, :class:`Refused`.
         """
+        # OpenSSL takes milliseconds to load a key, and the event loop is what limits the speed of a run.
+        context = await trio.to_thread.run_sync(lambda: identity.context(False, alpn=alpn, show=show, version=version))
         transport = await self.tcp(seconds)
-        context = identity.context(False, alpn=alpn, show=show, version=version)
         stream = trio.SSLStream(transport, context, server_hostname="dsdp.internal", https_compatible=True)
         try:
             with trio.fail_after(seconds):
