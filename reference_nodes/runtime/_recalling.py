@@ -19,8 +19,9 @@ BEGIN = -1
 MAX_MATCH_TOKENS = 16
 """Match length in tokens beyond which a vote gains no more weight."""
 VOTE_SCALE, BOOST_EXPONENT, PROBABILITY_FLOOR = 16.0, 0.4, 1e-3
-"""A token with probability p and v votes gets p * (1 + v / HALF / p^DOUBT), after LEAST is added to p. Tuned on the
-tuning half of `dsdp bench speed`: acceptance rises by one or two points on tool calls, and barely drops elsewhere."""
+"""A token with probability p and v votes gets p * (1 + v / VOTE_SCALE / p^BOOST_EXPONENT), after PROBABILITY_FLOOR is
+added to p. Tuned on the tuning half of `dsdp bench speed`: acceptance rises by one or two points on tool calls, and
+barely drops elsewhere."""
 MATCH_SCORE = 10.0
 """Logit per matched token, as in :mod:`dsdpmodels.ngram`."""
 
