@@ -60,7 +60,7 @@ class LayersStage:
     def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes) -> bytes:
         """See `ComputesPart`."""
         if len(rows) != ROW.itemsize * len(slots):
-            raise BadRequest(f"{len(rows)} bytes for {len(slots)} rows, which take {ROW.itemsize * len(slots)}")
+            raise BadRequest(f"got {len(rows)} bytes for {len(slots)} rows, which take {ROW.itemsize * len(slots)}")
         self._places.put(slots, parents)
         return np.array(self._layers.through(np.frombuffer(rows, ROW).tolist(), slots, parents), ROW).tobytes()
 

@@ -160,7 +160,7 @@ class Tm1Target:
         """Go on from blocks that were computed elsewhere (see `StateBackend`)."""
         have, end = self._contexts.cached(key, prefix), start + STATE_BLOCK * len(blocks)
         if any(len(block) != self.block_bytes for block in blocks) or start > have or end > len(prefix):
-            raise BadRequest(f"{len(blocks)} blocks from position {start} on, {have} of {len(prefix)} are computed")
+            raise BadRequest(f"cannot import {len(blocks)} blocks at {start}: {have} of {len(prefix)} computed")
         if end <= have:
             return have
         rows = b"".join(blocks)[(have - start) * ROW_BYTES :]
@@ -224,7 +224,7 @@ class Tm1Draft:
             check_tree(r.prefix, r.tokens, r.parents, self.vocab_size)
             contexts = self._contexts.nodes(r.key, r.prefix, r.tokens, r.parents)
             if any(not 0 <= node < len(contexts) for node in r.nodes):
-                raise BadRequest(f"nodes {list(r.nodes)}: the tree has nodes 0..{len(contexts) - 1}")
+                raise BadRequest(f"invalid nodes {list(r.nodes)}: the tree has nodes 0..{len(contexts) - 1}")
             answers.append([self._candidates(contexts[node]) for node in r.nodes])
         self.counters.forwards += 1
         self.counters.rows += sum(len(r.nodes) for r in requests)

@@ -303,7 +303,7 @@ class Connection:
                 events.append(Received(self.link, frame.channel, message))
                 return
             if not self.open and frame.type not in _HANDSHAKE_TYPES:
-                text = f"got frame type {frame.type:#04x}, expected {self._them.expected()}"
+                text = f"got frame type {frame.type:#04x} during the handshake, expected {self._them.expected()}"
                 raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "C-4", text)
             if self.channels.is_closed(frame.channel):
                 payload_item(frame)  # garbage stays garbage
@@ -332,9 +332,9 @@ class Connection:
     def _check_kind(self, channel: int, kind: type) -> None:
         """Raises LocalError unless others than this connection may say such things, and the peer knows them."""
         if not self.open:
-            raise LocalError(f"{kind.__name__} before the handshake is over")
+            raise LocalError(f"cannot send {kind.__name__} before the handshake is over")
         if kind in (m.Hello, m.Ready, m.Ping, m.Pong, m.Goodbye) or (kind is m.Error and channel == 0):
-            raise LocalError(f"{kind.__name__} is sent by the connection itself")
+            raise LocalError(f"{kind.__name__} is sent by the connection itself; callers must not send it")
         if not self._negotiated(kind):
             raise LocalError(f"{kind.__name__} {self._unspoken(kind)}")
 
@@ -377,7 +377,7 @@ class Connection:
         kind = type(message)
         spec = SPECS[kind]
         if (spec.plane == "connection") != (channel == 0) and kind is not m.Error:
-            text = f"{kind.__name__.upper()} ({spec.plane} plane) on channel {channel}"
+            text = f"{kind.__name__.upper()} ({spec.plane} plane) is not allowed on channel {channel}"
             raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "CH-3", text, message_type=spec.type)
         if channel == 0:
             return
@@ -409,7 +409,7 @@ class Connection:
             answerer = Role.VERIFIER  # clause PF-6
         for role, hello, end in ((plane.opener, sender, "sender"), (answerer, receiver, "receiver")):
             if role not in hello.roles:
-                text = f"{kind.__name__.upper()}, but its {end} did not declare the role {role.name.lower()}"
+                text = f"{kind.__name__.upper()} is not allowed: its {end} did not declare the role {role.name.lower()}"
                 raise PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", text)
         limit = self._hello.limits.max_channels
         if not sender_is_me and self.channels.opened_by(False) >= limit:
@@ -440,7 +440,7 @@ class Connection:
                 events += self._down(f"the peer reports {_describe(message)}")
             case m.Status():
                 if not self._status_asked:
-                    raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "C-12", "STATUS without STATUS_REQUEST")
+                    raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "C-12", "received STATUS without STATUS_REQUEST")
                 self._status_asked -= 1
                 events.append(Received(self.link, 0, message))
             case m.Offers():
@@ -549,7 +549,7 @@ class Connection:
         self._allowance = min(float(ALLOWANCE), self._allowance + gained)
         self._refilled = now
         if self._allowance < 1:
-            text = f"over {ALLOWANCE} PING, unknown, status or invalid frames beyond the rate of {REFILL_PER_SECOND}/s"
+            text = f"too many PING, unknown, status or invalid frames (limit {REFILL_PER_SECOND}/s, burst {ALLOWANCE})"
             raise PeerError(ErrorCode.FLOODED, "C-11", text)
         self._allowance -= 1
 

@@ -117,7 +117,7 @@ def node_id_of(key: PublicKey) -> bytes:
 def node_id_text(node_id: bytes) -> str:
     """Nine groups of six characters: 52 of base32, two check digits (clause N-3)."""
     if len(node_id) != NODE_ID_BYTES:
-        raise IdentityError(f"a node id has {NODE_ID_BYTES} bytes, not {len(node_id)}")
+        raise IdentityError(f"a node id must have {NODE_ID_BYTES} bytes, not {len(node_id)}")
     text = checked_text(node_id)
     return "-".join(text[at : at + GROUP] for at in range(0, len(text), GROUP))
 
@@ -167,10 +167,10 @@ def load_spki(spki: bytes) -> PublicKey:
 def statement(context: str, payload: bytes) -> bytes:
     """What is really signed: label, context and payload, so that no signature serves a second purpose (N-6)."""
     if not context.isascii():
-        raise IdentityError(f"a statement's context is ASCII, and {context!r} is not")
+        raise IdentityError(f"a statement's context must be ASCII, and {context!r} is not")
     name = context.encode()
     if not 1 <= len(name) <= 255:
-        raise IdentityError(f"a statement's context has 1 to 255 bytes, not {len(name)}")
+        raise IdentityError(f"a signed statement's context must have 1 to 255 bytes, not {len(name)}")
     return STATEMENT + bytes([len(name)]) + name + payload
 
 
@@ -240,7 +240,7 @@ class JoinToken:
         """One line of text. Raises IdentityError when a field has the wrong length."""
         for name, size in _TOKEN_SIZES:
             if len(getattr(self, name)) != size:
-                raise IdentityError(f"join token: {name} has {size} bytes, not {len(getattr(self, name))}")
+                raise IdentityError(f"join token: {name} must have {size} bytes, not {len(getattr(self, name))}")
         if not 0 <= self.expires < 1 << 64:
             raise IdentityError(f"join token: expiry {self.expires} is not an unsigned 64-bit number of seconds")
         if not 1 <= len(self.addresses) <= 255:

@@ -68,10 +68,10 @@ def parameters_of(contract: Contract, *, applies: bool = True) -> Parameters | N
         return None
     asked = decode_parameters(contract.parameters, ignore_unknown=not applies)
     if asked.bias_tokens and asked.bias_tokens[-1] >= contract.vocabulary_size:
-        text = f"a bias for token {asked.bias_tokens[-1]}; the vocabulary has {contract.vocabulary_size} entries"
+        text = f"logit bias for token {asked.bias_tokens[-1]}; the vocabulary has {contract.vocabulary_size} entries"
         raise PeerError(ErrorCode.CONTRACT_INVALID, "S-PAR-1", text)
     if asked.grammar is not None and not contract.stop_tokens:
-        text = "a grammar, but no stop token: the text could never end"
+        text = "the contract has a grammar, but no stop token: the text could never end"
         raise PeerError(ErrorCode.CONTRACT_INVALID, "S-PAR-4", text)
     return None if asked == NOTHING else asked
 

@@ -318,7 +318,7 @@ class DraftTrie:
         for token in tokens:
             check_token(token)
         if accepted is not None and not 0 <= accepted <= len(tokens):
-            raise TrieError(f"accepted = {accepted} of {len(tokens)} committed tokens")
+            raise TrieError(f"accepted = {accepted} of {len(tokens)} committed tokens is out of range")
         self._journal = Counter()
         origins: list[tuple[Source, ...]] = []
         gained: Counter[Source] = Counter()

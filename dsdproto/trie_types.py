@@ -107,7 +107,7 @@ def check_proposal(
     if len(digest) not in (SHORT_SIZE, DIGEST_SIZE):
         raise TrieError(f"base digest of {len(digest)} bytes: expected {SHORT_SIZE} or {DIGEST_SIZE}")
     if not len(tokens) == len(parents) == len(costs):
-        raise TrieError(f"{len(tokens)} tokens, {len(parents)} parents, {len(costs)} costs: give as many")
+        raise TrieError(f"{len(tokens)} tokens, {len(parents)} parents, {len(costs)} costs: counts must be equal")
     for n, (token, parent, cost) in enumerate(zip(tokens, parents, costs)):
         check_token(token)
         if not 0 <= parent <= n:

@@ -139,9 +139,9 @@ def stack_of(family: StackFamily, raw: Mapping[str, Any], head_dim: int, rotated
     if not 0 < count <= MAX_LAYERS:
         raise UnsupportedModel(f"num_hidden_layers is {count}")
     if raw.get("use_sliding_window"):
-        raise UnsupportedModel("use_sliding_window is set")
+        raise UnsupportedModel("use_sliding_window is set, which is not supported for this model family")
     if rotated % 16 or not 0 < rotated <= head_dim or (rotated < head_dim and not family.hybrid):
-        raise UnsupportedModel(f"RoPE rotates {rotated} of a head's {head_dim} dimensions")
+        raise UnsupportedModel(f"RoPE rotates {rotated} of a head's {head_dim} dimensions, which is not supported")
     mixers = _mixers(raw, count) if family.hybrid else [ATTENTION] * count
     plain, step = raw.get("mlp_only_layers") or (), int(raw.get("decoder_sparse_step", 1))
     mlps = [EXPERTS if family.mixture and at not in plain and (at + 1) % step == 0 else DENSE for at in range(count)]
@@ -177,7 +177,7 @@ def _experts(raw: Mapping[str, Any], family: StackFamily) -> Experts:
     inner = int(raw.get("moe_intermediate_size") or raw["intermediate_size"])
     shared = int(raw["shared_expert_intermediate_size"]) if family.hybrid else 0
     if not 0 < chosen <= count:
-        raise UnsupportedModel(f"each token uses {chosen} of {count} experts")
+        raise UnsupportedModel(f"invalid expert count: each token uses {chosen} of {count} experts")
     if inner < 1 or inner % EXPERT_ROWS or int(raw["hidden_size"]) % EXPERT_ROWS or shared % 8:
         raise UnsupportedModel(f"its expert sizes {raw['hidden_size']} by {inner} are not multiples of {EXPERT_ROWS}")
     # transformers reads this field only for the families that have a default for it.

@@ -77,10 +77,10 @@ def read_gguf(path: Path) -> tuple[dict[str, Any], dict[str, Tensor], int]:
     """Return (keys, tensors by name, byte offset of the weights). Raises ValueError, struct.error and OSError."""
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         if data[:4] != MAGIC:
-            raise ValueError("it does not begin with GGUF")
+            raise ValueError("the file does not begin with GGUF")
         version, tensors, keys = struct.unpack_from("<IQQ", data, 4)
         if version not in VERSIONS:
-            raise ValueError(f"version {version}; supported versions are {VERSIONS}")
+            raise ValueError(f"unsupported GGUF version {version}; supported versions are {VERSIONS}")
         reader = _Reader(data, 24)
         fields: dict[str, Any] = {}
         for _ in range(keys):
@@ -129,7 +129,7 @@ class _Reader:
 
     def _numbers(self, kind: int, count: int) -> np.ndarray:
         if kind not in NUMBERS:
-            raise ValueError(f"a key has the unknown type {kind}")
+            raise ValueError(f"a GGUF metadata key has the unknown type {kind}")
         end = self.at + count * np.dtype(NUMBERS[kind]).itemsize
         if end > self._size:
             raise ValueError("the header is truncated")
@@ -153,7 +153,7 @@ class _Reader:
         """Read the next entry of the tensor table: (name, shape, type, offset)."""
         name, dimensions = self.string(), self.number("<I")
         if not 1 <= dimensions <= 4:
-            raise ValueError(f"tensor {name} has {dimensions} dimensions")
+            raise ValueError(f"tensor {name} has {dimensions} dimensions; GGUF allows 1 to 4")
         shape = tuple(self.number("<Q") for _ in range(dimensions))
         return name, shape, self.number("<I"), self.number("<Q")
 

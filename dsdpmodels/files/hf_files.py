@@ -90,7 +90,7 @@ def parse_config(raw: Mapping[str, Any], where: str) -> LlamaConfig:
     stacked = family if isinstance(family, StackFamily) else None
     raw = {**family.usual, **(text_fields(raw) if stacked else raw)}
     if raw.get("hidden_act", "silu") not in ("silu", "swish"):
-        raise refuse(f"hidden_act is {raw['hidden_act']!r}")
+        raise refuse(f"hidden_act is {raw['hidden_act']!r}, not silu or swish")
     for flag in ("attention_bias", "mlp_bias", "quantization_config"):
         if raw.get(flag):
             raise refuse(f"{flag} is set")
@@ -100,7 +100,7 @@ def parse_config(raw: Mapping[str, Any], where: str) -> LlamaConfig:
         head_dim = int(raw.get("head_dim") or int(raw["hidden_size"]) // heads)
         stack = stacked and stack_of(stacked, raw, head_dim, turned)
         if turned != 1 and not stack:
-            raise UnsupportedModel("partial_rotary_factor is set")
+            raise UnsupportedModel("partial_rotary_factor is set, which is not supported for this model family")
         if stack and stack.experts:
             raw = {"intermediate_size": stack.experts.inner, **raw}
         config = LlamaConfig(

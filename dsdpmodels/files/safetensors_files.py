@@ -66,7 +66,7 @@ def _header(path: Path) -> tuple[dict[str, Any], int]:
     with path.open("rb") as file:
         begin = file.read(len(_POINTER))
         if begin == _POINTER:
-            raise ValueError("it is a Git LFS pointer; run `git lfs pull`")
+            raise ValueError("the file is a Git LFS pointer; run `git lfs pull`")
         length = int.from_bytes(begin[:8], "little")
         if size < 8 or length > min(size - 8, 100_000_000):
             raise ValueError("the header runs past the end of the file")

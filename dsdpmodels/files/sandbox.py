@@ -27,7 +27,7 @@ class Steps:
 
         self._done += 1
         if self._done > STEPS:
-            raise TemplateError(f"it takes over {STEPS:,} steps")
+            raise TemplateError(f"rendering the template takes over {STEPS:,} steps")
 
 
 class Counted:
@@ -81,7 +81,7 @@ class Program:
             pieces.append(piece)
             size += len(piece)
             if size > LONGEST:
-                raise TemplateError(f"it writes over {LONGEST:,} characters")
+                raise TemplateError(f"the template writes over {LONGEST:,} characters")
         return "".join(pieces)
 
 

@@ -60,7 +60,7 @@ def _source(kind: int, text: str) -> str:
     }
     if kind not in makers:
         known = ", ".join(str(int(kind)) for kind in makers)
-        raise GrammarError(f"grammars of kind {kind:d} are not known here; known are {known}")
+        raise GrammarError(f"grammars of kind {kind:d} are not supported; the supported kinds are {known}")
     if kind == GrammarKind.JSON_SCHEMA:
         try:
             json.loads(text)

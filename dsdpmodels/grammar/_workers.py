@@ -350,7 +350,7 @@ class _Starter:
             if worker.reading.read(1):
                 return worker
         worker.end()
-        raise OSError(f"it exited at startup; run `{subprocess.list2cmdline(self._command)}` to see why")
+        raise OSError(f"the worker exited at startup; run `{subprocess.list2cmdline(self._command)}` to see why")
 
     def _fork(self) -> _Worker:
         ours, theirs = socket.socketpair()

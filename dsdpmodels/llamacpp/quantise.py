@@ -23,7 +23,7 @@ def quantise(weight: np.ndarray, kind: GGMLQuantizationType) -> np.ndarray:
     block, size = GGML_QUANT_SIZES[kind]
     columns = weight.shape[-1]
     if columns % block:
-        raise ValueError(f"{columns} columns: {kind.name} takes multiples of {block}")
+        raise ValueError(f"cannot quantize a matrix of {columns} columns: {kind.name} takes multiples of {block}")
     library = load_library()
     library.ggml_quantize_chunk.restype = ctypes.c_size_t
     library.ggml_quantize_chunk.argtypes = [

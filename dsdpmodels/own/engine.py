@@ -234,7 +234,7 @@ class Engine:
         cache = self._touch(key)
         have = cache.follow(prefix)
         if start > have or end > len(prefix):
-            raise BadRequest(f"positions {start} to {end} of {len(prefix)}, {have} of which are computed")
+            raise BadRequest(f"bad range: positions {start} to {end} of {len(prefix)}, {have} of which are computed")
         if end <= have:
             return have
         cache.keep_only(())
@@ -253,7 +253,7 @@ class Engine:
         self._hidden[ends], self._blank[ends] = hidden, False
         if not self._same_seam(cache):
             cache.cut(have)
-            raise StateDiffers(f"position {end - 1} has another state when it is computed here")
+            raise StateDiffers(f"the imported state of position {end - 1} differs from the one computed here")
         return end
 
     def open_rows(self, key: Hashable, prefix: Sequence[int], start: int) -> tuple[np.ndarray, np.ndarray]:
@@ -289,7 +289,7 @@ class Engine:
         cache.cut(length)
         self._reserve(1, {key})
         if not self._same_seam(cache):
-            raise StateDiffers(f"position {length - 1} has another state when it is computed here")
+            raise StateDiffers(f"the imported state of position {length - 1} differs from the one computed here")
 
     def _same_seam(self, cache: SessionCache) -> bool:
         """Compute the last position again, beside the one that came, and compare all bits (clause ST-10)."""

@@ -155,7 +155,7 @@ class Form:
         """Write the file, and remove cache entries for other weights that had the same name."""
         size, begin = sum(packing.size_of(parts) for packing, parts in plan), time.monotonic()
         if (free := shutil.disk_usage(self.models).free) < 2 * size:  # leave space for other files
-            raise ModelError(f"they take {size_text(size)}, and {self.models} has {size_text(free)} left")
+            raise ModelError(f"the packed weights take {size_text(size)}, and {self.models} has {size_text(free)} left")
         say(f"packing {self.name}, once: {size_text(size)} in {self.models}")
         shutil.rmtree(self.folder, ignore_errors=True)  # damaged, or of an older version
         sha256 = hashlib.sha256()

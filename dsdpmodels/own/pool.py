@@ -30,7 +30,7 @@ class Pool:
         """Rows between one head's entries and the next head's."""
         planes = layers * 2 * heads + 1  # odd, so that a head's pages map to different sets of the CPU cache
         if slots > (most := MOST // planes // BLOCK * BLOCK):
-            raise ModelError(f"a cache of {slots} positions; the built-in engine supports {most} for this model")
+            raise ModelError(f"a cache of {slots} positions is too large; the built-in engine supports {most} here")
         room = aligned((-(-slots // BLOCK), planes, BLOCK, dim), cell)
         self.cell = np.dtype(cell).newbyteorder("<")
         """The little-endian element dtype for sending state to other machines."""

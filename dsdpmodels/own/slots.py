@@ -45,7 +45,7 @@ class Slots:
             return self._whole.pop() * PAGE
         slot = self._free.find(1)
         if slot < 0:
-            raise IndexError("no slot is free")
+            raise IndexError("the KV cache is full: no slot is free")
         return slot
 
     def give(self, slot: int) -> None:

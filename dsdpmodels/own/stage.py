@@ -62,7 +62,7 @@ class LlamaStage:
         """See `ComputesPart`."""
         model, size = self._model, 4 * self._model.width * len(slots)
         if len(rows) != size:
-            raise BadRequest(f"{len(rows)} bytes for {len(slots)} rows, which take {size}")
+            raise BadRequest(f"got {len(rows)} bytes for {len(slots)} rows, which take {size} bytes")
         positions, own = self._places.put(slots, parents), np.array(slots, np.int32)
         paths = paths_of(self._places, own, positions)
         given = np.frombuffer(rows, "<f4").reshape(len(slots), -1)

@@ -28,7 +28,7 @@ class Places:
         if len(slots) != len(parents) or not slots:
             raise BadRequest(f"{len(slots)} slots and {len(parents)} parents: one of each for every row, at least one")
         if min(*slots, *parents) < 0 or max(*slots, *parents) >= self.slots:
-            raise BadRequest(f"a slot outside 0 to {self.slots - 1}")
+            raise BadRequest(f"a row refers to a KV cache slot outside 0 to {self.slots - 1}")
         if len(set(slots)) < len(slots):
             raise BadRequest("two rows of one forward pass have the same slot")
         known, own = dict.fromkeys(slots, NOBODY), self.positions

@@ -290,7 +290,7 @@ def _capped(
 ) -> torch.Tensor:
     """Compute one row, [heads, share, size], with soft-capped scores (Gemma 2), which the fused attention lacks."""
     if sinks is not None:
-        raise RuntimeError("no family has both sinks and capped scores")
+        raise RuntimeError("attention sinks combined with soft-capped scores are not supported")
     scores = torch.tanh((queries @ keys.transpose(1, 2)).float() * (scaling / softcap)) * softcap
     return scores.masked_fill(~seen, -torch.inf).softmax(-1).to(values.dtype) @ values
 

@@ -73,7 +73,7 @@ class PathModel:
         self._known = StandIn(self._decoder)
         place = next((name for name, module in whole.named_modules() if module is self._decoder), "")
         if not place:
-            raise UnsupportedModel(f"{type(whole).__name__} has no decoder apart from its head")
+            raise UnsupportedModel(f"{type(whole).__name__} is not supported: it has no decoder apart from its head")
         if whole.config.get_text_config() is not whole.config:
             place = place.partition(".")[0]  # also replace the module that would insert image embeddings
         whole.set_submodule(place, self._known)

@@ -127,7 +127,7 @@ class Ballot:
         Raises PeerError(LEDGER_MISMATCH) for one that contradicts itself, or what was adopted (clause Q-31).
         """
         if report.committed > report.position:
-            raise mismatch("Q-31", f"{report.committed} tokens committed in a log that ends at {report.position}")
+            raise mismatch("Q-31", f"voter claims {report.committed} committed in a log that ends at {report.position}")
         if self.adopted:
             self.check_known(report, chain)
         member.report, member.waiting = report, None
@@ -136,7 +136,7 @@ class Ballot:
     def check_known(report: Enlisted, chain: PrefixChain) -> None:
         """Raises PeerError(LEDGER_MISMATCH) for commits that this leader does not have (clause Q-31)."""
         if report.committed > chain.position:
-            raise mismatch("Q-31", f"the voter has {report.committed} committed tokens, this log has {chain.position}")
+            raise mismatch("Q-31", f"the voter has {report.committed} committed tokens, this log only {chain.position}")
 
     @property
     def ready_to_adopt(self) -> bool:
@@ -198,8 +198,8 @@ class Ballot:
         Raises PeerError(LEDGER_MISMATCH) for a vote on something that was not proposed.
         """
         if vote.view != self.view or not member.first <= vote.height <= member.sent:
-            sent = f"view {self.view}, {member.first} to {member.sent} sent"
-            raise mismatch("Q-24", f"VOTE of view {vote.view} for height {vote.height}; {sent}")
+            sent = f"the leader is in view {self.view} and sent heights {member.first} to {member.sent}"
+            raise mismatch("Q-24", f"unexpected VOTE of view {vote.view} for height {vote.height}; {sent}")
         named = next((proposal for proposal in self.pending if proposal.height == vote.height), None)
         if named is not None and named.digest != vote.digest:
             raise mismatch("Q-24", f"VOTE for {vote.digest.hex()[:16]} at height {vote.height}, which was not proposed")

@@ -111,7 +111,7 @@ class Ledger:
         """
         end = prepare.position + len(prepare.tokens)
         if prepare.view != self.promised:
-            raise mismatch("Q-21", f"PREPARE of view {prepare.view} on a channel of view {self.promised}")
+            raise mismatch("Q-21", f"PREPARE of view {prepare.view} not allowed on a channel of view {self.promised}")
         if prepare.tokens and max(prepare.tokens) >= self.contract.vocabulary_size:
             raise mismatch("Q-25", f"PREPARE holds id {max(prepare.tokens)}, outside the vocabulary")
         if prepare.position < len(self.contract.prompt) or not self.chain.names(prepare.position, prepare.base):
@@ -121,7 +121,7 @@ class Ledger:
                 f"it ends at {self.chain.position}, {self.committed} are committed",
             )
         if PrefixChain(prepare.base, prepare.tokens).digest != prepare.digest:
-            raise mismatch("Q-25", f"PREPARE at {prepare.position}: its tokens do not lead to its digest")
+            raise mismatch("Q-25", f"PREPARE at {prepare.position}: its tokens do not hash to its digest")
         if self.view == self.promised and prepare.height <= self.height:
             return self._repeated(prepare, end)
         self._check_committed(prepare, end)
@@ -162,7 +162,7 @@ class Ledger:
     def commit(self, commit: Commit) -> bool:
         """Learn how far the stream is committed; returns whether that is news. Raises PeerError(LEDGER_MISMATCH)."""
         if commit.view != self.promised:
-            raise mismatch("Q-21", f"COMMIT of view {commit.view} on a channel of view {self.promised}")
+            raise mismatch("Q-21", f"COMMIT of view {commit.view} not allowed on a channel of view {self.promised}")
         held = (self.view, self.height) >= (commit.view, commit.height)
         if not held or not self.chain.names(commit.position, commit.digest):
             raise mismatch(

@@ -171,7 +171,7 @@ class Sized:
 
     def __post_init__(self) -> None:
         if self.size < 0 or self.ahead < 0 or self.patience <= 0.0:
-            raise ValueError(f"window of {self.size} tokens, {self.ahead} ahead, patience {self.patience:g} s")
+            raise ValueError(f"invalid window of {self.size} tokens, {self.ahead} ahead, timeout {self.patience:g} s")
 
     def choose(self, outlook: Outlook) -> Choice:
         size = min(self.size, outlook.room)

@@ -273,7 +273,7 @@ class Client:
         raise PeerError(
             ErrorCode.MESSAGE_UNEXPECTED,
             "S-1",
-            f"{type(message).__name__} while the session is {self.state.value}",
+            f"unexpected {type(message).__name__} while the session is {self.state.value}",
             scope=Scope.SESSION,
         )
 
@@ -289,7 +289,7 @@ class Client:
         """The target must be the one that the contract names, where it names one (clause S-14)."""
         wanted, profile = self.contract.model, self.contract.profile
         if (opened.group is None) != (self.contract.commit_profile == CommitProfile.SOLO):
-            text = "OPENED names a group of voters under `quorum`, and only there"
+            text = "OPENED must name a group of voters if and only if the commit profile is `quorum`"
             raise PeerError(ErrorCode.MESSAGE_INVALID, "Q-1", text, scope=Scope.SESSION)
         if wanted not in ("", opened.model):
             raise PeerError(
@@ -356,7 +356,7 @@ class Client:
             return
         ends = [len(self.contract.prompt), *(stretch.position for stretch in end.receipt)]
         if not self.receipt or ends[-1] != end.position or ends != sorted(set(ends)):
-            text = f"END has a receipt with stretches up to {ends[1:]}, for a stream from {ends[0]} to {end.position}"
+            text = f"END's receipt is unrequested, or its stretches {ends[1:]} don't span {ends[0]} to {end.position}"
             raise PeerError(ErrorCode.ADVANCE_INVALID, "S-24", text, scope=Scope.SESSION)
 
 

@@ -317,7 +317,7 @@ class Drafter(Speaker):
             raise PeerError(
                 ErrorCode.ADVANCE_INVALID,
                 "D-7",
-                f"position {advance.position}, but prefix {tree.root.position} grew by {len(path)} tokens",
+                f"ADVANCE to position {advance.position}, but prefix {tree.root.position} grew by {len(path)} tokens",
             )
         if path:
             self._learn(session.acceptance, tree.root, path)
@@ -505,7 +505,7 @@ class Drafter(Speaker):
 
     def _computed(self, event: Computed, now: float) -> None:
         if self.job is None or event.job != self.job[0]:
-            raise LocalError(f"job {event.job} ended, but the one in flight is {self.job and self.job[0]}")
+            raise LocalError(f"job {event.job} ended, but the job in flight is {self.job and self.job[0]}")
         chosen = self.job[1]
         self.job = None
         done: DraftDone | None = event.result

@@ -136,7 +136,7 @@ class EngineSeats:
     def _assign(self, key: Key, assign: Assign, effects: list[Effect]) -> None:
         stream = self.streams.get(assign.session)
         if key[0] != LOCAL_FAR or stream is None:
-            text = f"{self.offer.name!r} only serves requests that its own engine started"
+            text = f"{self.offer.name!r} only serves requests that were started through its host inference engine"
             raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "V-19", text)
         check_target(assign, self.offer, *METHODS)
         if assign.logprobs is not None:

@@ -36,7 +36,7 @@ class Readers:
     def resume(self, key: Key, message: Resume, ledger: Ledger) -> list[Effect]:
         """A client wants the rest of a stream. Raises PeerError(PREFIX_UNKNOWN)."""
         if message.position < len(ledger.contract.prompt):
-            text = f"position {message.position} lies within the prompt of {len(ledger.contract.prompt)} tokens"
+            text = f"cannot resume at {message.position}, within the prompt of {len(ledger.contract.prompt)} tokens"
             raise PeerError(ErrorCode.PREFIX_UNKNOWN, "Q-52", text, scope=Scope.SESSION)
         self.at[key] = Reader(message.session, message.position, message.digest)
         return self._serve(key, ledger)

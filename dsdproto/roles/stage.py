@@ -143,7 +143,7 @@ class Stage(Speaker):
         node, tenant = self._nodes.get(key[0], b""), self.tenant
         if tenant is not None:
             if tenant.node != node:
-                raise PeerError(ErrorCode.OVERLOADED, "LY-2", "another head has these layers")
+                raise PeerError(ErrorCode.OVERLOADED, "LY-2", "another verifier is using these layers")
             self.out.append(Send(*tenant.key, Vacate()))
             self._vacate()
         self.tenant = _Reservation(key, node, SeatWork(seat.first, seat.last, seat.slots, seat.max_context))
@@ -164,7 +164,7 @@ class Stage(Speaker):
                 raise _invalid(f"slot {slot} follows slot {parent}, which is empty")
             positions[slot] = 0 if slot == parent else positions[parent] + 1
             if positions[slot] >= seat.max_context:
-                raise _invalid(f"position {positions[slot]} in a context of {seat.max_context}")
+                raise _invalid(f"position {positions[slot]} does not fit in a context of {seat.max_context}")
         tenant.job = rows.job
         tenant.waiting.append(rows)
 

@@ -23,7 +23,7 @@ def check_verdict(
     if verdict.round != number:
         raise _invalid("V-2", f"verdict for round {verdict.round}, expected {number}")
     if verdict.accepted > len(subtree.tokens):
-        raise _invalid("V-6", f"accepted node {verdict.accepted} of a tree of {len(subtree.tokens)}")
+        raise _invalid("V-6", f"the verdict accepted node {verdict.accepted} of a tree of only {len(subtree.tokens)}")
     path = path_to(verdict.accepted, subtree.parents)
     tokens = tuple(subtree.tokens[node - 1] for node in path)
     if verdict.token is not None:
@@ -46,11 +46,11 @@ def check_verdict(
         finish = finish_at(contract, position, token, max_context)
     short = short_digest(digest)
     if short != verdict.digest:
-        raise _invalid("V-6", f"digest {verdict.digest.hex()[:16]}, but path and token give {short.hex()[:16]}")
+        raise _invalid("V-6", f"verdict has digest {verdict.digest.hex()[:16]}, but its tokens give {short.hex()[:16]}")
     if (None if finish is None else int(finish)) != verdict.finish:
-        raise _invalid("V-6", f"finish {verdict.finish}, but by the contract it is {finish and int(finish)}")
+        raise _invalid("V-6", f"verdict has finish {verdict.finish}; the contract implies {finish and int(finish)}")
     if finish is None and verdict.token is None:
-        raise _invalid("V-6", "no token from the target, although the stream continues")
+        raise _invalid("V-6", "the verdict has no token from the target, although the stream continues")
     return path, tokens
 
 

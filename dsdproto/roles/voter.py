@@ -206,7 +206,7 @@ class Voter:
             text = f"the leader of view {message.view} opened another channel"
             effects.append(Refuse(*seat.leader, PeerError(ErrorCode.SESSION_EXISTS, "Q-16", text)))
         if (message.model, message.profile) != (ledger.model, ledger.profile):
-            text = "the stream continues with another numeric profile: resume"
+            text = "the stream continues with another model or numeric profile; resume the session"
             effects += self.readers.leave(message.session, text, waiting=False)
         seat.leader, seat.active = key, now
         self._by_leader[key] = seat
@@ -260,10 +260,10 @@ class Voter:
             raise mismatch("Q-12", "ENLIST with a different contract or group than this session started with")
         if message.view < ledger.promised or (own and message.view == ledger.promised):
             clause = "Q-13" if message.view < ledger.promised else "Q-15"
-            text = f"view {message.view}, but view {ledger.promised} was promised"
+            text = f"ENLIST of view {message.view} refused: view {ledger.promised} was promised by this voter"
             raise PeerError(ErrorCode.VIEW_STALE, clause, text, scope=Scope.SESSION)
         if message.view > ledger.promised and seat.leader is not None:
-            text = f"view {message.view}, but the leader of view {ledger.promised} is connected"
+            text = f"ENLIST of view {message.view} refused: the leader of view {ledger.promised} is connected"
             raise PeerError(ErrorCode.LEADER_ALIVE, "Q-14", text, scope=Scope.SESSION)
 
     # ------------------------------------------------------------ blocks

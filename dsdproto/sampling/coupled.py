@@ -85,7 +85,7 @@ class CoupledSampler:
         Takes and raises what `choose` does. Returns fewer where fewer candidates exist.
         """
         if width < 1:
-            raise RowError(f"width {width}: ask for at least one token")
+            raise RowError(f"invalid width {width}: ask for at least one token")
         best = self._top(logits, position, max(width, _FIELD), ids)
         return [Ranked(token, score, cost) for (score, token), cost in zip(best, self._costs(best))][:width]
 
@@ -269,7 +269,7 @@ def _pairs(logits: Sequence[float], ids: Sequence[int] | None) -> list[Candidate
 
 def _arrays(logits: np.ndarray, ids: Row | None) -> tuple[np.ndarray, np.ndarray | None]:
     if logits.dtype != np.float32 and logits.dtype != np.float16:
-        raise RowError(f"logits of dtype {logits.dtype}: the rule is for float32; cast them at their source")
+        raise RowError(f"logits of dtype {logits.dtype}: sampling needs float32 or float16; cast them first")
     if logits.ndim != 1 or not len(logits):
         raise RowError(f"logits of shape {logits.shape}: expected one row of shape (V,), V > 0")
     logits = logits.astype(np.float32, copy=False)

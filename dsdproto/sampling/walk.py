@@ -34,13 +34,13 @@ def tree_children(tokens: Sequence[int], parents: Sequence[int]) -> list[dict[in
     siblings with equal tokens.
     """
     if len(tokens) != len(parents):
-        raise TreeError(f"{len(tokens)} tokens but {len(parents)} parents")
+        raise TreeError(f"the draft tree has {len(tokens)} tokens but {len(parents)} parents")
     children: list[dict[int, int]] = [{} for _ in range(len(tokens) + 1)]
     for node, (token, parent) in enumerate(zip(tokens, parents), 1):
         if not 0 <= parent < node:
             raise TreeError(f"node {node} has parent {parent}: parents come first, and 0 is the base")
         if children[parent].setdefault(token, node) != node:
-            raise TreeError(f"nodes {children[parent][token]} and {node} are siblings with token {token}")
+            raise TreeError(f"nodes {children[parent][token]} and {node} are siblings with the same token {token}")
     return children
 
 
@@ -61,7 +61,7 @@ def walk(
     stream; the stop token itself is committed.
     """
     if limit < 1:
-        raise TreeError(f"limit {limit}: a walk commits at least one token")
+        raise TreeError(f"invalid limit {limit}: verifying a draft tree commits at least one token")
     children = tree_children(tokens, parents)
     accepted: list[int] = []
     committed: list[int] = []

@@ -114,7 +114,7 @@ class Holder:
     def fetch(self, key: Key, message: Fetch, now: float) -> None:
         """Begin a transfer. Raises PeerError when there are too many."""
         if len(self.transfers) >= MOST:
-            raise PeerError(ErrorCode.OVERLOADED, "ST-5", f"{MOST} transfers of state are under way")
+            raise PeerError(ErrorCode.OVERLOADED, "ST-5", f"the limit of {MOST} concurrent state transfers is reached")
         names = message.names
         split = tuple([names[at : at + DIGEST_BYTES] for at in range(0, len(names), DIGEST_BYTES)])
         self.transfers[key] = Transfer(split, message.until, now)
@@ -123,7 +123,7 @@ class Holder:
         """Raise a transfer's flow control limit. Raises PeerError if the new limit is lower."""
         transfer = self.transfers[key]
         if message.until < transfer.until:
-            text = f"{message.until} bytes granted after {transfer.until}"
+            text = f"a state transfer's limit must not decrease: {message.until} bytes granted after {transfer.until}"
             raise PeerError(ErrorCode.STATE_INVALID, "ST-4", text)
         transfer.until, transfer.heard = message.until, now
 

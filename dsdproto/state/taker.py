@@ -44,7 +44,7 @@ class Portion:
         """Record which blocks the holder has. Raises PeerError unless there is a digest for each name."""
         count = len(message.digests) // DIGEST_BYTES
         if count != len(self.names):
-            raise PeerError(ErrorCode.STATE_INVALID, "ST-7", f"{count} digests for {len(self.names)} names")
+            raise PeerError(ErrorCode.STATE_INVALID, "ST-7", f"got {count} digests for {len(self.names)} names")
         digests = [message.digests[at : at + DIGEST_BYTES] for at in range(0, len(message.digests), DIGEST_BYTES)]
         self.due = [(number, digest) for number, digest in zip(self.numbers, digests) if digest != ABSENT]
 
@@ -55,16 +55,16 @@ class Portion:
         """
         data = message.data
         if message.offset != self.received:
-            text = f"a PART at byte {message.offset}, where {self.received} is next"
+            text = f"out-of-order PART at byte {message.offset}; expected byte {self.received}"
             raise PeerError(ErrorCode.STATE_INVALID, "ST-7", text)
         if self.received + len(data) > self.until:
-            text = f"{self.received + len(data)} bytes, {self.until} were granted"
+            text = f"too much state received: {self.received + len(data)} bytes, {self.until} were granted"
             raise PeerError(ErrorCode.STATE_INVALID, "ST-4", text)
         self.received += len(data)
         done = []
         while data:
             if not self.due:
-                raise PeerError(ErrorCode.STATE_INVALID, "ST-7", f"{len(data)} bytes more than the blocks have")
+                raise PeerError(ErrorCode.STATE_INVALID, "ST-7", f"got {len(data)} bytes after the last state block")
             rest = self.size - len(self._data)
             self._data += data[:rest]
             self._hash.update(data[:rest])
@@ -77,7 +77,7 @@ class Portion:
         block, found = bytes(self._data), self._hash.digest()
         self._data, self._hash = bytearray(), hashlib.sha256()
         if found != digest:
-            text = f"a block with the digest {found.hex()[:16]}, {digest.hex()[:16]} was announced"
+            text = f"a state block has the digest {found.hex()[:16]}, but {digest.hex()[:16]} was announced"
             raise PeerError(ErrorCode.STATE_INVALID, "ST-7", text)
         return number, block
 

@@ -120,7 +120,7 @@ def explain(payload: bytes) -> PeerError | None:
         end = _Reader(payload).skip(0, MAX_DEPTH)
         if end != len(payload):
             left = len(payload) - end
-            raise _error(ErrorCode.CBOR_MALFORMED, "B-6", f"{left} bytes follow the item", end)
+            raise _error(ErrorCode.CBOR_MALFORMED, "B-6", f"{left} extra bytes follow the CBOR item", end)
     except PeerError as error:
         return error
     return None
@@ -179,7 +179,7 @@ class _Reader:
             raise _error(ErrorCode.CBOR_MALFORMED, "B-1", f"reserved additional information {info}", at)
         size = 1 << (info - 24)
         if at + 1 + size > len(payload):
-            raise _error(ErrorCode.CBOR_MALFORMED, "B-1", "the payload ends within a head", at)
+            raise _error(ErrorCode.CBOR_MALFORMED, "B-1", "the payload ends within a head of a CBOR item", at)
         value = int.from_bytes(payload[at + 1 : at + 1 + size], "big")
         if value < (24, 1 << 8, 1 << 16, 1 << 32)[info - 24]:
             text = f"{value} encoded in {size} bytes, which is not the shortest form"
@@ -194,7 +194,7 @@ class _Reader:
         if major in (BYTES, TEXT):
             return self._string(major, at, value, inside)
         if not depth:
-            raise _error(ErrorCode.CBOR_MALFORMED, "B-5", f"nested deeper than {MAX_DEPTH}", at)
+            raise _error(ErrorCode.CBOR_MALFORMED, "B-5", f"CBOR items nested deeper than {MAX_DEPTH}", at)
         last = -1
         for _ in range(value):  # every turn consumes a byte or raises, so a huge count costs nothing
             if major == MAP:
@@ -212,7 +212,7 @@ class _Reader:
     def _string(self, major: int, at: int, size: int, inside: int) -> int:
         end = inside + size
         if end > len(self.payload):
-            text = f"a string of {size} bytes of which only {len(self.payload) - inside} are there"
+            text = f"truncated string: {size} bytes declared, of which only {len(self.payload) - inside} are there"
             raise _error(ErrorCode.CBOR_MALFORMED, "B-1", text, at)
         if major == TEXT:
             try:

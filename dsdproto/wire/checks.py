@@ -52,7 +52,7 @@ def ascending(field: str, values: tuple[int, ...]) -> None:
 
 def _within(field: str, tokens: tuple[int, ...], vocabulary_size: int) -> None:
     if tokens and max(tokens) >= vocabulary_size:
-        text = f"token {max(tokens)} in a vocabulary of {vocabulary_size}"
+        text = f"token {max(tokens)} in a vocabulary of {vocabulary_size} is out of range"
         raise field_fault(CLAUSE_VOCABULARY, field, text)
 
 
@@ -98,7 +98,7 @@ def _offer(offer: messages.ModelOffer) -> None:
     if layers is None:
         return
     if len(layers) != 2 or layers[0] >= layers[1]:
-        text = f"{list(layers)}; expected the first layer and the one after the last"
+        text = f"invalid layer range {list(layers)}; expected the first layer and the one after the last"
         raise field_fault(CLAUSE_LAYERS, "layers", text)
     if digests is not None and len(digests) != DIGEST_BYTES * (layers[1] - layers[0]):
         raise field_fault(CLAUSE_LAYERS, "digests", f"{len(digests)} bytes; {DIGEST_BYTES} for each layer are needed")
@@ -180,4 +180,4 @@ def _rows(rows: messages.Rows) -> None:
     if len(rows.parents) != count:
         raise field_fault(CLAUSE_ROWS, "parents", f"{len(rows.parents)} for {count} slots; there must be one each")
     if len(rows.rows) % count:
-        raise field_fault(CLAUSE_ROWS, "rows", f"{len(rows.rows)} bytes for {count} rows of one length")
+        raise field_fault(CLAUSE_ROWS, "rows", f"{len(rows.rows)} bytes do not divide into {count} equal rows")

@@ -20,5 +20,5 @@ def split_group(group: bytes) -> tuple[bytes, ...]:
             f"{len(group)} bytes; a group is an odd number of node ids, up to {MAX_GROUP}, of {NODE_ID_BYTES} bytes"
         )
     if len(set(members)) != len(members):
-        raise ValueError("a node id is there twice; a voter counts once")
+        raise ValueError("a node id appears twice in the commit group; voters must be distinct")
     return members

@@ -70,7 +70,7 @@ def decode_parameters(data: bytes, *, ignore_unknown: bool = False) -> Parameter
         if type(item) is dict and not known.issuperset(item):
             if not ignore_unknown:
                 strange = ", ".join(str(key) for key in item if key not in known)
-                text = f"parameters: key {strange} is not known here; known are 1 to {max(known)}"
+                text = f"parameters: key {strange} is not known here; the known keys are 1 to {max(known)}"
                 raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, CLAUSE, text)
             item = {key: value for key, value in item.items() if key in known}
         return record_from_item(Parameters, item)

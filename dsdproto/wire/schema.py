@@ -81,7 +81,7 @@ def _field(key: int, kind: Kind, default: Any) -> Any:
     if default is REQUIRED:
         return dataclasses.field(metadata=metadata)
     if default not in (None, ()):
-        raise LocalError(f"key {key}: a field that may be absent has the default None or (), no other")
+        raise LocalError(f"key {key}: an optional field must have the default None or ()")
     return dataclasses.field(default=default, metadata=metadata)
 
 
@@ -204,7 +204,7 @@ def message(
     def build(cls: type[T]) -> type[T]:
         built = record(cls)
         if int(code) in MESSAGES:
-            raise LocalError(f"{cls.__name__}: type {code:#04x} is {MESSAGES[int(code)].__name__} already")
+            raise LocalError(f"{cls.__name__}: type {code:#04x} is already used by {MESSAGES[int(code)].__name__}")
         spec = SPECS[built]
         spec.type, spec.plane, spec.senders, spec.opens = int(code), plane, senders, opens
         MESSAGES[int(code)] = built

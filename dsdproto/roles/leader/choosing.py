@@ -228,15 +228,15 @@ def assign_of(
 def check_assigned(session: Session, message: Assigned) -> None:
     """Raise PeerError if ASSIGNED conflicts with the contract or the output so far (clauses S-6, S-14, L-5)."""
     model, profile = session.contract.model, session.contract.profile
-    said = f"{message.model!r} with profile {message.profile.hex()[:16]} answered"
+    said = f"a verifier of {message.model!r} with profile {message.profile.hex()[:16]} answered"
     if profile not in (None, message.profile):
-        text = f"{said}, the contract asks for profile {profile.hex()[:16]}"
+        text = f"{said}, but the contract asks for profile {profile.hex()[:16]}"
         raise PeerError(ErrorCode.PROFILE_MISMATCH, "S-6", text)
     if model not in ("", message.model):
         raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "S-14", f"{said}, the contract asks for model {model!r}")
     began = session.answers
     if began is not None and not same_target(began, Answers(message.model, message.profile, message.profile_text)):
-        text = f"{said}, the stream began with {began.model!r}, profile {began.profile.hex()[:16]}"
+        text = f"{said}, but the stream began with {began.model!r}, profile {began.profile.hex()[:16]}"
         raise PeerError(ErrorCode.PROFILE_MISMATCH, "L-5", text)
 
 

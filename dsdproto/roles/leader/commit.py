@@ -58,8 +58,8 @@ def form_group(
     group = (own.node_id, *(hello.node_id for hello in ranked))[:size]
     if len(group) < size or 1 + len(here) < majority(size):
         text = (
-            f"{1 + len(here)} voters are connected to this leader, this one included, and {len(away)} more were since "
-            f"it started; a group has {size}, and {majority(size)} of them must be connected"
+            f"no quorum: {1 + len(here)} voters are connected (leader included), {len(away)} more were seen since "
+            f"the leader started; a group has {size}, and {majority(size)} of them must be connected"
         )
         raise PeerError(ErrorCode.QUORUM_UNAVAILABLE, "Q-4", text, scope=Scope.SESSION)
     return group
@@ -313,13 +313,13 @@ def tick(leader: LeaderState, session: Session, now: float) -> None:
         if member.key is None or member.waiting is None or member.node_id == ballot.own:
             continue
         if now - member.waiting >= patience:
-            error = _error(ErrorCode.COMPUTE_FAILED, "Q-44", f"no answer in {patience:g} s")
+            error = _error(ErrorCode.COMPUTE_FAILED, "Q-44", f"the voter gave no answer in {patience:g} s")
             leader.out.append(Refuse(*member.key, error))
             member_gone(leader, session, member.key, now)
     weak = not ballot.adopted or len(ballot.enlisted) < ballot.majority
     if weak and now - ballot.since >= leader.config.resign_after:
         text = (
-            f"{len(ballot.enlisted)} of {len(ballot.members)} voters follow view {ballot.view}; "
+            f"no quorum: {len(ballot.enlisted)} of {len(ballot.members)} voters follow view {ballot.view}; "
             f"{ballot.majority} are needed"
         )
         resign(leader, session, _no_quorum(session, text), now)

@@ -65,11 +65,11 @@ def take_proposal(session: Session, seat: DrafterSeat, message: Propose, max_use
     seat.spoke = True
     if len(seat.known) > seat.credit:
         raise PeerError(
-            ErrorCode.CREDIT_EXCEEDED, "D-6", f"{len(seat.known)} nodes outstanding, the credit is {seat.credit}"
+            ErrorCode.CREDIT_EXCEEDED, "D-6", f"{len(seat.known)} draft nodes exceed the credit of {seat.credit}"
         )
     seat.useless += not result.added
     if seat.useless > max_useless:
-        text = f"{seat.useless} messages since the last ADVANCE added no new node"
+        text = f"the drafter's {seat.useless} messages since the last ADVANCE added no new node to the draft tree"
         raise PeerError(ErrorCode.FLOODED, "D-19", text, scope=Scope.SESSION)
 
 

@@ -151,7 +151,7 @@ def answer_due(leader: LeaderState, session: Session, now: float) -> None:
     if asked is None or now < since + limit:
         leader.out.append(SetTimer(("answer", session.id), since + limit))
         return
-    text = f"no answer within {limit:g} s"
+    text = f"the verifier gave no answer within {limit:g} s"
     leader.out.append(Refuse(*seat.key, PeerError(ErrorCode.COMPUTE_FAILED, "L-8", text)))
     if changing_over.abreast(session) is None:
         session.failed_verifiers.add(seat.key[0])

@@ -113,7 +113,7 @@ def check_verify(verify: Verify, session: Asked, max_nodes: int, max_context: in
         raise PeerError(
             ErrorCode.MESSAGE_INVALID,
             "V-2",
-            f"round {verify.round} after round {session.round}; it counts up by one",
+            f"VERIFY of round {verify.round} after round {session.round}; rounds must increase by one",
             scope=Scope.SESSION,
         )
     if (verify.position, verify.base) != (session.chain.position, session.chain.short):
@@ -125,7 +125,7 @@ def check_verify(verify: Verify, session: Asked, max_nodes: int, max_context: in
         )
     if len(verify.tokens) > max_nodes:
         raise PeerError(
-            ErrorCode.PROPOSAL_INVALID, "V-5", f"{len(verify.tokens)} nodes; ASSIGNED allowed {max_nodes}"
+            ErrorCode.PROPOSAL_INVALID, "V-5", f"VERIFY has {len(verify.tokens)} nodes; ASSIGNED allowed {max_nodes}"
         )
     check_token_ids(verify.tokens, session.contract, "VERIFY.tokens", "V-5")
     check_siblings(verify.tokens, parents_of(verify.tokens, verify.parents), "VERIFY", "V-5")
@@ -134,7 +134,7 @@ def check_verify(verify: Verify, session: Asked, max_nodes: int, max_context: in
         raise PeerError(
             ErrorCode.PROPOSAL_INVALID,
             "V-5",
-            f"a path reaches position {verify.position + depth}, the context holds {max_context}",
+            f"a draft path reaches position {verify.position + depth}, but the context holds only {max_context}",
         )
 
 

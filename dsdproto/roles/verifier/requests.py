@@ -33,7 +33,7 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     if verifier.announcer.leaves is not None:
         raise PeerError(ErrorCode.OVERLOADED, "V-9", "this verifier is shutting down and accepts no new sessions")
     if count >= verifier.config.max_sessions + verifier.config.max_waiting:
-        text = f"{count} sessions, which is this verifier's limit"
+        text = f"cannot accept more than {count} sessions, which is this verifier's limit"
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=verifier.queue.turnover.come_back(now, count))
     leader = verifier.node_ids.get(key[0], b"")
     if audit is None and key[0] != LOCAL_FAR:
@@ -162,7 +162,7 @@ def take_follow(verifier: VerifierState, key: Key, follow: Follow, now: float) -
     if session is None:
         raise PeerError(ErrorCode.SESSION_UNKNOWN, "V-1", "FOLLOW in a channel without ASSIGN")
     if session.pending is not None or session.in_job or session.ended:
-        text = "FOLLOW while a VERIFY waits for its verdict, or after the end of the stream"
+        text = "FOLLOW is not allowed while a VERIFY waits for its verdict, or after the end of the stream"
         raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "V-1", text, scope=Scope.SESSION)
     check_follow(follow, session, verifier.config.offer.max_context)
     if key not in verifier.followers.all:

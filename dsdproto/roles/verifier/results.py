@@ -18,7 +18,7 @@ from dsdproto.wire.messages import Verdict
 def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
     job = verifier.running.pop(event.job, None)
     if job is None:
-        raise LocalError(f"job {event.job} ended, but in flight are {list(verifier.running)}")
+        raise LocalError(f"job {event.job} ended, but the jobs in flight are {list(verifier.running)}")
     begun, verifier.ended = max(job.started, verifier.ended), now  # Count the overlap of concurrent jobs once.
     if job.gives:
         verifier.exchange.exported(event.result and event.result.exported, now - job.started)
