@@ -158,7 +158,7 @@ def _missing_layers(node: Node) -> Iterable[Notice]:
     """Report layers that no node holds, if this node is the head of a split model."""
     head = _head(node)
     if head is not None and (missing := head.group.missing):
-        advice = "A `dsdp up` machine with free memory loads them automatically: wait, or add one with `dsdp up TOKEN`."
+        advice = "A `dsdp up` machine with free memory loads the missing layers: wait, or add one with `dsdp up TOKEN`."
         if not node.config.upkept:
             advice = (
                 "The next machine that joins with `dsdp up TOKEN` loads them. Or stop the node on an existing machine "

@@ -122,7 +122,7 @@ class Renewal:
         who = node_id_text(peer_id)
         try:
             if node_id_of(load_public_key(request.public_key)) != peer_id or peer_id in barred(cluster):
-                log.warning("not renewing the certificate of %s: it is barred, or the key is not its own", who)
+                log.warning("not renewing the certificate of %s: that node is barred, or the key is not its own", who)
                 return None
             if (link := self._node.peers.any_link(peer_id)) is None or link.certificate is None:
                 certificate = issue(cluster, request.public_key, request.name)  # A direct call, not a linked peer.
@@ -168,7 +168,7 @@ def _reissue(cluster: Cluster, old: x509.Certificate, name: str, address: str) -
     if fleet is None:
         return issue(cluster, key, name, roles=certified_roles(old), client_of=parent_node(old))
     if (kept := load_token(cluster, fleet)) is None:
-        raise TokenExhausted(f"the token of its fleet {fleet} no longer exists.")
+        raise TokenExhausted(f"the node's join token (fleet {fleet}) no longer exists; rejoin with a new token.")
     return kept.seat(key, name, address, time.time())
 
 

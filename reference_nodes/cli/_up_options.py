@@ -99,7 +99,7 @@ class Options:
                 way = {key: value for key, value in self._typed.items() if key in DISCOVERY_OPTIONS}
                 self._keep(way)
                 if rest := self._words({key: value for key, value in self._typed.items() if key not in way}):
-                    say(f"note: not saved, because the start failed: {rest}")
+                    say(f"note: options not saved, because the start failed: {rest}")
 
     def took(self) -> None:
         """Save the command-line options, once the start has succeeded or the running node has received them."""
@@ -133,18 +133,18 @@ class Options:
         action = self._actions[key]
         if action.nargs == 0:
             if not isinstance(value, bool):
-                raise self._wrong(key, "it must be true or false, without quotes")
+                raise self._wrong(key, "the value must be true or false, without quotes")
             return action.const if value else action.default
         several = isinstance(action.default, list)
         values = value if several and isinstance(value, list) else [value]
         if not all(type(each) in (str, int, float) and "\0" not in str(each) for each in values):
-            raise self._wrong(key, f"it must be {'a list of strings' if several else 'a number or a string'} in quotes")
+            raise self._wrong(key, f"the value must be {'a list of strings' if several else 'a number or a string'}")
         try:
             parsed = [action.type(str(each)) if callable(action.type) else str(each) for each in values]
         except (argparse.ArgumentTypeError, ValueError) as error:
             raise self._wrong(key, str(error)) from None
         if action.choices is not None and any(each not in action.choices for each in parsed):
-            raise self._wrong(key, f"it must be one of {', '.join(map(str, action.choices))}")
+            raise self._wrong(key, f"the value must be one of {', '.join(map(str, action.choices))}")
         return parsed if several else parsed[0]
 
     def _check(self, check: Check) -> None:

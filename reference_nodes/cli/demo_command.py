@@ -140,7 +140,7 @@ async def _demo(args: argparse.Namespace, drafters: list[str], logs: Path) -> in
             await demo.measure(prompt)
         report = demo.report(drafters)
         for child in cluster.lost:
-            say(str(child.fault("exited during the demo; this does not affect the text")))
+            say(str(child.fault("exited during the demo; this does not affect the generated text")))
     if args.json:
         print(json.dumps(report))
     else:

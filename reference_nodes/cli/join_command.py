@@ -61,6 +61,6 @@ async def _join(args: argparse.Namespace) -> int:
     if identity.roles is not None:
         print(f"its roles are limited to: {roles_text(identity.roles)}")
     if identity.in_fleet:
-        print(f"it is in a fleet: its certificate expires at {identity.expires:%H:%M} UTC unless a node renews it")
+        print(f"it used a fleet token, so its certificate expires at {identity.expires:%H:%M} UTC unless renewed")
     print("next: run `dsdp up` to choose this machine's roles and start the node")
     return 0

@@ -75,7 +75,7 @@ def run(args: argparse.Namespace) -> int:
     store.refresh()
     if args.node is None:
         if args.undo:
-            raise UsageError("--undo needs a NODE; `dsdp revoke` lists them")
+            raise UsageError("--undo needs a NODE; `dsdp revoke` lists the nodes")
         fleets = [token for token in fleet_tokens(cluster) if fleet_entry(token.id) not in store.entries]
         return _list(joined, fleets, store.entries, args.json)
     # A machine that was revoked and joined again has two records with one name.
@@ -108,7 +108,7 @@ def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[S
     _reject_own_identity(args, [fleet_entry(fleet)])
     delivery = run_trio(publish, args, cluster, lambda: revoke_fleet(cluster, fleet, time.time()))
     if unlisted := set(nodes) - set(read_revoked(cluster.directory).nodes):
-        say(f"note: {len(unlisted)} of its machines do not fit in the list; nodes up to 0.4.0 still accept them")
+        say(f"note: {len(unlisted)} fleet machines do not fit in the revocation list; dsdp <= 0.4.0 still accepts them")
     return _report(args, cluster, f"fleet {fleet}", delivery, {"fleet": fleet, "revoked": [*map(node_id_text, nodes)]})
 
 

@@ -106,7 +106,7 @@ def _check_receipt(args: argparse.Namespace) -> None:
     if args.commit != "solo":
         raise UsageError(f"--receipt requires --commit solo, not {args.commit}: voters do not store signatures")
     if args.receipt.is_dir() or not args.receipt.absolute().parent.is_dir():
-        raise UsageError(f"--receipt {args.receipt}: it is a directory, or its directory does not exist")
+        raise UsageError(f"--receipt {args.receipt}: the path is a directory, or its parent directory does not exist")
 
 
 def read_shape(path: Path) -> Shape:

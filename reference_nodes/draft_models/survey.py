@@ -76,7 +76,7 @@ def try_all(names: Sequence[str], target: str, said: Said, compute: Compute, say
         try:
             tried.append(try_draft(name, target, said, compute))
         except (ModelError, BackendError) as error:
-            say(f"  cannot draft on this machine: {error}")
+            say(f"  this model cannot draft on this machine: {error}")
         else:
             say(f"  {text_of(tried[-1])}")
     return tried

@@ -217,7 +217,7 @@ def check_request(request: Join) -> None:
         for key, proof in keys:
             payload = join_payload(request.secret_id, request.secret, key)
             if not verify(load_public_key(key), JOIN_CONTEXT, payload, proof):
-                raise refusal("J-5", "the proof is not a signature by the joining node's key")
+                raise refusal("J-5", "the join request's proof is not a signature by the joining node's key")
         check_name(request.name)
     except (UnsupportedKey, BadName) as fault:
         raise refusal("J-5", str(fault)) from None
@@ -270,7 +270,7 @@ async def answer_join(arrival: Arrival, cluster: Cluster, decide: Callable[[Join
     if answer is None:
         raise TimedOut(f"{arrival.address} did not ask to join within {EXCHANGE_SECONDS:g} s.")
     if isinstance(answer, Error):
-        raise JoinRefused(f"its join request failed: {answer.text}")
+        raise JoinRefused(f"the peer's join request failed: {answer.text}")
 
 
 async def _serve_until(desk: JoinDesk, listeners: Sequence[trio.SocketListener]) -> None:
@@ -303,7 +303,7 @@ async def _listen(hosts: Sequence[str], port: int) -> list[trio.SocketListener]:
         advice = "Choose an address with --host. For an address that is forwarded to this machine, use --advertise."
         raise JoinError(f"cannot listen for joining nodes ({'; '.join(faults) or 'no address'}).", advice)
     for fault in faults:
-        log.warning("not listening on %s", fault)
+        log.warning("the join service is not listening on %s", fault)
     return listeners
 
 

@@ -388,7 +388,7 @@ class Link:
                     else:
                         await self._hand_over(self._events.popleft(), owner)
                 except trio.BrokenResourceError:
-                    self.reason = self.reason or "the node has ended"
+                    self.reason = self.reason or "this node has shut down"
                     self._over.set()
                 except Exception as error:
                     self._bug(error)

@@ -65,13 +65,13 @@ def encode_txt(description: Description) -> dict[str, str]:
         ("cluster", description.cluster, 16),
     ):
         if len(value) != size:
-            raise LocalError(f"{name} has {len(value)} bytes; {size} are needed")
+            raise LocalError(f"mDNS TXT record: {name} has {len(value)} bytes; {size} are needed")
     low, high = description.versions
     if not 1 <= low <= high <= _U16:
-        raise LocalError(f"{low}-{high} is not a range of versions")
+        raise LocalError(f"mDNS TXT record: {low}-{high} is not a range of versions")
     roles = sorted(set(description.roles))
     if len(roles) > MAX_ROLES or not all(0 <= role <= _U16 for role in roles):
-        raise LocalError(f"roles {roles}: at most {MAX_ROLES} numbers of 16 bits")
+        raise LocalError(f"cannot announce roles {roles}: a TXT record holds at most {MAX_ROLES} numbers of 16 bits")
     fields = {
         "v": f"{low}-{high}",
         "id": _plain(description.node_id),
@@ -90,7 +90,7 @@ def decode_txt(properties: Mapping[bytes, bytes | None]) -> Description:
     """Check and read a TXT record. Unknown keys are ignored. Raises :class:`TxtError`."""
     size = sum(1 + len(key) + (0 if value is None else 1 + len(value)) for key, value in properties.items())
     if size > MAX_RECEIVED_TXT_BYTES:
-        raise TxtError("DI-8", f"a TXT record of {size} bytes; at most {MAX_RECEIVED_TXT_BYTES} are read")
+        raise TxtError("DI-8", f"a TXT record of {size} bytes is too large; at most {MAX_RECEIVED_TXT_BYTES} are read")
     # RFC 6763 section 6.4: keys are compared without regard to case, and the first of two equal ones counts.
     fields: dict[str, bytes] = {}
     for key, value in properties.items():
@@ -135,34 +135,34 @@ def _size(fields: Mapping[str, str]) -> int:
 
 def _text(fields: Mapping[str, bytes], key: str, clause: str) -> str:
     if key not in fields:
-        raise TxtError(clause, f"the key {key!r} is missing")
+        raise TxtError(clause, f"the key {key!r} is missing from the TXT record")
     try:
         return fields[key].decode()
     except UnicodeDecodeError:
-        raise TxtError(clause, f"{key}={fields[key]!r} is not UTF-8") from None
+        raise TxtError(clause, f"TXT entry {key}={fields[key]!r} is not UTF-8") from None
 
 
 def _versions(text: str) -> tuple[int, int]:
     match = _RANGE.fullmatch(text)
     low, high = map(int, match.groups()) if match else (0, 0)
     if not 1 <= low <= high <= _U16:
-        raise TxtError("DI-4", f"v={text!r:.40} is not a range of versions such as 1-1")
+        raise TxtError("DI-4", f"TXT entry v={text!r:.40} is not a range of versions such as 1-1")
     return low, high
 
 
 def _roles(text: str) -> tuple[int, ...]:
     numbers = text.split(",") if text else []
     if len(numbers) > MAX_ROLES or not all(_NUMBER.fullmatch(number) for number in numbers):
-        raise TxtError("DI-6", f"r={text!r:.40} is not a list of role numbers such as 2,3")
+        raise TxtError("DI-6", f"TXT entry r={text!r:.40} is not a list of role numbers such as 2,3")
     roles = tuple(map(int, numbers))
     if any(role > _U16 for role in roles):
-        raise TxtError("DI-6", f"r={text!r:.40}: role numbers have 16 bits")
+        raise TxtError("DI-6", f"TXT entry r={text!r:.40} is out of range: role numbers have 16 bits")
     return roles
 
 
 def _hex(text: str, key: str, size: int) -> bytes:
     if not re.fullmatch(rf"[0-9a-f]{{{2 * size}}}", text):
-        raise TxtError("DI-5", f"{key}={text!r:.40} is not {2 * size} lower-case hexadecimal digits")
+        raise TxtError("DI-5", f"TXT entry {key}={text!r:.40} is not {2 * size} lower-case hexadecimal digits")
     return bytes.fromhex(text)
 
 
@@ -170,10 +170,10 @@ def _node_id(text: str) -> bytes:
     try:
         node_id = parse_node_id(text)
     except IdentityError as fault:
-        raise TxtError("DI-5", f"id={text!r:.60}: {fault}") from None
+        raise TxtError("DI-5", f"TXT entry id={text!r:.60}: {fault}") from None
     # People may write a node id with hyphens and capitals; in a TXT record it has one spelling.
     if _plain(node_id) != text:
-        raise TxtError("DI-5", f"id={text!r:.60} is not in lower case without hyphens")
+        raise TxtError("DI-5", f"TXT entry id={text!r:.60} is not in lower case without hyphens")
     return node_id
 
 

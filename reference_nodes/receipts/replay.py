@@ -90,7 +90,7 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
         room = offer.max_context - len(prefix)
         drafts = said[at : at + min(count, room)]
         if room < 1:
-            raise CannotCheck(f"the context of {offer.name} holds {offer.max_context} tokens here; this needs more.")
+            raise CannotCheck(f"the context of {offer.name} holds {offer.max_context} tokens, too few to replay.")
         item = ScoreItem(
             session=SESSION,
             prefix=prefix,

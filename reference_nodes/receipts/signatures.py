@@ -35,7 +35,7 @@ def check_signatures(receipt: Receipt) -> list[Signer]:
     if not receipt.stretches:
         raise BadReceipt("this receipt is not signed.")
     if any(receipt.profile) and sha256(receipt.profile_text.encode()).digest() != receipt.profile:
-        raise BadReceipt("the text of the numeric profile does not match its digest.")
+        raise BadReceipt("in this receipt, the text of the numeric profile does not match its digest.")
     contract, prompt = receipt.contract, len(receipt.contract.prompt)
     for number, token in enumerate(receipt.tokens[:-1], 1):
         if finish_at(contract, prompt + number, token, NO_LIMIT) is not None:

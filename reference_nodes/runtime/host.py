@@ -313,7 +313,7 @@ class Host:
             return
         if len(self._unstored) >= MAX_UNSTORED:
             waiting = len(self._unstored)
-            raise HostFailed(f"{waiting} records wait for the journal, the limit: storage is too slow")
+            raise HostFailed(f"the vote journal's write queue is full ({waiting} records): storage is too slow")
         self._unstored.append(effect)
         if self._written.is_set():
             self._store()

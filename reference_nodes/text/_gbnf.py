@@ -98,7 +98,7 @@ class _Reader:
             while height <= MAX_DEPTH and (times := self._times()):
                 item, height = Repeat(item, *times), height + 1
             if height > MAX_DEPTH:
-                raise self._fault(f"it is nested more than {MAX_DEPTH} levels deep")
+                raise self._fault(f"the grammar is nested more than {MAX_DEPTH} levels deep")
             options[-1].append(item)
             highest = max(highest, height)
         parts = tuple(items[0] if len(items) == 1 else Sequence(tuple(items)) for items in options)
@@ -114,7 +114,7 @@ class _Reader:
         if self._skip("["):
             return self._class(), 0
         if depth >= MAX_DEPTH:
-            raise self._fault(f"it is nested more than {MAX_DEPTH} levels deep")
+            raise self._fault(f"the grammar is nested more than {MAX_DEPTH} levels deep")
         if self._skip("("):
             group = self._choice(depth + 1)
             if not self._skip(")"):
@@ -122,7 +122,7 @@ class _Reader:
             return group
         if self._next() in ("<", "!"):
             raise self._fault("a grammar cannot name tokens here; write their text in quotes")
-        raise self._fault("a name, a string, a class or a group is expected")
+        raise self._fault("a rule name, a string, a character class or a group is expected")
 
     def _string(self) -> Text:
         letters = []

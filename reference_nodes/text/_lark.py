@@ -36,7 +36,7 @@ def as_lark(text: str) -> str:
         written.append(f"{names[name]}: ")
         for piece in _to_lark(body, names.__getitem__, whole=letter == "R"):
             if (size := size + len(piece)) > MAX_GRAMMAR:
-                raise GbnfError(f"after conversion to Lark, it has more than {MAX_GRAMMAR} characters")
+                raise GbnfError(f"after conversion to Lark, the grammar has more than {MAX_GRAMMAR} characters")
             written.append(piece)
         written.append("\n")
     return "".join(written)
@@ -50,7 +50,7 @@ def _reachable(rules: Mapping[str, Expression]) -> dict[str, Expression]:
         if (name := left.pop()) in found:
             continue
         if name not in rules:
-            raise GbnfError(f"the rule `{name}` is missing")
+            raise GbnfError(f"the rule `{name}` is missing from the grammar")
         found[name] = _without_right_recursion(name, rules[name])
         left += _names(rules[name])
     return found
@@ -75,7 +75,7 @@ def _without_right_recursion(name: str, body: Expression) -> Expression:
     if again is None:
         return body
     if out is None:
-        raise GbnfError(f"the rule `{name}` never ends")
+        raise GbnfError(f"the rule `{name}` never ends: every alternative is recursive")
     return Sequence((Repeat(again, 0, None), out))
 
 

@@ -89,13 +89,13 @@ def schema_text(schema: Mapping[str, Any] | bool, param: str, lenient: bool = Fa
 def _measured(schema: Mapping[str, Any], param: str) -> dict[str, Any]:
     """Check a schema's size and depth, and return a copy with normalized references. Raises :class:`RequestError`."""
     if deeper_than(schema, DEEPEST):
-        raise _rejected(param, f"it is nested more than {DEEPEST} levels deep; put parts of it into `$defs`")
+        raise _rejected(param, f"the schema is nested more than {DEEPEST} levels deep; put parts of it into `$defs`")
     try:
         size = len(json.dumps(schema, ensure_ascii=False).encode())
     except UnicodeEncodeError as error:
-        raise _rejected(param, f"it contains a lone surrogate, {error.object[error.start]!a}") from error
+        raise _rejected(param, f"the schema contains a lone surrogate, {error.object[error.start]!a}") from error
     if size > MOST_BYTES or (found := gathered(schema, MOST_BYTES)) is None:
-        raise _rejected(param, f"it has more than {MOST_BYTES} bytes")
+        raise _rejected(param, f"the schema has more than {MOST_BYTES} bytes")
     return found
 
 

@@ -111,7 +111,7 @@ def from_document(document: Any) -> Revoked:
     try:
         number, nodes = int(document["number"]), tuple(map(parse_node_id, document["nodes"]))
         if not 0 <= number < 1 << 32:
-            raise ValueError("its number is out of range")
+            raise ValueError("the revocation list's number is out of range")
         return Revoked(number, nodes, bytes.fromhex(document["signature"]))
     except (KeyError, TypeError, OverflowError, DsdpError) as error:
         raise ValueError(str(error)) from error

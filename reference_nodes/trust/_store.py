@@ -144,7 +144,7 @@ class TrustStore:
                     for document in found if isinstance(found, list) else [found]:
                         # The other files may belong to another cluster.
                         if not self._adopt(from_document(document)) and path == self._file:
-                            raise ValueError("the signature is wrong")
+                            raise ValueError("the revocation list's signature is wrong")
             except OSError as error:
                 self._warn(f"{path} cannot be read: {error.strerror}.")
             except ValueError as error:

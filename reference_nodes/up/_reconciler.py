@@ -319,7 +319,7 @@ class Reconciler:
             try:
                 room, layers, stored, weights = yield e.ProbeMemory(state.location(name), known)
                 if room != Room() and desired and desired.weights not in ("", weights):
-                    raise ModelError("its files here differ from the cluster's. Copy those; pass the path to --model")
+                    raise ModelError("local model files differ from the cluster's. Copy those and set --model to them")
             except ModelError as error:
                 room, layers, stored, unfit = Room(), 1, False, str(error)
                 if unfit != state.unfit:

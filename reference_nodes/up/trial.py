@@ -66,11 +66,11 @@ def forward_here(model: str, compute: Compute, say: Say) -> Forward:
         card, needed = choice.card, _needed(size, choice)
         if needed and needed > free_bytes():
             beside = " in addition to the GPU's" if choice.on_gpu else ""
-            say(f"  it needs {needed / 1e9:.1f} GB of memory{beside}, and {free_bytes() / 1e9:.1f} GB are free here")
+            say(f"  the model needs {needed / 1e9:.1f} GB of memory{beside}; {free_bytes() / 1e9:.1f} GB are free here")
             return Forward(inf, ())
         found = forecast(text, size, compute)
     except (ModelError, BackendError) as error:
-        say(f"  it cannot run here: {error}")
+        say(f"  the model cannot run here: {error}")
         return Forward(inf, ())
     where = "" if card is None else f", {choice.on_gpu:.0%} of it on {card.name}"
     say(f"  {1000 * found.seconds:.1f} ms per token{where}")

@@ -201,7 +201,7 @@ async def drafts_for(
         say(f"note: {error} Choosing a draft model for {model} by estimate instead.")
         return (model, *await trio.to_thread.run_sync(first_draft, model, abandon_on_cancel=True))
     if part.model is None or part.draft_model is None:
-        raise ModelError("no draft model suits the cluster's target here: name both, with --model and --draft-model")
+        raise ModelError("no draft model suits the cluster's target here: specify both --model and --draft-model")
     return part.model, part.draft_model, found
 
 

@@ -64,7 +64,7 @@ def options_of(said: Mapping[str, Any] | None, drafts: int | None) -> Options:
             raise ValueError(f"speculator_options.{name} is {value!r}; write a whole number from {least} to {most}")
     options = Options(**said)
     if not options.peers and not options.discovers:
-        raise ValueError("speculator_options: without discover, name draft nodes in peers, as HOST:PORT")
+        raise ValueError("speculator_options: `discover` is off, so name draft nodes in peers, as HOST:PORT")
     if options.discovers and find_spec("zeroconf") is None:
         from dsdpsystem._install import pip_command  # imported lazily: every vLLM process loads this module
 

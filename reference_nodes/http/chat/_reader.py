@@ -59,7 +59,7 @@ def _show_bars(state: StateCore) -> None:
 def _count(state: StateBlock, first: int, last: int, silent: bool) -> bool:
     """Enforce the token limit. The parser calls this rule before each block and row; it never matches."""
     if len(state.tokens) > min(MAX_PARSER_TOKENS, 1000 + 4 * len(state.src)):
-        raise OverflowError("too many blocks and cells")
+        raise OverflowError("the Markdown text has too many blocks and cells to render")
     return False
 
 
