@@ -70,9 +70,9 @@ class SessionLimit:
         await self.take_turn(peer.trial)
         assert peer.their is not None
         if peer.channels.opened_by(True) >= peer.their.limits.max_channels:
-            raise Skipped(f"the case needs more than the {peer.their.limits.max_channels} channels of HELLO (CH-5)")
+            raise Skipped(f"the case needs more than the {peer.their.limits.max_channels} channels HELLO allows (CH-5)")
         if self._announced is not None and self._held(peer.trial) >= self._announced:
-            raise Skipped(f"the case needs more than the {self._announced} sessions of CAPACITY (C-15)")
+            raise Skipped(f"the case needs more than the {self._announced} sessions that CAPACITY allows (C-15)")
 
     def excuse(self, trial: Trial, error: BaseException) -> Conclusion | None:
         """Return the verdict that replaces ``error``, if the case failed only because the node may be full."""

@@ -108,7 +108,7 @@ class ScriptedDrafter:
     def need(self, nodes: int) -> None:
         """Raise Skipped if fewer than ``nodes`` of credit are left."""
         if self.room < nodes:
-            raise Skipped(f"the case needs a credit of {nodes}, and the leader leaves {self.room}")
+            raise Skipped(f"the case needs credit for {nodes} draft tokens, but the leader leaves only {self.room}")
 
     async def leave(self, last: Detach | Error) -> None:
         await self.say(last)
@@ -194,7 +194,7 @@ class SteppedSession:
         """End the session and return its `stats`, which must add up. Raise Skipped if END has none."""
         stats = (await self.close()).stats
         if stats is None or len(stats.waste) < len(CAUSES):
-            raise Skipped("END has no `stats` with all waste causes")
+            raise Skipped("cannot check draft token counts: the leader's END lacks `stats` or some `waste` counters")
         drafted = sum(len(puppet.seat.nodes) for puppet in self.puppets)
         if (stats.drafted, stats.accepted + sum(stats.waste)) != (drafted, drafted):
             said = "`stats` does not count each drafted token exactly once"

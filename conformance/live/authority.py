@@ -95,7 +95,7 @@ class Guest:
             raise Failed("J-5", f"the joining node's key is unusable: {error}", "P-256", join.public_key) from error
         payload = join_payload(join.secret_id, join.secret, join.public_key)
         if not verify(key, JOIN_CONTEXT, payload, join.proof):
-            raise Failed("J-5", "the proof is not a signature by the joining node's key", payload, join.proof)
+            raise Failed("J-5", "JOIN's `proof` is not a signature by the joining node's key", payload, join.proof)
         if not NAME.fullmatch(join.name):
             raise Failed("J-5", "the name in JOIN is invalid", f"1 to 48 of {NAMES}", join.name)
         return line, join

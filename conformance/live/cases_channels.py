@@ -63,7 +63,7 @@ async def opening(t: LiveTestee) -> tuple[Role, Any]:
             return Role.CLIENT, Open(session=session.id, contract=session.contract, max_drafters=0, origins=0)
         case Role.VOTER:
             return Role.CLIENT, Resume(session=t.rng.randbytes(16), position=3, digest=t.rng.randbytes(32))
-    raise Skipped("nobody opens channels to a client")
+    raise Skipped("this case does not apply to a client, because no peer opens channels to one")
 
 
 async def opener(t: LiveTestee) -> Peer:
@@ -220,7 +220,7 @@ async def _open_channel(t: LiveTestee, peer: Peer) -> int:
         case Role.DRAFTER:
             work = await attach(peer, await t.session(), await t.model(), credit=0)
             return work.channel
-    raise Skipped("this role has separate cases")
+    raise Skipped("this case applies only to verifiers and drafters; other roles have separate cases")
 
 
 NEIGHBOURS_ONLY = (Role.CLIENT, Role.LEADER, Role.VOTER)

@@ -88,7 +88,7 @@ async def stats_and_unknown_finish(t: LiveTestee) -> None:
 async def origins(t: LiveTestee) -> None:
     serving = await serve(t)
     if not (serving.open.origins and 5 in serving.peer.features):
-        raise Skipped("the client does not ask for origins")
+        raise Skipped("this case needs a client that requests `origins` in OPEN, and this one does not")
     await serving.start()
     entry = DrafterEntry(number=3, node_id=t.rng.randbytes(32), model="tm-1:v=8,s=0,a=1")
     block = serving.block_of(3, origins=bytes((0, 3, 0)), drafters=(entry,))
@@ -274,7 +274,7 @@ async def block_after_stop(t: LiveTestee) -> None:
     serving = await serve(t)
     stops = serving.session.contract.stop_tokens
     if not stops:
-        raise Skipped("the client names no stop tokens")
+        raise Skipped("this case needs stop tokens, and the client's OPEN has none")
     await serving.start()
     await serving.say(serving.block_of(tokens=(stops[0], 5), origins=_origins(serving, 2)), wild=True)
     await serving.peer.refused(serving.channel, "S-8", ADVANCE)
@@ -290,7 +290,7 @@ async def block_after_stop(t: LiveTestee) -> None:
 async def opened_other_model(t: LiveTestee) -> None:
     serving = await serve(t)
     if not serving.session.contract.model:
-        raise Skipped("the client names no model")
+        raise Skipped("this case needs a model name, and the client's OPEN has none")
     await serving.say(serving.opened_of(model="tm-1:v=8,s=1"), wild=True)
     await serving.peer.refused(serving.channel, "S-14", ErrorCode.MODEL_UNAVAILABLE)
 

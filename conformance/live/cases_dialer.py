@@ -280,7 +280,7 @@ def _twins(name: str, title: str, where: Callable[[bytes, bytes], bool]) -> None
     async def check(t: LiveTestee) -> None:
         testee = (await t.hello()).node_id
         if not any(where(bytes([first]) + testee[1:], testee) for first in range(256)):
-            raise Skipped("the node id is too extreme to generate a suitable peer id")
+            raise Skipped("the node id is too close to the end of its range to generate a lower or higher peer id")
         await _meet_twice(t, t.site.dial.authority.identity("twin", fits=lambda found: where(found, testee)))
 
     title = f"Of two links dialed by different sides, the one dialed by the lower node id stays: {title}"

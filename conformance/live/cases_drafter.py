@@ -81,7 +81,7 @@ async def coupled(t: LiveTestee) -> None:
     for path in work.nodes:
         own = session.choose(path[:-1], model)["token"]
         if path[-1] != own:
-            raise Failed("D-11", f"not the coupled choice of {model.name} at position {len(path) - 1}", own, path[-1])
+            raise Failed("D-11", f"draft is not {model.name}'s coupled token at index {len(path) - 1}", own, path[-1])
 
 
 @drafter_case(
@@ -110,7 +110,7 @@ async def own_rule(t: LiveTestee) -> None:
     for path in work.nodes:
         own = likeliest.choose(path[:-1], model)["token"]
         if path[-1] != own:
-            raise Failed("S-22", f"not the likeliest token of {model.name} at position {len(path) - 1}", own, path[-1])
+            raise Failed("S-22", f"draft is not {model.name}'s top token at position {len(path) - 1}", own, path[-1])
 
 
 @drafter_case(
@@ -151,7 +151,7 @@ async def drafts_ahead(t: LiveTestee) -> None:
         if len(work.messages) > 1:
             return
         await work.detach()
-    said = f"in {ATTEMPTS} sessions nothing was proposed below the first proposal before the next ADVANCE"
+    said = f"in {ATTEMPTS} sessions the drafter never extended its first proposal without waiting for ADVANCE"
     raise Failed("D-16", said, "drafting ahead", "one PROPOSE each")
 
 
@@ -186,14 +186,14 @@ async def end_of_stream(t: LiveTestee) -> None:
     await settle(work)
     end = len(session.prompt) + 3
     if beyond := [path for path in work.nodes if len(path) > end]:
-        raise Failed("D-16", "a node beyond the last position of the stream", end, len(beyond[0]))
+        raise Failed("D-16", "the drafter proposes a token beyond the last position of the stream", end, len(beyond[0]))
     plain = await t.session(max_tokens=40, temperature=0)
     first = plain.choose(plain.tokens, model if model.known else None)["token"]
     stopped = Session(plain.id, replace(plain.contract, stop_tokens=(first,)), plain.model, plain.max_context)
     work = await attach(peer, stopped, model, credit=30)
     await settle(work)
     if below := [path for path in work.nodes if first in path[len(plain.prompt) : -1]]:
-        raise Failed("D-16", "a node below a stop token", "none", below[0][len(plain.prompt) :])
+        raise Failed("D-16", "the drafter proposes a token after a stop token", "none", below[0][len(plain.prompt) :])
 
 
 @drafter_case(

@@ -326,7 +326,7 @@ async def lost_links_make_room(t: LiveTestee) -> None:
             channel = await peer.open(attach_of(session, credit=0))
             arrival = await peer.anything(channel, "D-2", "ATTACHED")
             if isinstance(arrival.message, Error) and count < 1:
-                said = "full, though all of its sessions were on connections that have ended"
+                said = "the drafter refuses a new session, though all earlier ones were on closed connections"
                 raise Failed("CH-8", said, "ATTACHED", arrival.message)
             if isinstance(arrival.message, Error):
                 break

@@ -200,7 +200,7 @@ async def sends_grease(t: LiveTestee) -> None:
         t.trial.expect("R-10", "one grease frame must follow soon after READY", 1, len(types))
         drawn.add((features[0], keys[0], types[0]))
     if len(drawn) == 1:
-        raise Failed("R-10", "six connections had the same grease", "random values", sorted(drawn))
+        raise Failed("R-10", "six connections had the same grease, which must vary", "random values", sorted(drawn))
 
 
 # ---------------------------------------------------------------- negotiation

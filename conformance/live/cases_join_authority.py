@@ -42,7 +42,7 @@ def authority_case(name: str, title: str, *clauses: str, **more: Any) -> Callabl
 async def lets_in(t: AuthorityTestee) -> None:
     token = await t.token()
     if not token.addresses:
-        raise Failed("J-1", "the token has no address", "host:port", "none")
+        raise Failed("J-1", "the join token contains no address to connect to", "host:port", "none")
     line = await t.visit(token)
     await t.admitted(line, request(token), "J-3", GOOD)
     await line.over("J-3")
@@ -145,7 +145,7 @@ async def same_name(t: AuthorityTestee) -> None:
         raise Failed("J-3", GOOD, "JOINED or ERROR", line.ended)
     second = t.certified(answer)
     if first.subject == second.subject:
-        said = "two nodes have the same subject"
+        said = "the CA issues certificates with the same subject to two nodes"
         raise Failed("T-4", said, "two subjects", second.subject.rfc4514_string())
 
 
@@ -194,7 +194,7 @@ async def guesses_beside(t: AuthorityTestee) -> None:
             line = await t.visit(token)
         except NoService:
             if not number:
-                raise Skipped("the CA serves one joining node at a time") from None
+                raise Skipped("cannot test concurrent joins: the CA serves one joining node at a time") from None
             break
         await line.send(wrong_secret(t, token), "a wrong secret")
         await t.refused(line, "J-4", "a wrong secret is not refused")
@@ -306,7 +306,7 @@ async def once_of_two(t: AuthorityTestee) -> None:
     try:
         lines.append(await t.visit(token))
     except NoService:
-        raise Skipped("the CA serves one joining node at a time") from None
+        raise Skipped("cannot test concurrent joins: the CA serves one joining node at a time") from None
     for line in lines:
         await line.send(request(token), "two at once")
     answers = [await line.next("J-3", 10.0) for line in lines]

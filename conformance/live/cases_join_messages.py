@@ -230,7 +230,7 @@ async def trickle(t: AuthorityTestee) -> None:
         with trio.move_on_after(t.trial.seconds(PATIENT_SECONDS)):
             answer = await line.next("J-8", PATIENT_SECONDS + 1)
             if answer is not None and not isinstance(answer, Error):
-                raise Failed("J-3", "an answer without a JOIN", "a close", type(answer).__name__)
+                raise Failed("J-3", "the CA responds although no JOIN was sent", "a close", type(answer).__name__)
             t.trial.note(f"the connection was closed after {trio.current_time() - begin:.0f} s")
             nursery.cancel_scope.cancel()
             return

@@ -45,7 +45,7 @@ async def joins(t: NewcomerTestee) -> None:
         line, join = await guest.asks()
         with trio.move_on_after(QUIET_SECONDS):
             data = await line.receive()
-            raise Failed("J-3", "something follows JOIN", "nothing", data[:32] or line.ended)
+            raise Failed("J-3", "the joining node sends data or closes after JOIN", "nothing", data[:32] or line.ended)
         await line.send(t.answer(join))
         await line.close()
         await guest.joined("J-7", "the joining node was admitted but does not report success")
@@ -146,7 +146,7 @@ def _discarded(name: str, what: str, change: Callable[[NewcomerTestee, Join, Joi
             await guest.stayed_out("J-7", f"the joining node reports success after JOINED with {what}")
         own = [each for each in (changed.certificate, changed.authority) if each != der(t.authority.certificate)]
         if found := t.stored(*own):
-            raise Failed("J-7", f"JOINED with {what} is stored", "nothing", found)
+            raise Failed("J-7", f"the joining node stores an invalid JOINED with {what}", "nothing", found)
 
     title = f"An answer with {what} is discarded"
     quote = "else it MUST discard the answer"

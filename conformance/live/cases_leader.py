@@ -78,7 +78,7 @@ async def cached(t: LiveTestee) -> None:
     for claimed, wanted in ((3, 3), ((1 << 32) - 1, 5)):
         end = (await whole(t, solo(t, prompt=(1, 2, 3, 4, 5)))).end
         if end is None or end.stats is None:
-            raise Skipped("END has no `stats`")
+            raise Skipped("cannot check the session's statistics: the leader's END has no `stats`")
         t.trial.expect("V-26", f"wrong `cached` in END when the verifier reported {claimed}", wanted, end.stats.cached)
 
 
@@ -227,7 +227,7 @@ async def max_payload(t: LiveTestee) -> None:
     await stream.peer.refused(stream.channel, "L-11", ErrorCode.CONTEXT_TOO_LONG)
     longest = max((len(a.frame.payload) for a in hand.peer.arrivals), default=0)
     if longest > 65536:
-        raise Failed("F-2", "a payload beyond this peer's max_payload", 65536, longest)
+        raise Failed("F-2", "the leader sends a payload larger than the receiver's max_payload", 65536, longest)
 
 
 # ---------------------------------------------------------------- the client's part

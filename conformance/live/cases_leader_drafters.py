@@ -62,7 +62,7 @@ def _bad_drafter(
         done.set()
         error = drafter.errors[0]
         if error.code not in codes:
-            raise Failed(clause, "refused with the wrong code", " or ".join(code.name for code in codes), error)
+            raise Failed(clause, "wrong ERROR code sent to drafter", " or ".join(code.name for code in codes), error)
         await drafter.peer.alive("E-3")
         await stream.finish()
         t.trial.expect("D-13", "a drafter that was refused was attached again", 1, len(drafter.seats))

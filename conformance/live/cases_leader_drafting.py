@@ -175,9 +175,9 @@ async def origin(t: LiveTestee) -> None:
     stream = await whole(t, solo(t, max_tokens=12), origins=True)
     named = {stream.known[number] for block in stream.blocks for number in block.origins or b"" if number}
     if not (both.is_set() and named):
-        raise Inconclusive("no draft of two drafters was verified")
+        raise Inconclusive("this case needs a verified draft that two drafters both proposed, and none occurred")
     if follower.peer.identity.node_id in named:
-        said = "`origins` names a drafter that proposed a token after another one had"
+        said = "`origins` credits a token to a drafter that was not the first to propose it"
         raise Failed("TRIE-12", said, leader.peer.identity.node_id, follower.peer.identity.node_id)
 
 

@@ -99,7 +99,7 @@ def _continued(other: VerifierHand, session: Session) -> None:
         raise Failed("L-4", "the session was not assigned to the other verifier", "ASSIGN", "nothing")
     committed = other.assigns[0].committed
     if committed != tuple(session.committed[: len(committed)]):
-        raise Failed("L-4", "`committed` of ASSIGN is not what was verified", session.committed, committed)
+        raise Failed("L-4", "ASSIGN's `committed` differs from the verified tokens", session.committed, committed)
 
 
 lying_verifier(

@@ -59,8 +59,8 @@ async def pong_at_once(t: LiveTestee) -> None:
         if took[-1] <= AT_ONCE:
             return
     if t.trial.slowness > MOST_SLOW:
-        raise Inconclusive(f"this machine is {t.trial.slowness:.0f} times slower than when idle")
-    raise Failed("H-2", "PONG comes late each time", f"within {AT_ONCE:g} s", f"{min(took):.2f} s at best", timed=True)
+        raise Inconclusive(f"cannot check timing: this machine is {t.trial.slowness:.0f} times slower than when idle")
+    raise Failed("H-2", "every PONG is too late", f"within {AT_ONCE:g} s", f"{min(took):.2f} s at best", timed=True)
 
 
 @every_role("pong-unasked", "An unsolicited PONG is refused", "H-2", bracket=True)
@@ -174,7 +174,7 @@ async def slow_writer(t: LiveTestee) -> None:
                 raise Failed("H-3", "the connection was ended although bytes kept coming", "PONG", arrival.message)
     except Failed:
         if slowest > 3 * beat:
-            raise Inconclusive(f"this machine took {slowest:.2f} s for one byte") from None
+            raise Inconclusive(f"the test machine is too slow: it took {slowest:.2f} s to send one byte") from None
         raise
 
 
@@ -224,7 +224,7 @@ async def flood_beyond(t: LiveTestee) -> None:
             t.trial.expect("C-11", "the ERROR code is not FLOODED", int(ErrorCode.FLOODED), arrival.message.code)
             break
         if isinstance(arrival.message, Pong) and arrival.message.sequence == 5999:
-            raise Failed("C-11", "6000 PINGs at once were all answered", "ERROR FLOODED", "6000 PONGs")
+            raise Failed("C-11", "the node does not refuse a flood of 6000 PINGs", "ERROR FLOODED", "6000 PONGs")
     await peer.over("E-6")
 
 
@@ -241,7 +241,7 @@ def _flood(name: str, what: str, count: int, make: Callable[[LiveTestee], Awaita
                 t.trial.expect("C-11", "the ERROR code is not FLOODED", int(ErrorCode.FLOODED), arrival.message.code)
                 break
             if isinstance(arrival.message, Pong):
-                raise Failed("C-11", f"{count} {what} at once were all accepted", "ERROR FLOODED", arrival.message)
+                raise Failed("C-11", f"a flood of {count} {what} is not refused", "ERROR FLOODED", arrival.message)
         await peer.over("E-6")
 
     every_role(f"flood-of-{name}", f"A flood of {what} ends the connection with FLOODED", "C-11", bracket=True, **how)(

@@ -278,7 +278,7 @@ async def quorum_catches_up(t: LiveTestee) -> None:
         if len(first.tokens) < 3:
             raise Failed(
                 "Q-33",
-                "the first PREPARE does not reach to the end of the chain",
+                "the first PREPARE to a voter that enlisted late omits tokens that were already verified",
                 "3 tokens or more",
                 len(first.tokens),
             )
@@ -407,8 +407,8 @@ async def _error(stream: Stream, within: float = 15.0) -> Error:
                 return arrival.message
             if not isinstance(arrival.message, Block):
                 raise Failed("Q-43", "the stream ends without an ERROR", "ERROR", described(arrival.message))
-        raise Failed("Q-43", "the connection ended", "ERROR on the channel", stream.peer.ended)
-    raise Failed("Q-43", "the leader does not resign", "ERROR", "nothing", timed=True)
+        raise Failed("Q-43", "the leader disconnects without an ERROR", "ERROR on the channel", stream.peer.ended)
+    raise Failed("Q-43", "the leader does not resign by sending ERROR to the client", "ERROR", "nothing", timed=True)
 
 
 @leader_case(
@@ -517,7 +517,7 @@ async def quorum_member_away(t: LiveTestee) -> None:
         t.trial.expect("Q-4", "the group does not begin with the leader", stream.peer.peer_id, ids[0])
         connected = members[1].peer.identity.node_id
         if connected not in ids:
-            raise Failed("Q-4", "a voter that is connected is not named", connected, [i.hex()[:8] for i in ids])
+            raise Failed("Q-4", "OPENED's `group` omits a connected voter", connected, [i.hex()[:8] for i in ids])
         if len(ids) == 3 and ids[2] != gone.peer.identity.node_id:
             t.trial.note("the third member is one that was connected earlier than the one that left last")
         await stream.finish()

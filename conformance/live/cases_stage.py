@@ -77,7 +77,7 @@ async def the_offer(t: LiveTestee) -> None:
     first, last = offer.layers
     t.trial.expect("LY-1", "wrong digests for TM-1's layers", bytes(32 * (last - first)), offer.digests)
     if last > 16:
-        raise Failed("S-TM1-6", "TM-1 has 16 layers", "at most 16", last)
+        raise Failed("S-TM1-6", "the stage offers layers beyond the 16 of test model TM-1", "at most 16", last)
 
 
 @stage_case("some-layers", "A head may request a subset of the layers", "LY-2", "S-TM1-6")

@@ -123,7 +123,7 @@ async def state_of_others(t: LiveTestee) -> None:
     for names in (names_of(other), names_of(session, "layout=tm-2\n"), names_of(session, scope=bytes(32))):
         _, digests = await ask(at.taker, names, 0)
         if any(digest != ABSENT for digest in digests):
-            raise Failed("ST-9", "a block is served under a wrong name", ABSENT, digests)
+            raise Failed("ST-9", "the verifier serves a state block requested under a wrong name", ABSENT, digests)
 
 
 @verifier_case("state-domain", "The state of a session with a domain is named only by that domain",
@@ -134,11 +134,11 @@ async def state_domain(t: LiveTestee) -> None:
     session = at.work.session
     _, digests = await ask(at.taker, names_of(session), 0)
     if any(digest != ABSENT for digest in digests):
-        raise Failed("ST-14", "a block's name derives from d(0), though ASSIGN has a domain", ABSENT, digests)
+        raise Failed("ST-14", "a state block's name ignores the session's `domain` in ASSIGN", ABSENT, digests)
     must_hold((await ask(at.taker, at.names, 0))[1])
     _, digests = await ask(at.taker, names_of(session, scope=other), 0)
     if any(digest != ABSENT for digest in digests):
-        raise Failed("ST-9", "a block is served to another domain", ABSENT, digests)
+        raise Failed("ST-9", "the verifier leaks a state block to another cache domain", ABSENT, digests)
 
 
 @verifier_case("state-credit", "A holder sends no more than was granted, in the order of the names",
@@ -155,7 +155,7 @@ async def state_credit(t: LiveTestee) -> None:
         data += await take(at.taker, channel, until, len(data))
         await at.taker.alive("ST-4")
     if data != wanted:
-        raise Failed("ST-15", "the bytes are not those of the blocks", sha256(wanted).digest(), sha256(data).digest())
+        raise Failed("ST-15", "served state blocks have wrong bytes", sha256(wanted).digest(), sha256(data).digest())
     await at.taker.send(Done(), channel)
     await at.work.ask()
 
@@ -171,7 +171,7 @@ async def state_absent(t: LiveTestee) -> None:
     t.trial.expect("ST-7", "HELD marks the wrong blocks as present", [True, False, True, False], there)
     got = await take(at.taker, channel, 2 * BYTES)
     if got != at.blocks[0] + at.blocks[2]:
-        raise Failed("ST-7", "the bytes are not those of the two blocks", "block 0 and 2", sha256(got).digest())
+        raise Failed("ST-7", "the two served state blocks have wrong content", "block 0 and 2", sha256(got).digest())
 
 
 @verifier_case("state-many-names", "1,024 names from a taker with the smallest max_payload", "ST-14", "F-2",

@@ -105,7 +105,7 @@ async def takeover(t: LiveTestee) -> None:
     await read_all(t, at)
     first = last.prepares[0]
     if first.height < 4:
-        raise Failed("Q-32", "heights do not continue from the best log", "4 or more", first.height)
+        raise Failed("Q-32", "block heights after takeover do not continue the best log", "4 or more", first.height)
 
 
 async def _drafters(t: LiveTestee, allowed: int) -> None:
@@ -189,7 +189,7 @@ async def takeover_best_log(t: LiveTestee) -> None:
     first = last.prepares[0]
     if first.height < 5 or at.known + len(first.tokens) < len(longer):
         raise Failed(
-            "Q-33", "the first PREPARE ends before what was adopted", len(longer), at.known + len(first.tokens)
+            "Q-33", "the first PREPARE omits part of the adopted log", len(longer), at.known + len(first.tokens)
         )
     await read_all(t, at)
 
@@ -232,7 +232,7 @@ async def takeover_to_another_end(t: LiveTestee) -> None:
     await last.until(lambda: bool(last.prepares), "Q-32", "the end is not proposed again", TURN)
     first = last.prepares[0]
     t.trial.expect("Q-32", "the finish was not adopted", int(finish), first.finish)
-    t.trial.expect("Q-33", "the first PREPARE ends before what was adopted", len(whole), at.known + len(first.tokens))
+    t.trial.expect("Q-33", "the first PREPARE omits part of the adopted log", len(whole), at.known + len(first.tokens))
     await read_all(t, at)
 
 
@@ -257,7 +257,7 @@ async def takeover_small_member(t: LiveTestee) -> None:
     await small.refused(channel, "Q-33", ErrorCode.CONTEXT_TOO_LONG)
     longest = max(len(arrival.frame.payload) for arrival in small.arrivals)
     if longest > 1 << 16:
-        raise Failed("F-2", "a payload beyond this peer's max_payload", 1 << 16, longest)
+        raise Failed("F-2", "the node sends a payload larger than the receiver's max_payload", 1 << 16, longest)
 
 
 @voter_case(

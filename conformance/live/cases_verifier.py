@@ -329,7 +329,7 @@ async def assign_in_full(t: LiveTestee) -> None:
 async def cached(t: LiveTestee) -> None:
     peer, model, alike = await t.connect(Role.LEADER), await t.model(), 200
     if await t.max_context() < 2 * alike:
-        raise Skipped(f"max_context is below {2 * alike}")
+        raise Skipped(f"the verifier's max_context is below {2 * alike}, too small for this case")
     beginning = tuple(t.rng.randrange(model.v) for _ in range(alike))
     ours, theirs = t.rng.randbytes(32), t.rng.randbytes(32)
     for last, domain, most in ((0, ours, 0), (1, ours, alike), (1, theirs, 0)):
@@ -337,7 +337,7 @@ async def cached(t: LiveTestee) -> None:
         work = await assign(peer, session, domain=domain)
         said = (await work.ask()).cached or 0
         if said > most:
-            raise Failed("V-26", "`cached` has positions that nobody had computed", f"at most {most}", said)
+            raise Failed("V-26", "`cached` counts tokens never computed in this domain", f"at most {most}", said)
         await work.release()
 
 

@@ -130,7 +130,7 @@ _verify_refused(
 
 def _too_many(work: Assignment) -> Verify:
     if work.answer.max_nodes == MAX_NODES:
-        raise Info(f"max_nodes is {MAX_NODES}, and no VERIFY can hold more")
+        raise Info(f"cannot test an oversized VERIFY: the verifier's max_nodes is {MAX_NODES}, the protocol's maximum")
     return work.request(tuple(4 + i for i in range(work.answer.max_nodes + 1)))
 
 
@@ -304,7 +304,7 @@ async def lost_links_make_room(t: LiveTestee) -> None:
             channel = await peer.open(assign_of(session))
             arrival = await peer.anything(channel, "V-9", "ASSIGNED")
             if isinstance(arrival.message, Error) and count < 1:
-                said = "full, though all of its sessions were on connections that have ended"
+                said = "the verifier refuses a new session, though all earlier ones were on closed connections"
                 raise Failed("CH-8", said, "ASSIGNED", arrival.message)
             if isinstance(arrival.message, Error):
                 break

@@ -78,7 +78,7 @@ class Attachment:
                     site.drafts = False
                     raise Unsupported("the drafter proposes nothing; proposing is only a SHOULD (D-16)") from None
                 if self._looks_up:
-                    raise Unsupported("the drafter has no draft here, which is legal (D-11)") from None
+                    raise Unsupported("no draft to check: the drafter has none, which is legal (D-11)") from None
                 found = silence.finding
                 raise Failed("D-16", found.said, found.wanted, found.got, timed=True) from None
             if site is not None:
@@ -151,9 +151,9 @@ class Attachment:
             raise Failed("D-10", said, f"one of the prefixes at {known}", (message.position, message.base))
         parents = tuple(range(len(message.tokens))) if message.parents is None else tuple(message.parents)
         if message.parents is not None and (Feature.TREES not in self.peer.features or self.width == 1):
-            raise Failed("D-15", "`parents` without TREES, or with width 1", "a chain", described(message))
+            raise Failed("D-15", "PROPOSE has `parents` without TREES or at width 1", "a chain", described(message))
         if message.scores is not None and Feature.SCORES not in self.peer.features:
-            raise Failed("D-15", "`scores` without SCORES", "none", message.scores)
+            raise Failed("D-15", "PROPOSE has `scores` without the feature SCORES", "none", message.scores)
         paths: list[Prefix] = [base]
         for token, parent in zip(message.tokens, parents):
             path = (*paths[parent], token)
@@ -162,7 +162,7 @@ class Attachment:
                     "D-4", "a proposed token is not in the vocabulary", self.session.contract.vocabulary_size, token
                 )
             if path in paths:
-                raise Failed("D-3", "the same token twice below one node", "siblings differ", described(message))
+                raise Failed("D-3", "PROPOSE has duplicate sibling tokens", "siblings differ", described(message))
             paths.append(path)
             self.nodes.append(path)
         digests = {}
@@ -171,7 +171,7 @@ class Attachment:
             self._names[(len(path), digests[path])] = path
         self.messages.append(message)
         if self.outstanding > self.greatest:
-            raise Failed("D-6", "more nodes outstanding than the credit allows", self.greatest, self.outstanding)
+            raise Failed("D-6", "more draft nodes outstanding than the credit allows", self.greatest, self.outstanding)
 
     async def advance(
         self, tokens: Prefix, *, ref: int | None = None, credit: int | None = None, window: int | None = None

@@ -164,27 +164,27 @@ class VerifierHand:
 
     def _judge(self, session: Session, message: Verify, round_: int) -> None:
         if message.round != round_:
-            raise Failed("V-2", "rounds do not count up by one", round_, message.round)
+            raise Failed("V-2", "`round` in VERIFY does not increase by one", round_, message.round)
         if (message.position, message.base) != (session.position, session.short):
             said = "VERIFY names another base than the prefix after the last verdict"
             raise Failed("V-4", said, (session.position, session.short), (message.position, message.base))
         if len(message.tokens) > self.max_nodes:
-            raise Failed("V-5", "more nodes than max_nodes of ASSIGNED", self.max_nodes, len(message.tokens))
+            raise Failed("V-5", "VERIFY has more nodes than max_nodes of ASSIGNED", self.max_nodes, len(message.tokens))
         if message.parents is not None and Feature.TREES not in self.peer.features:
-            raise Failed("V-5", "`parents` without TREES", "a chain", described(message))
+            raise Failed("V-5", "VERIFY has `parents` without the feature TREES", "a chain", described(message))
         parents = tuple(range(len(message.tokens))) if message.parents is None else tuple(message.parents)
         pairs = list(zip(parents, message.tokens))
         if len(set(pairs)) != len(pairs):
-            raise Failed("V-5", "the same token twice below one node", "siblings differ", described(message))
+            raise Failed("V-5", "VERIFY has duplicate sibling tokens", "siblings differ", described(message))
         if any(token >= self.model.v for token in message.tokens):
-            raise Failed("V-5", "a draft token outside the vocabulary", self.model.v, max(message.tokens))
+            raise Failed("V-5", "VERIFY has a draft token outside the vocabulary", self.model.v, max(message.tokens))
         depths = [0]
         for parent in parents:
             depths.append(depths[parent] + 1)
         if session.position + max(depths) > self.max_context:
             raise Failed("V-5", "a path reaches beyond max_context", self.max_context, session.position + max(depths))
         if session.finish_at(session.tokens) is not None:
-            raise Failed("V-3", "VERIFY after the end of the stream", "RELEASE", described(message))
+            raise Failed("V-3", "the leader sends VERIFY after the end of the stream", "RELEASE", described(message))
 
     async def _answer(self, channel: int, session: Session, message: Verify, logprobs: int | None) -> bool:
         parents = None if message.parents is None else tuple(message.parents)
@@ -300,13 +300,13 @@ class DraftSession:
         path = root
         if advance.ref:
             if advance.ref > len(self.nodes):
-                raise Failed("D-7", "`ref` is not a node of this channel", f"1 to {len(self.nodes)}", advance.ref)
+                raise Failed("D-7", "ADVANCE's `ref` is not a proposed node", f"1 to {len(self.nodes)}", advance.ref)
             path = self.nodes[advance.ref - 1]
             if len(path) <= len(root) or path[: len(root)] != root:
-                raise Failed("D-7", "`ref` does not descend from the last announced prefix", len(root), advance.ref)
+                raise Failed("D-7", "ADVANCE's `ref` does not extend the last announced prefix", len(root), advance.ref)
         path = (*path, *advance.tokens)
         if advance.position != len(path):
-            raise Failed("D-7", "`position` is not where the path ends", len(path), advance.position)
+            raise Failed("D-7", "ADVANCE's `position` is not the length of its prefix", len(path), advance.position)
         for position in range(len(root), len(path)):
             if path[position] != self.session.say(path[:position]):
                 said = f"the verified prefix differs from the target's token at position {position}"
@@ -426,9 +426,9 @@ async def drafter(
 def same_contract(assign: Assign | Attach, session: Session) -> None:
     """The contract is handed on unchanged (clause S-12)."""
     if encode_payload(assign.contract) != session.contract_bytes:
-        raise Failed("S-12", "the contract was altered", session.contract_bytes, encode_payload(assign.contract))
+        raise Failed("S-12", "the leader altered the contract", session.contract_bytes, encode_payload(assign.contract))
     if assign.session != session.id:
-        raise Failed("S-13", "the session id differs between planes", session.id, assign.session)
+        raise Failed("S-13", "the leader altered the client's session id", session.id, assign.session)
 
 
 ENDED = int(DetachReason.SESSION_ENDED)

@@ -165,4 +165,4 @@ class Line:
         """The testee closes, and says nothing more."""
         message = await self.next(clause, within)
         if message is not None:
-            raise Failed(clause, "the node sends more than one message", "a close", described(message))
+            raise Failed(clause, "the node sends more than one message during a join", "a close", described(message))

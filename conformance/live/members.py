@@ -142,7 +142,7 @@ class MemberHand:
         """The whole prefix after the block."""
         if (prepare.position, prepare.base) != (len(base), session.digest_of(base)):
             said = (
-                "the base of PREPARE is not the end of the one before (the first one's: what was reported as committed)"
+                "PREPARE does not start where the previous one ended (or, for the first, at the committed prefix)"
             )
             raise Failed("Q-33", said, (len(base), session.digest_of(base)), (prepare.position, prepare.base))
         end = base + prepare.tokens

@@ -120,13 +120,13 @@ class AuthorityTestee:
             with trio.fail_after(self.trial.seconds()):
                 await stream.do_handshake()
         except trio.TooSlowError:
-            raise NoService("no TLS handshake", timed=True) from None
+            raise NoService("the TLS handshake with the join service timed out", timed=True) from None
         except (trio.BrokenResourceError, OSError) as error:
-            raise NoService(f"no TLS handshake: {why(error)[0]}") from error
+            raise NoService(f"no TLS handshake with the join service: {why(error)[0]}") from error
         self.trial.wire.event(name, "connected")
         line = Line(name, self.trial, stream, Joined)
         if alpn == ALPN_JOIN:
-            self.trial.expect("J-2", "another protocol was chosen", alpn, stream.selected_alpn_protocol())
+            self.trial.expect("J-2", "the CA selects the wrong ALPN protocol", alpn, stream.selected_alpn_protocol())
             said = "the server's key is not the one that the token pins"
             try:
                 found = node_id_of(line.certificate.public_key())  # type: ignore[arg-type]
@@ -143,7 +143,7 @@ class AuthorityTestee:
         joined = await line.expect(clause, said)
         certificate = self.certified(joined)
         if certificate.public_key() != load_spki(join.public_key):
-            raise Failed("J-7", "the certificate is for another key", join.public_key, joined.certificate)
+            raise Failed("J-7", "JOINED certifies a key other than JOIN's", join.public_key, joined.certificate)
         return joined
 
     def certified(self, joined: Joined) -> x509.Certificate:

@@ -369,7 +369,7 @@ class Peer:
                 raise Failed(binding(clause), said, name_of(kind), self.ended, timed=kind is Hello)
             if type(arrival.message) is not kind:
                 self._check_own_pace()
-                said = f"{self.name} expected {name_of(kind)} on channel {channel}, but something else came"
+                said = f"{self.name} expected {name_of(kind)} on channel {channel}, but received another message"
                 if isinstance(arrival.message, Error) and channel in self._told:
                     told = self._told[channel][-1].partition(" ")[0]
                     said = f"{self.name}: {told} on channel {channel} is refused, though it conforms"

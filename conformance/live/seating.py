@@ -79,7 +79,7 @@ class Seating:
             raise Failed("LY-5", "PASSED does not name the oldest unanswered job", job, passed.job)
         said = [int.from_bytes(passed.rows[at : at + 8], "big") for at in range(0, len(passed.rows), 8)]
         if said != rows or len(passed.rows) != 8 * len(rows):
-            raise Failed("S-TM1-6", "the rows that leave these layers are wrong", rows, said)
+            raise Failed("S-TM1-6", "the stage's output activations (`rows` in PASSED) are wrong", rows, said)
 
     async def compute(self, places: Sequence[Place], **more: Any) -> None:
         await self.ask(places, **more)

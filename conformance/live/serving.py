@@ -114,7 +114,7 @@ async def serve_over(t: LiveTestee, peer: Peer, *, quorum: bool = False, group: 
     model = model_of(contract)
     session = Session(message.session, contract, model, max_context=1 << 20)
     if (contract.commit_profile == CommitProfile.QUORUM) != quorum:
-        said = "a client under test opens `quorum` where the leader is a voter, else `solo` (IMPLEMENTERS.md)"
+        said = "the client must request `quorum` if the leader is a voter, and `solo` otherwise (IMPLEMENTERS.md)"
         raise Failed("K-1", said, 2 if quorum else 0, contract.commit_profile)
     whole = replace(session, committed=[])
     stream, finish = whole.stream()

@@ -67,7 +67,7 @@ class Stream:
                 self.take(message)
                 return message
             got = described(message) if message is not None else self.peer.ended
-            raise Failed("S-8", "the stream breaks off", "BLOCK or END", got)
+            raise Failed("S-8", "the stream breaks off before END", "BLOCK or END", got)
         raise Failed("S-8", "the stream stalls", "BLOCK or END", "nothing", timed=True)
 
     def take(self, message: Any) -> bool:
@@ -108,7 +108,7 @@ class Stream:
             raise Failed("S-23", "`logprobs` of a BLOCK are not those of its tokens", logprobs, block.logprobs)
         for token in block.tokens:
             if session.finish_at(session.tokens) is not None:
-                raise Failed("S-8", "a token after the one that ended the stream", "END", token)
+                raise Failed("S-8", "a BLOCK has a token after the one that ended the stream", "END", token)
             right = session.say(session.tokens)
             if token != right:
                 raise Failed("S-17", f"the token at position {session.position} is not the target's", right, token)
@@ -120,7 +120,7 @@ class Stream:
             if self.known.setdefault(entry.number, entry.node_id) != entry.node_id:
                 raise Failed(
                     "S-18",
-                    "a number stands for another drafter than before",
+                    "`drafters` in a BLOCK reassigns a drafter number to a different node",
                     self.known[entry.number],
                     entry.node_id,
                 )
@@ -137,7 +137,7 @@ class Stream:
         if end.stats is not None:
             total = end.stats.accepted + sum(end.stats.waste)
             if end.stats.drafted != total:
-                said = "drafted is not accepted plus the sum of waste"
+                said = "in END's `stats`, `drafted` is not `accepted` plus the sum of `waste`"
                 raise Failed("S-19", said, f"{end.stats.accepted} + {end.stats.waste}", end.stats.drafted)
         self.end = end
 

@@ -412,7 +412,7 @@ async def live_trial(trial: Trial, site: Site) -> AsyncIterator[LiveTestee]:
     """For doors: what a case of rung 3 is given. All its connections end with it."""
     role = trial.case.role
     if role is None:
-        raise Skipped("the case names no role")
+        raise Skipped("the case cannot run against a live node because it declares no role to test")
     async with site.gate.enter(trial.case.serial == ALONE), trio.open_nursery() as nursery:
         testee = LiveTestee(trial, site, role, nursery)
         try:

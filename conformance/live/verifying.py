@@ -70,7 +70,7 @@ class Assignment:
 
     def _check_logprobs(self, verdict: Verdict, tokens: tuple[int, ...]) -> None:
         if self.logprobs is not None and verdict.forced is not None:
-            raise Failed("V-23", "`forced` where each token needs a row", "none", verdict.forced)
+            raise Failed("V-23", "VERDICT must not have `forced` when logprobs are requested", "none", verdict.forced)
         if self.session.model.known or self.logprobs is None:
             right = self.session.logprobs(tokens, self.logprobs)
             if verdict.logprobs != right:

@@ -141,7 +141,7 @@ class Leading:
         vote = await self.peer.expect(Vote, self.channel, "Q-24")
         wanted = (message.view, message.height, message.digest)
         if (vote.view, vote.height, vote.digest) != wanted:
-            raise Failed("Q-24", "VOTE does not repeat the PREPARE", wanted, (vote.view, vote.height, vote.digest))
+            raise Failed("Q-24", "VOTE does not match its PREPARE", wanted, (vote.view, vote.height, vote.digest))
         return vote
 
     def commit_of(self, height: int | None = None, /, **changes: Any) -> Commit:
@@ -205,7 +205,7 @@ class Reading:
                     "S-8", "a BLOCK does not begin where the one before it ended", len(self.tokens), block.position
                 )
             if block.origins is not None or block.drafters is not None:
-                raise Failed("Q-54", "a BLOCK of a voter has origins", "none", block.origins)
+                raise Failed("Q-54", "a voter's BLOCK must not have `origins` or `drafters`", "none", block.origins)
             self.tokens += block.tokens
             if self.tokens != wanted[: len(self.tokens)]:
                 said = "a voter delivers tokens that are uncommitted or differ from the committed ones"
@@ -217,7 +217,7 @@ class Reading:
         if (end.finish, end.position, end.digest) != wanted:
             raise Failed("S-10", "END does not name what was delivered", wanted, (end.finish, end.position, end.digest))
         if end.stats is not None:
-            raise Failed("Q-54", "END of a voter has stats", "none", end.stats)
+            raise Failed("Q-54", "a voter's END must not have `stats`", "none", end.stats)
         self.end = end
         return end
 

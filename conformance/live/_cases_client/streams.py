@@ -69,7 +69,7 @@ async def block_behind_stop(t: LiveTestee) -> None:
     serving = await serve(t)
     stops = serving.session.contract.stop_tokens
     if not stops:
-        raise Skipped("the client names no stop tokens")
+        raise Skipped("this case needs stop tokens, and the client's OPEN has none")
     await serving.start()
     await _taken(serving, stops[-1])
     await content(serving)

@@ -80,7 +80,7 @@ async def guesses(t: AuthorityTestee) -> None:
         await t.refused(line, "J-4", "a wrong secret is not refused")
         await line.close()
     if not await t.let_in_soon(token, RATE_LIMIT_WAIT_S):
-        raise Failed("FL-2", "the right secret is refused after wrong ones", "JOINED", "none")
+        raise Failed("FL-2", "the correct join secret is refused after wrong ones were tried", "JOINED", "none")
 
 
 @fleet_case("certificates", "Certificates name their fleet, and JOINED has no client certificate", "FL-3")
@@ -110,7 +110,7 @@ async def renewal(t: AuthorityTestee) -> None:
     async with stream, trio.open_nursery() as nursery:
         nursery.start_soon(peer.read)
         if Feature.RENEWAL not in (await peer.greet()).features:
-            raise Unsupported("HELLO does not name the feature RENEWAL")
+            raise Unsupported("this case needs the feature RENEWAL, which the node's HELLO does not list")
         await peer.send(Renew(name="newcomer", public_key=public_bytes(key)))
         renewed = await peer.expect(Renewed, 0, "J-12")
         nursery.cancel_scope.cancel()
@@ -128,8 +128,8 @@ async def client_roles(t: AuthorityTestee) -> None:
     token = await t.token()
     joined = await t.admitted(await t.visit(token), _with_client(token), "J-3", GOOD)
     if not (roles := _names(t.certified(joined), ROLE)):
-        raise Unsupported("the token does not limit roles")
+        raise Unsupported("this case needs a join token that limits roles, and this token does not")
     if joined.client_certificate is not None:
         given = _names(x509.load_der_x509_certificate(joined.client_certificate), ROLE)
         if not given or given - roles:
-            raise Failed("RC-3", "the client has more roles than its node", sorted(roles), sorted(given) or "all")
+            raise Failed("RC-3", "client certificate exceeds its node's roles", sorted(roles), sorted(given) or "all")

@@ -170,7 +170,7 @@ async def grease_drawn_anew(t: LiveTestee) -> None:
         if all(len(values) > 1 for values in drawn.values()):
             return
     same = {what: sorted(values) for what, values in drawn.items() if len(values) < 2}
-    raise Failed("R-10", f"{DRAWS} connections had the same grease", "random values", same)
+    raise Failed("R-10", f"{DRAWS} connections had the same grease, which must vary", "random values", same)
 
 
 @link_case("grease-of-every-kind", "No grease feature, key or type has an effect", "R-10", "C-8")

@@ -201,7 +201,7 @@ async def twins_by_ready(t: LiveTestee) -> None:
     early = await t.connect(identity=identity, instance=instance, name="ready-early")
     await early.alive("C-14")
     if late.ended or late.unread:
-        raise Skipped("the node treats a connection as a twin before READY")
+        raise Skipped("cannot test READY order: the node treats a connection as a duplicate (twin) before READY")
     await late.say_ready()
     await late.expect(Ready, 0, "C-14")
     await early.expect(Goodbye, 0, "C-14")

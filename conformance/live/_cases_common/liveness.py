@@ -125,7 +125,7 @@ async def silence_no_longer(t: LiveTestee) -> None:
         if took[-1] <= MAX_SILENT_INTERVALS:
             return
     if t.trial.slowness > MOST_SLOW:
-        raise Inconclusive(f"this machine is {t.trial.slowness:.0f} times slower than when idle")
+        raise Inconclusive(f"cannot check timing: this machine is {t.trial.slowness:.0f} times slower than when idle")
     said = "HEARTBEAT_TIMEOUT is late in every attempt"
     raise Failed("H-3", said, "after 4 intervals", f"{min(took):.1f} at best", timed=True)
 

@@ -122,7 +122,7 @@ async def hint(t: LiveTestee) -> None:
     await _link(t, await _tunnel(t), "W-1")
     tunnel, answer = await _ask(t, [SUBPROTOCOL], [(FORWARDED, b"unknown")])
     if answer is None:
-        raise Failed("W-4", "a WebSocket is refused for its X-Forwarded-For", "101", "none")
+        raise Failed("W-4", "the node refuses a WebSocket request because of its X-Forwarded-For header", "101", "none")
     await (await _link(t, tunnel, "W-4")).alive("W-4")
 
 
@@ -136,7 +136,7 @@ async def _asked(t: NewcomerTestee, guest: Guest, transport: trio.SocketStream) 
     with trio.move_on_after(t.trial.seconds(START_SECONDS)):
         if await transport.socket.recv(1, socket.MSG_PEEK) != b"G":
             await _admit(t, guest, transport)
-            raise Unsupported("the joining node skips WebSocket addresses")
+            raise Unsupported("this case does not apply: the joining node skips WebSocket addresses")
         request = await tunnel.hear()
     if not isinstance(request, events.Request):
         raise Failed("W-5", "the joining node does not request a WebSocket", "a request", "none", timed=True)

@@ -115,7 +115,7 @@ async def _heard(stream: Stream, brake: VerdictGate, hand: DrafterHand) -> None:
             break
         if hand.peer.identity.node_id in [stream.known.get(number) for number in block.origins or b""]:
             return
-    raise Inconclusive(f"no token from {hand.peer.name} entered the stream")
+    raise Inconclusive(f"this case needs an accepted draft, but no token from {hand.peer.name} entered the stream")
 
 
 @live_case(
@@ -171,7 +171,7 @@ async def drafters_without_number(t: LiveTestee) -> None:
         if (channel := await _attached(peer)) is None:
             break
         if len(stream.known) == MAX_DRAFTER_NUMBER:
-            raise Failed("S-18", "a drafter is attached for which no number is left", "nothing", "ATTACH")
+            raise Failed("S-18", "a drafter is attached although all drafter numbers are in use", "nothing", "ATTACH")
         await peer.send(Attached(model=drafter.name), channel)
         tokens = session.ahead(len(verifier.requests[-1].tokens) + 2)
         await peer.send(Propose(position=session.position, base=session.short, tokens=tokens), channel)

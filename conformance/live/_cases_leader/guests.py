@@ -163,7 +163,7 @@ async def without_a_key(t: LiveTestee) -> None:
         await _forbidden(t, "the node id as its key", [SUBPROTOCOL, f"key.{guest.node_id.hex()}"])
         await _forbidden(t, "its key in a cookie", [SUBPROTOCOL], headers=[(b"cookie", f"key={guest.key}".encode())])
         if (await request(t, [SUBPROTOCOL], f"{PATH}?key={guest.key}"))[1] == SWITCHING:
-            raise Failed("G-1", "a key in the URL is accepted", "a refusal", SWITCHING)
+            raise Failed("G-1", "the node wrongly accepts a guest key in the URL", "a refusal", SWITCHING)
         await guest.dial()
 
 

@@ -171,7 +171,7 @@ async def opened_names_who_answered(t: LiveTestee) -> None:
     stream = await open_stream(t, solo(t, model="", max_tokens=4))
     arrival = await stream.peer.anything(stream.channel, "S-1", "OPENED")
     if not isinstance(arrival.message, Opened):
-        raise Skipped("the leader does not try a second verifier")
+        raise Skipped("this case needs a leader that tries a second verifier, and this one does not")
     stream.peer.put_back(arrival)
     opened = await stream.start()
     named = [hand.model for hand in both if (hand.model.name, hand.model.profile) == (opened.model, opened.profile)]

@@ -132,7 +132,7 @@ async def all_told(t: LiveTestee) -> None:
 async def _fill(one: ScriptedDrafter, base: Prefix, first: Prefix) -> None:
     """Exhaust the credit with a chain below ``base`` that begins with ``first``."""
     if one.room > MAX_CREDIT_USED:
-        raise Skipped(f"a credit of {one.greatest} is more than the suite can exhaust")
+        raise Skipped(f"this case must use up the drafter's credit, but {one.greatest} draft tokens are too many")
     if one.room > 0:
         await one.propose(base, (*first, *(4,) * one.room)[: one.room])
 
@@ -285,4 +285,4 @@ async def released_stays_out(t: LiveTestee) -> None:
         if one.seat.credit > one.seat.outstanding:
             await one.propose(at.root, at.verified.other(at.root))
         await at.step()
-    raise Skipped(f"the leader still keeps an always-wrong drafter after {MAX_WAIT_ROUNDS} rounds")
+    raise Skipped(f"this case needs the leader to drop an always-wrong drafter; it did not in {MAX_WAIT_ROUNDS} rounds")

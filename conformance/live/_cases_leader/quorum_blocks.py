@@ -149,7 +149,7 @@ async def close_behind_blocks(t: LiveTestee) -> None:
         before, last = last.height, await one.hears(Prepare, "Q-38")
     t.trial.expect("Q-38", "the block that answers CLOSE has the wrong `finish`", Finish.CLOSED, last.finish)
     if last.tokens and last.height == before + 1:  # one PREPARE may complete several blocks
-        raise Failed("Q-38", "the block that answers CLOSE has tokens", "none", last.tokens)
+        raise Failed("Q-38", "the final block after the client's CLOSE is not empty", "none", last.tokens)
     rounds.allow(3)  # this verdict comes too late
     await stream.peer.silent(stream.channel, "Q-37", QUIET_S, but=(Wait,))
     await one.vote(last)

@@ -60,7 +60,7 @@ async def many_voters(t: LiveTestee) -> None:
     kinds = {hand.peer.identity.node_id: able for hand, able in zip(voters, leads)}
     named = [kinds.get(node) for node in members_of(group or b"")[1:]]
     if None in named:
-        raise Failed("Q-4", "a member is not a connected voter, although enough are connected")
+        raise Failed("Q-4", "the commit group includes a node that is not a connected voter, although enough are")
     wanted = sorted(leads, reverse=True)[: len(named)]
     t.trial.expect("Q-4", "voters that can lead are not named first", wanted, named)
     await stream.finish()
@@ -105,7 +105,7 @@ async def member_before_lost(t: LiveTestee) -> None:
     here = {(await member(t, t.own_model())).peer.identity.node_id for _ in range(2)}
     opened = await (await open_stream(t, quorum_session(t))).start()
     if not here <= set(members_of(opened.group or b"")):
-        raise Failed("Q-4", "a voter that is connected is not named")
+        raise Failed("Q-4", "the leader omits a connected voter from the commit group (`group` in OPENED)")
 
 
 @group_case(

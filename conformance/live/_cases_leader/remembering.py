@@ -71,7 +71,7 @@ async def asked_for(t: LiveTestee) -> None:
     # Without a domain in OPEN, each client has its own.
     named = [got for domain in (one, other, None, None) if (got := await told(domain, 1)) is not None]
     if len({one, other, *named}) < 2 + len(named):
-        raise Failed("RM-1", "ATTACH has the domain of ASSIGN, or the same one for two domains", "all differ", named)
+        raise Failed("RM-1", "ATTACH reuses the `domain` of ASSIGN or of another client domain", "all differ", named)
 
 
 @case("leader/cache-domains", "ATTACH has a cache domain only for sessions with a domain, and one for each",

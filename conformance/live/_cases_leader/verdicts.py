@@ -180,11 +180,11 @@ async def domain_of_the_client(t: LiveTestee) -> None:
     await peer.leave()
     ours = (ours | await _domains(t, identity=one)) - {None}
     if len(ours) > 1:
-        raise Failed("V-20", "sessions of one client have several domains", 1, len(ours))
+        raise Failed("V-20", "the leader gives one client's sessions different `domain` values in ASSIGN", 1, len(ours))
     if ours & {one.node_id, sha256(one.node_id).digest()}:
         raise Failed("V-20", "a client's domain is derived from its node id alone", "a secret in it", ours)
     if ours & await _domains(t, identity=other):
-        raise Failed("V-20", "two clients share a domain", "two", ours)
+        raise Failed("V-20", "the leader gives two clients the same cache isolation `domain` in ASSIGN", "two", ours)
 
 
 # ---------------------------------------------------------------- accepted verdicts

@@ -103,7 +103,7 @@ async def vote_of_another_channel(t: LiveTestee) -> None:
 
     async def overheard(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote:
         if early.prepares[0].height == prepare.height:
-            raise Skipped("the leader proposed the whole stream as one block")
+            raise Skipped("this case needs several blocks, but the leader proposed the whole stream as one block")
         return replace(right, height=early.prepares[0].height, digest=early.prepares[0].digest)
 
     async with group_of(t, {"on_prepare": first_only}, {"on_enlist": late, "on_prepare": overheard}) as (early, voter):

@@ -175,4 +175,4 @@ async def own_rule(t: LiveTestee) -> None:
         if (await peer.expect(Verdict, channel, "V-10")).token != token:
             return
         session.extend((token,))
-    raise Failed("S-22", "under OWN the tokens follow seed and temperature", "its own rule", "the coupled one")
+    raise Failed("S-22", "sampling is COUPLED although OWN was requested", "its own rule", "the coupled one")

@@ -79,7 +79,7 @@ async def _alike(t: LiveTestee, count: int) -> list[Session]:
     """Return sessions whose prompts share a prefix that no other case uses."""
     model = await t.model()
     if await t.max_context() < 2 * SHARED_PREFIX_TOKENS:
-        raise Skipped(f"max_context is below {2 * SHARED_PREFIX_TOKENS}")
+        raise Skipped(f"the verifier's max_context is below {2 * SHARED_PREFIX_TOKENS}, too small for this case")
     beginning = tuple(t.rng.randrange(model.v) for _ in range(SHARED_PREFIX_TOKENS))
     return [await t.session(prompt=(*beginning, *model.prompt(t.rng))) for _ in range(count)]
 

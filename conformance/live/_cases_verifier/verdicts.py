@@ -128,7 +128,7 @@ async def trees_at_the_context(t: LiveTestee) -> None:
     session = await t.session(prompt=tuple(t.rng.randrange(4, model.v) for _ in range(limit - 2)), max_tokens=50)
     work = await assign(peer, session)
     if work.answer.max_nodes < 4:
-        raise Skipped("the verifier's max_nodes is below 4")
+        raise Skipped("the verifier's max_nodes is below 4, too few draft tokens per VERIFY for this case")
     await peer.send(work.request((1, 1, 1, 2), (0, 1, 2, 0)), work.channel, "its first branch is too long")
     await peer.refused(work.channel, "V-5", PROPOSAL, within=30.0)
     work = await assign(peer, session)
@@ -169,7 +169,7 @@ def _refused(
 def _too_wide(work: Assignment) -> object:
     count = work.answer.max_nodes + 1
     if count > min(255, work.session.model.v):
-        raise Skipped("no VERIFY can have more siblings than the verifier's max_nodes")
+        raise Skipped("cannot test the limit: no VERIFY can have more siblings than the verifier's max_nodes")
     return work.request(tuple(range(count)), (0,) * count)
 
 

@@ -482,10 +482,10 @@ async def suspects(t: LiveTestee) -> None:
     with trio.move_on_after(t.trial.seconds(TURN)):
         while True:
             if enlist.session in calm:
-                raise Failed("Q-40", f"a voter suspects {calm[enlist.session]}")
+                raise Failed("Q-40", f"a voter wrongly suspects leader failure {calm[enlist.session]}")
             lost.pop(enlist.session, None)
             if not lost or (opened := await last.next_opening(Enlist)) is None:
                 break
             enlist = opened[1]
     if lost:
-        raise Failed("Q-40", f"a voter does not suspect {' or '.join(lost.values())}", timed=True)
+        raise Failed("Q-40", f"a voter does not suspect leader failure {' or '.join(lost.values())}", timed=True)
