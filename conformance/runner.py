@@ -224,7 +224,7 @@ class Runner:
                 if case.bracket:
                     await testee.happy_path()
         if scope.cancelled_caught:
-            raise Inconclusive(f"not done after {trial.limit:.0f} s; try a higher --patience")
+            raise Inconclusive(f"the case was not done after {trial.limit:.0f} s; try a higher --patience")
 
     async def _all_live(self, cases: list[Case]) -> None:
         async with trio.open_nursery() as nursery:

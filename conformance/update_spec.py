@@ -79,12 +79,12 @@ def next_document(old: Mapping[str, Any], text: str, reworded: Collection[str] =
     now = read(text)
     reused = sorted(now.keys() & set(old["withdrawn"]))
     if reused:
-        raise LocalError(f"withdrawn ids are never used again: {', '.join(reused)}")
+        raise LocalError(f"withdrawn clause ids must not be reused: {', '.join(reused)}")
     changed = []
     for name, clause in now.items():
         was = before.get(name, clause)
         if clause.revision < was.revision:
-            raise LocalError(f"{name} had revision {was.revision} and now has {clause.revision}")
+            raise LocalError(f"{name} had revision {was.revision} and now has {clause.revision}; it must not decrease")
         same_words = (clause.text, clause.level) == (was.text, was.level)
         if clause.revision == was.revision and not same_words and name not in reworded:
             changed.append(name)

@@ -37,7 +37,7 @@ def write(parent: Element, node: SyntaxTreeNode, inline: Inline, width: int = WI
         head, *rows = ([cell.children[0] for cell in row.children] for part in node.children for row in part.children)
         (_table if _fits([head, *rows], width) else _entries)(parent, head, rows, inline)
     elif not (node.type == "html_block" and node.content.startswith("<!--") and node.content.strip().endswith("-->")):
-        raise ValueError(f"a draft cannot show {node.type} {plain(node)!r}")
+        raise ValueError(f"an Internet-Draft cannot show {node.type} {plain(node)!r}")
 
 
 def _paragraph(made: Element, text: SyntaxTreeNode, inline: Inline) -> None:

@@ -112,7 +112,7 @@ def _check_numbers(sections: list[Section], counted: list[str]) -> None:
     """Raise ValueError if the section numbers of SPEC.md have a gap, because xml2rfc numbers sections itself."""
     for section, number in zip(sections, counted):
         if section.number not in (number, ""):
-            raise ValueError(f"the section {section.title!r} would be number {number} in a draft")
+            raise ValueError(f"the section {section.title!r} would be number {number} in the Internet-Draft")
         below = [each for each in section.sections if not each.number.endswith(".0")]
         _check_numbers(below, [f"{number}.{place}" for place in range(1, len(below) + 1)])
 

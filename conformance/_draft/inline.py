@@ -46,7 +46,7 @@ class Inline:
             elif child.type == "link":
                 self._link(parent, child)
             else:
-                raise ValueError(f"a draft cannot show {child.type} {child.content!r}; put it between backticks")
+                raise ValueError(f"an Internet-Draft cannot show {child.type} {child.content!r}; use backticks")
         self.text(parent, run)
 
     def text(self, parent: Element, text: str) -> None:

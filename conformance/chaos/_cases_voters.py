@@ -93,7 +93,7 @@ def _last_record(name: str, title: str, spoil: Callable[[bytes], bytes]) -> None
         grown = [(size - before.get(path, 0), path) for path, size in _sizes(store).items()]
         growth, path = max(grown, default=(0, store))
         if growth <= 0:
-            raise Skipped("storing the last block did not grow any file of the store")
+            raise Skipped("cannot simulate a torn write: storing the last block did not grow any file of the store")
         data = path.read_bytes()
         path.write_bytes(data[:-growth] + spoil(data[-growth:]))
         try:

@@ -50,7 +50,7 @@ async def judged(client: Node, session: Session) -> list[dict[str, Any]]:
             said = "the client reported an incomplete stream as complete"
             raise Failed("E-4", said, (len(stream), finish.name), (len(tokens), outcome))
     if not outcomes:
-        raise Inconclusive("the client reports no session")
+        raise Inconclusive("the client reported no session, so there is nothing to check")
     return outcomes
 
 

@@ -23,7 +23,7 @@ class Casting:
         able = [stock for stock in self._stocks if set(roles) <= set(stock.about.roles)]
         if not able:
             missing = [role for role in roles if role not in self._stocks[0].about.roles]
-            raise Unsupported(f"it has no {missing[0]} role")
+            raise Unsupported(f"the implementation has no {missing[0]} role")
         if not any(stock in able for stock in self._due):
             self._due += self._rng.sample(self._stocks, len(self._stocks))
         chosen = next(stock for stock in self._due if stock in able)

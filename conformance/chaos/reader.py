@@ -159,7 +159,7 @@ class Reader:
         still although every node answers at once: what a case has left out of order, the stream can do without. Raises
         Inconclusive or Failed."""
         count = self.count
-        said = f"{self.name}: {count} tokens within {seconds * self.trial.patience:.0f} s"
+        said = f"{self.name}: received only {count} tokens within {seconds * self.trial.patience:.0f} s"
         slowest = 0.0
         for node in [node for node in self.town.nodes.values() if node.up]:
             start = trio.current_time()

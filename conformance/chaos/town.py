@@ -280,7 +280,7 @@ class Town:
             raise Unsupported(answer.unsupported or f"{verb}: no reason given")
         if answer.ok is None:
             why = answer.refusal.text if answer.refusal else ""
-            raise Failed(DOOR, f"{verb} was refused", "an answer", f"{answer.refusal} {why}")
+            raise Failed(DOOR, f"the {verb} request was refused", "an answer", f"{answer.refusal} {why}")
         return answer.ok
 
     # ------------------------------------------------------------ what the suite plays

@@ -103,7 +103,7 @@ class DialDoor:
         return None
 
     def trial(self, trial: Trial) -> AbstractContextManager[Any]:
-        raise Skipped("rungs 1 and 2 need --exec")
+        raise Skipped("rungs 1 and 2 need --exec: these test levels cannot run over --dial")
 
     def live_trial(self, trial: Trial) -> AbstractAsyncContextManager[Any]:
         return live_trial(trial, self._site)

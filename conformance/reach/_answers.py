@@ -16,7 +16,7 @@ def started(answer: dict[str, Any], who: str) -> tuple[str, tuple[str, int]]:
     except AddressError:
         raise Failed(DOOR, f"start of {who} gave no address", "`address` as HOST:PORT", answer) from None
     if not isinstance(name, str):
-        raise Failed(DOOR, f"start of {who} gave no name for stop", "`node` as a string", answer)
+        raise Failed(DOOR, f"start of {who} gave no node name to use in `stop`", "`node` as a string", answer)
     return name, place
 
 

@@ -95,7 +95,7 @@ class DraftSeat(Seat):
         self.nodes += made[1:]
         outstanding, credit = self.outstanding, self._credit(told.at)
         if outstanding > credit:
-            said = f"a drafter has {outstanding} nodes outstanding"
+            said = f"a drafter has {outstanding} draft nodes outstanding, more than its credit allows"
             raise Broken("D-6", told.by, said, f"{credit} at most, by its credit", outstanding, timed=True)
 
     def _base(self, propose: Propose, told: Told) -> Node:

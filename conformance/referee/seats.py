@@ -59,7 +59,7 @@ class Seat:
         plane = OPENING[type(self.opening)]
         role = plane.opener if told.by is self.opener else plane.answerer
         if role not in SPECS[type(told.message)].senders:
-            raise Broken("CH-6", told.by, f"{name_of(type(told.message))} from a {role.name.lower()}")
+            raise Broken("CH-6", told.by, f"a {role.name.lower()} must not send {name_of(type(told.message))}")
         if type(told.message) is self.closing:
             self.take(told)
             self.close(told.at, told)

@@ -102,7 +102,7 @@ class CommitSeat(Seat):
         voter, view = self.voter, self.opening.view
         self.answered = True
         if voter.below(view, told):
-            said = f"a voter promises view {view}"
+            said = f"a voter promised view {view} after it had promised a later view"
             raise Broken("Q-13", told.by, said, f"none below {voter.promised}, which it has promised", view, timed=True)
         if (enlisted.view, enlisted.height) < voter.label:
             said = "ENLISTED omits blocks that this voter has voted for"
@@ -154,7 +154,7 @@ class CommitSeat(Seat):
             said = "PREPARE does not start at the end of the previous one or, if first, of the voter's committed log"
             raise Broken("Q-33", told.by, said, base, prepare.position)
         if self.sent and prepare.height <= max(self.sent):
-            raise Broken("Q-33", told.by, "the height did not increase", max(self.sent), prepare.height)
+            raise Broken("Q-33", told.by, "PREPARE's height did not increase", max(self.sent), prepare.height)
         digest = prepare.base
         for token in prepare.tokens:
             digest = extend_digest(digest, token)

@@ -46,11 +46,11 @@ def items(payload: bytes) -> tuple[Item, int]:
 
 def _read(data: bytes, at: int, depth: int) -> Item:
     if depth > MAX_DEPTH:
-        raise ValueError(f"nested more than {MAX_DEPTH} deep at byte {at}")
+        raise ValueError(f"CBOR is nested more than {MAX_DEPTH} deep at byte {at}")
     major, info, argument, inside = _head(data, at)
     item = Item(MAJORS[major], at, inside)
     if info == INDEFINITE and major not in (2, 3, 4, 5):
-        raise ValueError(f"a break or reserved head at byte {at}")
+        raise ValueError(f"invalid CBOR: a break or reserved head at byte {at}")
     count = None if info == INDEFINITE else argument
     if item.kind in ("uint", "negative", "simple"):
         item.value = {"uint": argument, "negative": -1 - argument}.get(item.kind, _simple(info, argument))
@@ -69,13 +69,13 @@ def _read(data: bytes, at: int, depth: int) -> Item:
 def _head(data: bytes, at: int) -> tuple[int, int, int, int]:
     """Major type, additional information, argument, offset behind the head."""
     if at >= len(data):
-        raise ValueError(f"ends at byte {at}, where an item is expected")
+        raise ValueError(f"CBOR data ends at byte {at}, where an item is expected")
     major, info = data[at] >> 5, data[at] & 31
     if 28 <= info <= 30:
-        raise ValueError(f"reserved head {data[at]:#04x} at byte {at}")
+        raise ValueError(f"invalid CBOR: reserved head {data[at]:#04x} at byte {at}")
     size = 1 << (info - 24) if 24 <= info < 28 else 0
     if at + 1 + size > len(data):
-        raise ValueError(f"ends within the head at byte {at}")
+        raise ValueError(f"CBOR data ends within the head at byte {at}")
     argument = int.from_bytes(data[at + 1 : at + 1 + size], "big") if size else info
     return major, info, argument, at + 1 + size
 
@@ -118,5 +118,5 @@ def _container(data: bytes, item: Item, count: int | None, depth: int) -> None:
 
 def _is_break(data: bytes, at: int) -> bool:
     if at >= len(data):
-        raise ValueError(f"ends at byte {at}, where a break is expected")
+        raise ValueError(f"CBOR data ends at byte {at}, where a break is expected")
     return data[at] == 0xFF

@@ -59,7 +59,7 @@ def tables() -> Tables:
     for path in sorted(resources.files("conformance.requirements").joinpath("tables").iterdir(), key=str):
         entries = tomllib.loads(path.read_text("utf-8"))
         if twice := sorted(found.keys() & entries.keys()):
-            raise ValueError(f"{path.name} has {twice[0]}, which another table has too")
+            raise ValueError(f"{path.name} defines the requirement {twice[0]}, which another table has too")
         found |= entries
     return found
 

@@ -407,7 +407,7 @@ def entries(data: bytes) -> list[tuple[int, bytes]]:
     values |= {"version_min": 1, "version_max": 1, "roles": [1, 3], "features": [1, 3, 5]}
     out = pairs("HELLO", values)
     if fields(out) != data:
-        raise ValueError("the sample has changed")
+        raise ValueError("the sample HELLO no longer encodes to the given bytes; update entries() to match it")
     return out
 
 

@@ -222,7 +222,7 @@ def bias_decides() -> Vector:
     asked = {**table, "bias_tokens": [liked], "bias_values": [6553600 + 65536]}
     tokens = alone(size, prompt, 0, 42, asked, 1, [end])
     if tokens != [liked]:
-        raise ValueError("the bias does not decide")
+        raise ValueError("cannot build the test vector: the token with the logit bias was not the one sampled")
     terms = {**Terms().values, "vocabulary_size": size, "model": f"tm-1:v={size},s=7", "max_tokens": 1}
     terms |= {"vocabulary_digest": bytes(range(32)), "stop_tokens": [end]}
     terms["sampling"] = {"method": 0, "temperature": 0, "top_k": 0, "top_p": 65536, "seed": 42}

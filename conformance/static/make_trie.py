@@ -427,7 +427,7 @@ def make() -> list[Vector]:
         request = compute("trie", position=ROOT, digest=START, **limits, steps=[step for step, _ in steps])
         for source, each in books.items():
             if each["drafted"] != each["accepted"] + sum(each["waste"]) + each["live"] + each["parked"]:
-                raise ValueError(f"{name}: the books of {source} do not balance (TRIE-9)")
+                raise ValueError(f"{name}: the draft token counters of {source} do not add up (TRIE-9)")
         level = "MAY" if "TRIE-4" in clauses and "max_parked" in bounds else "SHOULD" if "TRIE-6" in clauses else ""
         title = f"the trie: {name.replace('-', ' ')}"
         answer = {"results": [result for _, result in steps], "books": books}

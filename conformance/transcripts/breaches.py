@@ -76,7 +76,7 @@ def place(steps: list[Step], breach: Breach) -> int:
             seen += 1
             if seen == nth:
                 return index + 1
-    raise ValueError(f"{breach.name}: no frame {breach.behind} on connection {breach.connection}")
+    raise ValueError(f"cannot insert {breach.name}: connection {breach.connection} lacks the frame {breach.behind}")
 
 
 def steps_with(breach: Breach) -> tuple[list[Step], int]:

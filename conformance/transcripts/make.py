@@ -29,7 +29,7 @@ def recorded(where: Scene) -> Iterator[Vector]:
         taken = transcript(node, steps_of(node), f"{where.name}/{recorder}")
         conclusions = replay(taken)
         if "violation" in conclusions:
-            raise ValueError(f"{where.name} at {recorder}: {conclusions['violation']}")
+            raise ValueError(f"transcript {where.name} at {recorder} violates the protocol: {conclusions['violation']}")
         name = f"transcript/{where.name}-at-{recorder}"
         yield vector(name, f"{where.title}: at the {recorder}", where.clauses, ask(taken), ok=conclusions)
 
@@ -53,7 +53,7 @@ def broken(breach: Breach) -> Vector:
         "scope": "session" if breach.channel else "connection",
     }
     if found != wanted:
-        raise ValueError(f"{breach.name}: expected {wanted}, found {conclusions.get('violation')}")
+        raise ValueError(f"{breach.name}: expected the violation {wanted}, found {conclusions.get('violation')}")
     request = ask(transcript(node, steps[: at + BEHIND], f"breach/{breach.name}"))
     return vector(
         f"breach/{breach.name}", breach.title, breach.clauses, request, ok={**conclusions, "violation": wanted}

@@ -137,7 +137,7 @@ def bench_prefill(model: str, tokens: int, most: int, gigabits: float, say: Call
         stages.append(stage)
     runs: list[dict[str, Any]] = []
     for count, killed in [*((count, False) for count in range(1, most + 1)), *[(most, True)] * (most > 1)]:
-        say(f"{count} machine{'s' * (count > 1)}{', of which one is killed' * killed}")
+        say(f"measuring prefill on {count} machine{'s' * (count > 1)}{', of which one is killed' * killed}")
         machines = Machines(target, stages[: count - 1], gigabits)
         seconds, digest = machines.ask(prompt, partial(machines.world.crash, machines.stages[-1]) if killed else None)
         moved = {"together": machines.verifier.pipeline.positions, "bytes": machines.world.state_bytes}

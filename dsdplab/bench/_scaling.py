@@ -92,11 +92,11 @@ async def bench_scaling(model: str, asked: Sequence[Contract], long: Contract, f
         for cluster in clusters:
             for contract in asked[:WARM_UP_QUESTIONS]:
                 await cluster.ask(contract)
-        say(f"a prompt of {len(long.prompt)} tokens")
+        say(f"timing the prefill of a prompt of {len(long.prompt)} tokens")
         prefills = [await cluster.first_token(long) for cluster in clusters]
-        say(f"{USERS} users at once")
+        say(f"measuring throughput with {USERS} concurrent users")
         runs = [[await cluster.throughput(asked) for cluster in clusters] for _ in range(REPEATS)]
-        say("the long prompt again, with the second machine killed")
+        say("timing the long prompt again, with the second machine killed")
 
         def kill_halfway(waiting: Waiting | None) -> None:
             if joined and waiting is not None and 2 * waiting.computed >= len(long.prompt):

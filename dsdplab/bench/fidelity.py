@@ -65,7 +65,7 @@ async def bench_fidelity(args: argparse.Namespace, prompts: list[Prompt], logs: 
         return await trio.to_thread.run_sync(predict_all, args.again, abandon_on_cancel=True)
     folder: Path = args.keep or logs
     await measure_all(args, prompts, folder, logs)
-    say("predicting the same runs")
+    say("simulating the measured runs, for comparison")
     return await trio.to_thread.run_sync(predict_all, folder, abandon_on_cancel=True)
 
 

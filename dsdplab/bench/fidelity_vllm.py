@@ -52,7 +52,7 @@ def bench_fidelity_vllm(args: argparse.Namespace, prompts: list[Prompt], logs: P
     """Run the benchmark and return the ``--json`` report."""
     folder: Path = args.keep or logs
     _measure(args, prompts, folder, logs)
-    say("predicting the same runs")
+    say("simulating the measured runs, for comparison")
     return predict_all(folder)
 
 
@@ -81,7 +81,7 @@ def _measure(args: argparse.Namespace, prompts: list[Prompt], folder: Path, logs
         write_records(folder / RECORD_FILE, records)
         samplers[1].warm_up()
         if not until_drafted(engine, ids[0]):
-            raise EngineFailed(f"no draft of {args.draft_model} was right; see vLLM's log, {engine.log}")
+            raise EngineFailed(f"vLLM accepted no draft token from {args.draft_model}; see vLLM's log, {engine.log}")
         for repeat in range(args.repeat):
             for cell, profiles in turns(args, cells, repeat, progress):
                 if profiles:

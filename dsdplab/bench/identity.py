@@ -178,7 +178,7 @@ async def _streams(
 
 def _transformers(vocabulary: Vocabulary, drafts: list[str], asked: list[Contract]) -> dict[str, Any]:
     """Its assisted generation against its own plain greedy decoding, bfloat16, on the same prompts."""
-    say("transformers, for comparison")
+    say("running the same prompts with transformers, for comparison")
     model = HfModel(vocabulary.files, drafts[0] if drafts else None)
     progress = Progress()
     same: dict[str, int] = {mode: 0 for mode in model.modes if mode != PLAIN}

@@ -111,7 +111,7 @@ async def bench_load(args: argparse.Namespace) -> dict[str, Any]:
 
 
 async def _beside(node: Node, args: argparse.Namespace, vocabulary: tuple[int, bytes]) -> dict[str, Any]:
-    say(f"a prompt of {args.long_prompt} tokens beside {CHATS} chats")
+    say(f"measuring a prompt of {args.long_prompt} tokens while {CHATS} chats are running")
     draw = random.Random(f"{args.seed}/beside")
     chats = [
         make_contract(vocabulary, draw.choices(range(vocabulary[0]), k=args.prompt_tokens), max_tokens=ENOUGH)

@@ -106,7 +106,7 @@ async def serve_drafter(stream: tls.Stream, identity: NodeIdentity, played: tupl
         chain.extend(advance.tokens)
         numbered += len(item.chain)
         if chain.position != advance.position:
-            raise WireBroken(f"ADVANCE to {advance.position}, the chain is at {chain.position}")
+            raise WireBroken(f"ADVANCE names position {advance.position}, but its tokens end at {chain.position}")
 
 
 class Leader:

@@ -120,7 +120,7 @@ def _plot(args: argparse.Namespace) -> int:
             except ScenarioError as error:
                 if args.figure is not None or len(wanted) == 1:
                     raise
-                say(f"no figure {name!r}: {error}")
+                say(f"skipping figure {name!r}: {error}")
                 continue
             written += save(figure, stem if len(wanted) == 1 else stem.with_name(f"{stem.name}-{name}"), kinds)
     if args.json:

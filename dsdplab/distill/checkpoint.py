@@ -109,7 +109,7 @@ def load_draft(directory: Path) -> tuple[dict[str, Any], dict[str, torch.Tensor]
     meta = config.get("dsdp_draft")
     if not isinstance(meta, dict) or meta.get("format") != FORMAT:
         raise DraftFileError(
-            f"{directory}/config.json: no 'dsdp_draft' of format {FORMAT}; this is not a draft made for DSDP"
+            f"{directory}/config.json: no 'dsdp_draft' of format {FORMAT}; this is not a draft model made for DSDP"
         )
     wanted = expected_shapes(config)
     with safe_open(str(directory / "model.safetensors"), "pt") as f:

@@ -65,7 +65,7 @@ class Rows:
     def _read(self, path: Path) -> None:
         with safe_open(str(path), "pt") as f:
             if (tap := f"tap{self.trunk}") not in f.keys():  # noqa: SIM118 - not a dict
-                raise ValueError(f"{path} has no {tap}: generate with --taps {self.trunk}, or train another trunk")
+                raise ValueError(f"{path} has no {tap} (hidden states): generate with --taps {self.trunk}")
             tokens, hidden, trunk = f.get_tensor("tokens"), f.get_tensor("hidden"), f.get_tensor(tap)
             lengths, prompts = f.get_tensor("lengths").tolist(), f.get_tensor("prompts").tolist()
         start = 0

@@ -138,15 +138,15 @@ class Checker:
         contract, expected = self._asked(session)
         stream = self.streams.setdefault(session, chain_of(contract))
         if position != stream.position:
-            raise Violation("stream", f"the client is at {stream.position} and was given tokens from {position} on")
+            raise Violation("stream", f"the client expected position {stream.position}, but got tokens from {position}")
         stream.extend(tokens)
         first = len(contract.prompt)
         if expected is not None:
             seen = stream.tokens_from(first)
             if seen != expected[: len(seen)]:
-                raise Violation("stream", f"the client was given {seen}, the target alone says {expected}")
+                raise Violation("stream", f"the client received {seen}, but the target alone generates {expected}")
         if stream.position - first > contract.max_tokens:
-            raise Violation("stream", f"{stream.position - first} tokens, {contract.max_tokens} were asked for")
+            raise Violation("stream", f"got {stream.position - first} tokens, but max_tokens is {contract.max_tokens}")
         self._agree("the client", session, stream, position + 1, stream.position)
         self._check_durable(session, "when the client was given it")
 
@@ -158,7 +158,7 @@ class Checker:
         if finish == Finish.CLOSED and closing:
             return
         if finish != Finish.LENGTH:
-            raise Violation("stream", f"the stream ended with finish {finish!r}")
+            raise Violation("stream", f"the stream ended with finish {finish!r}, but LENGTH was expected")
         contract, _ = self._asked(session)
         stream = self.streams.setdefault(session, chain_of(contract))
         count = stream.position - len(contract.prompt)
@@ -216,7 +216,7 @@ class Checker:
         ]
         if len(holders) < majority(len(group)):
             held = ", ".join(holders) or "nobody"
-            text = f"position {position}, {when}, is durable at {held}; the group is {', '.join(group)}"
+            text = f"position {position}, {when}, is stored only by {held}, not a majority of {', '.join(group)}"
             raise Violation("durability", text)
 
     # ------------------------------------------------------------ nodes
@@ -227,13 +227,13 @@ class Checker:
             logs = (log for (name, _), log in self.logs.items() if name == node.name)
             best = max((log.votes.get(message.view, 0) for log in logs), default=0)
             if best < message.height:
-                text = f"{node.name} votes for height {message.height} of view {message.view}, stored is {best}"
+                text = f"{node.name} votes for height {message.height} of view {message.view}, but stored only {best}"
                 raise Violation("stored-first", text)
         elif type(message) is Error:
             # What a storm does to messages is for the receiver to notice.
             judged = message.code in BREACHES and message.clause.startswith(("V-", "L-", "ST-", "LY-"))
             if judged and not self.world.lossy:
-                raise Violation("refusal", f"{node.name} refuses what keeps to {message.clause}: {message.text}")
+                raise Violation("refusal", f"{node.name} wrongly rejects under {message.clause}: {message.text}")
         elif type(message) is Enlist and message.view == 0 and message.session not in self.groups:
             linked = [up.peer.node_id for up in node.machine.links.values()]
             if any(member not in linked for member in split_group(message.group) if name_of(member) != node.name):
@@ -275,7 +275,7 @@ class Checker:
         for position in range(first, last + 1):
             digest = chain.digest_at(position)
             if known.setdefault(position, digest) != digest:
-                text = f"{who} holds other tokens to be committed at position {position} than somebody before"
+                text = f"{who} disagrees with an earlier commit about the tokens at position {position}"
                 raise Violation("agreement", text)
 
     def machines(self) -> None:
@@ -288,8 +288,8 @@ class Checker:
                     raise Violation("invariant", f"{node.name}: {error}") from error
         check_prefixes(self.world)
         if len(self.world._heap) > MAX_HEAP:
-            raise Violation("bounds", f"{len(self.world._heap)} things are about to happen")
+            raise Violation("bounds", f"the simulator's event queue is too long: {len(self.world._heap)} events")
         for road in self.world.roads:
             if len(road.held) > MAX_HELD + 1:
-                text = f"{len(road.held)} messages wait on {road.sender.name} -> {road.receiver.name}"
+                text = f"too many messages ({len(road.held)}) are queued on {road.sender.name} -> {road.receiver.name}"
                 raise Violation("bounds", text)

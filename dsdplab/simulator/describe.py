@@ -36,7 +36,7 @@ def describe(kind: str, what: Any, other: str) -> str:
             return "stopped"
         case "resume":
             return "goes on"
-    raise ValueError(f"a chart has no line for {kind!r}")
+    raise ValueError(f"the sequence chart cannot show events of kind {kind!r}")
 
 
 def message(what: Any) -> str:

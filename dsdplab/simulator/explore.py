@@ -251,7 +251,7 @@ class Exploration:
         old = self.seen[known]
         common = min(len(old), len(prefix))
         if old[:common] != prefix[:common]:
-            raise Broken("agreement", f"{_stream(prefix)} is seen to be committed, and so was {_stream(old)}")
+            raise Broken("agreement", f"conflicting prefixes were committed: {_stream(prefix)} and {_stream(old)}")
         longer = max(old, prefix, key=len)
         joined = self.seen_ids.setdefault(longer, len(self.seen))
         if joined == len(self.seen):
@@ -272,7 +272,7 @@ class Exploration:
             held = self.held[key] = sum(log[: len(seen)] == seen for log in logs) > NODES // 2
         if not held:
             shown = ", ".join(f"{name} {_stream(log)}" for name, log in zip(NAMES, logs))
-            raise Broken("durability", f"{_stream(self.seen[known])} is committed; durable logs: {shown}")
+            raise Broken("durability", f"{_stream(self.seen[known])} is committed without a majority; logs: {shown}")
 
     def check_end(self, state: tuple[int, ...]) -> None:
         """Nothing can happen any more: is that the end of the stream? Raises :class:`Broken`."""
@@ -282,7 +282,7 @@ class Exploration:
         facts = [self.facts[number][state[number]] for number in range(NODES)]
         if whole or any(fact.bounded or fact.timeouts or fact.opens for fact in facts):
             return
-        raise Broken("progress", f"nothing can happen any more, committed is {_stream(self.seen[state[SEEN]])}")
+        raise Broken("progress", f"deadlock: the stream is unfinished at {_stream(self.seen[state[SEEN]])}")
 
     # ------------------------------------------------------------ the search
 

@@ -54,7 +54,7 @@ class StageTable:
             self.seat, self._kept = (work if isinstance(work, SeatWork) else None), {}
             return None
         if self.seat is None:
-            raise LocalError("rows without a seat")
+            raise LocalError("a pipeline stage received rows to compute before it was assigned layers")
         out = []
         for slot, parent, row in zip(work.slots, work.parents, rows_of(work.rows), strict=True):
             context = CONTEXT_START if slot == parent else self._kept[parent]

@@ -153,9 +153,9 @@ def _drive(world: FaultyWorld, driver: ClientDriver, scenario: Scenario) -> None
     deadline = scenario.chaos + scenario.bound
     while not driver.done:
         if world.events > MAX_EVENTS:
-            raise Violation("progress", f"{MAX_EVENTS} events, and the stream has not ended")
+            raise Violation("progress", f"the stream has not ended within the limit of {MAX_EVENTS} events")
         world.step()
         if world.now > deadline:
             client = driver.client
             state = "no session" if client is None else f"{client.state.value} at {client.chain.position}"
-            raise Violation("progress", f"{scenario.bound:g} s after the network healed the client is {state}")
+            raise Violation("progress", f"stream unfinished {scenario.bound:g} s after the last fault; client: {state}")

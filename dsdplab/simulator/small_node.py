@@ -238,7 +238,7 @@ class Member:
                 case SetTimer() | CancelTimer() | Deliver():
                     continue  # times pass when the exploration says so; notes are for people
                 case CloseLink():
-                    raise Broken("honest", f"{self.name} hangs up: {effect.reason}")
+                    raise Broken("honest", f"{self.name} closed the link to a correct peer: {effect.reason}")
 
     def _send(self, link: int, channel: int, message: Any, out: list[Send3]) -> None:
         if link == CLIENT_LINK:
@@ -270,7 +270,7 @@ class Member:
         label = (seat.ledger.view, seat.ledger.height) if seat else (0, 0)
         if label < (view, height):
             said, held = f"{height} of view {view}", f"{label[1]} of view {label[0]}"
-            raise Broken("stored-first", f"{self.name} votes for height {said}; durable there is {held}")
+            raise Broken("stored-first", f"{self.name} votes for height {said}, but has stored only {held}")
         if digest is not None and seat is not None:
             chain = seat.ledger.chain
             if not any(chain.names(position, digest) for position in range(chain.position + 1)):
@@ -280,7 +280,7 @@ class Member:
         seat = self.durable.seats.get(SESSION)
         if seat is None or seat.ledger.promised < view:
             durable = "none" if seat is None else f"that of view {seat.ledger.promised}"
-            raise Broken("stored-first", f"{self.name} says that it promised view {view}; durable there is {durable}")
+            raise Broken("stored-first", f"{self.name} reports a promise for view {view}, but has stored {durable}")
 
     def _check_ballot(self) -> None:
         """What the leader counts of its own voter is durable: between the two nothing is seen from outside."""

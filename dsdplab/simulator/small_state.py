@@ -108,7 +108,7 @@ def _order(key: Any) -> Any:
 @lru_cache(maxsize=256)
 def _fields(kind: type) -> tuple[str, ...]:
     if not dataclasses.is_dataclass(kind):
-        raise TypeError(f"no rule for a {kind.__name__} in a state: add one to small_state.py")
+        raise TypeError(f"no rule for a {kind.__name__} in a model checker state: add one to small_state.py")
     left_out = {name for base in kind.__mro__ for name in LEFT_OUT.get(base, ())}
     return tuple(field.name for field in dataclasses.fields(kind) if field.name not in left_out)
 

@@ -62,7 +62,7 @@ class WatchedTarget:
         walks = self._alone.run(VerifyWork(work.score, None, ())).walks
         for item, walk, right in zip(work.score, done.walks, walks, strict=True):
             if walk != right:
-                text = f"behind {len(item.prefix)} positions a target says {walk}, computed afresh it is {right}"
+                text = f"after {len(item.prefix)} positions the target returned {walk}, but recomputing gives {right}"
                 raise Violation("verdict", text)
         if self._exact and work.prefill is not None and work.prefill.blocks:
             _check_adopted(work.prefill, done)
@@ -70,7 +70,7 @@ class WatchedTarget:
             _check_block(work.export, done.exported[0])
         kept = self._target.sessions - set(self._may_hold())
         if kept:
-            raise Violation("memory", f"a target still has state of {sorted(map(str, kept))}, which are over")
+            raise Violation("memory", f"a target still holds state of ended sessions: {sorted(map(str, kept))}")
         return done
 
     def _execute(self, work: VerifyWork) -> VerifyDone:
@@ -88,9 +88,9 @@ def _check_adopted(item: PrefillItem, done: VerifyDone) -> None:
     for number, block in enumerate(item.blocks, start=1):
         _check_block(ExportItem(item.session, item.prefix[: item.start + number * STATE_BLOCK]), block)
     if done.differs:
-        raise Violation("state", f"right blocks from position {item.start} on are taken for wrong ones")
+        raise Violation("state", f"correct KV cache blocks from position {item.start} on were reported as corrupt")
 
 
 def _check_block(item: ExportItem, block: bytes) -> None:
     if block != block_of(item.prefix):
-        raise Violation("state", f"what passes for the state of the 64 positions before {len(item.prefix)} is not that")
+        raise Violation("state", f"the KV cache block for the 64 positions before {len(item.prefix)} is wrong")

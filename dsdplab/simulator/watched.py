@@ -94,7 +94,7 @@ class WatchedLeader(Leader):
         rounds.target = rounds.target or target
         if target != rounds.target:
             names = [f"{model!r}, profile {profile.hex()[-4:]}" for model, profile in (rounds.target, target)]
-            raise Violation("one-verifier", f"a stream of {names[0]} goes on at {names[1]}")
+            raise Violation("one-verifier", f"the target changed mid-stream from {names[0]} to {names[1]}")
         self.moves += rounds.latest != key and rounds.latest in self._released
         rounds.waits = rounds.latest = key
 

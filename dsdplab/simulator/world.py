@@ -126,7 +126,7 @@ class World:
             if not self._heap:
                 return until is None
             self.step()
-        raise RuntimeError(f"{max_events} events and no end; time is {self.now:.3f} s")
+        raise RuntimeError(f"the simulation did not finish within {max_events} events; time is {self.now:.3f} s")
 
     def step(self) -> None:
         """Let the next thing happen."""

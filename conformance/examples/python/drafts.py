@@ -39,7 +39,7 @@ def chain_given(given: Input) -> PrefixChain:
 def need_features(given: Input, message: Propose | Verify) -> None:
     for field, feature in (("parents", "TREES"), ("scores", "SCORES")):
         if getattr(message, field, None) is not None and feature not in given["features"]:
-            text = f"{field} without the feature {feature}"
+            text = f"{field} is set, but the feature {feature} was not negotiated"
             raise PeerError(ErrorCode.MESSAGE_INVALID, "C-10", text, scope=Scope.SESSION)
 
 
@@ -136,7 +136,7 @@ def drafter(given: Input) -> dict[str, Any]:
             raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", f"no node {advance.ref} below the announced prefix")
         path = (nodes[advance.ref] if advance.ref else chain.tokens) + advance.tokens
         if advance.position != len(path):
-            raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", f"position {advance.position}, not {len(path)}")
+            raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", f"ADVANCE to {advance.position}, expected {len(path)}")
         chain.extend(path[chain.position :])
         nodes = {number: node for number, node in nodes.items() if len(node) > len(path) and node[: len(path)] == path}
         results.append({"position": chain.position, "digest": chain.digest.hex(), "outstanding": len(nodes)})

@@ -84,14 +84,14 @@ class Session(Follower):
                 self.tokens += message.tokens
             case m.End():
                 if judged and (message.position, message.digest) != (self.position, self.digest):
-                    raise PeerError(ErrorCode.ADVANCE_INVALID, "S-10", "END names another prefix")
+                    raise PeerError(ErrorCode.ADVANCE_INVALID, "S-10", "END does not match the received tokens")
                 self.finish = message.finish
                 if sent and self.session in self.context.books:
                     self.context.books[self.session].trie.close()
 
     def check(self, opened: m.Opened, contract: m.Contract | None) -> None:
         if opened.position != self.position:
-            raise PeerError(ErrorCode.PREFIX_UNKNOWN, "S-7", f"OPENED at {opened.position}")
+            raise PeerError(ErrorCode.PREFIX_UNKNOWN, "S-7", f"OPENED has the wrong position {opened.position}")
         quorum = self.resumed if contract is None else contract.commit_profile == CommitProfile.QUORUM
         if (opened.group is not None) != quorum:
             raise PeerError(ErrorCode.MESSAGE_INVALID, "Q-1", "group under quorum, and only there", scope=Scope.SESSION)
@@ -108,7 +108,7 @@ def check_answer(contract: m.Contract, model: str, profile: bytes) -> None:
     if contract.model not in ("", model):
         raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "S-14", f"model {model!r}")
     if contract.profile not in (None, profile):
-        raise PeerError(ErrorCode.PROFILE_MISMATCH, "S-14", "another profile")
+        raise PeerError(ErrorCode.PROFILE_MISMATCH, "S-14", "the target's profile differs from the contract's")
 
 
 class Draft(Follower):
@@ -154,7 +154,7 @@ class Draft(Follower):
             places.append(place)
             self.nodes[number] = () if place is None else place[0]
         if judged and len(self.outstanding) > self.greatest:
-            raise PeerError(ErrorCode.CREDIT_EXCEEDED, "D-6", f"{len(self.outstanding)} nodes outstanding")
+            raise PeerError(ErrorCode.CREDIT_EXCEEDED, "D-6", f"{len(self.outstanding)} draft nodes exceed the credit")
         if self.mine and self.session in self.context.books:
             scores = message.scores or bytes([NEUTRAL]) * len(message.tokens)
             trie = self.context.books[self.session].trie
@@ -167,7 +167,7 @@ class Draft(Follower):
                 raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", f"ref {message.ref}")
         path = (self.nodes[message.ref] if message.ref else self.prefix) + message.tokens
         if judged and message.position != len(path):
-            raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", f"position {message.position}, not {len(path)}")
+            raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", f"ADVANCE to {message.position}, expected {len(path)}")
         for token in path[len(self.prefix) :]:
             self.digest = extend_digest(self.digest, token)
             self.prefix = (*self.prefix, token)
@@ -230,7 +230,7 @@ class Verify(Follower):
         """Clauses V-2 to V-5."""
         bounds = self.bounds
         if self.pending is not None:
-            raise PeerError(ErrorCode.OVERLOADED, "V-3", "a VERIFY is waiting")
+            raise PeerError(ErrorCode.OVERLOADED, "V-3", "VERIFY arrived before the previous one was answered")
         if self.ended or bounds is None:
             raise unexpected("V-3", "VERIFY after the end, or before ASSIGNED")
         if message.round != self.verdicts + 1:
@@ -241,7 +241,7 @@ class Verify(Follower):
         check_siblings(message.tokens, parents_of(message.tokens, message.parents), "VERIFY", "V-5")
         reach = message.position + tree_depth(message.tokens, message.parents)
         if len(message.tokens) > bounds.max_nodes or reach > bounds.max_context:
-            raise PeerError(ErrorCode.PROPOSAL_INVALID, "V-5", "too large a tree")
+            raise PeerError(ErrorCode.PROPOSAL_INVALID, "V-5", "the draft tree exceeds max_nodes or max_context")
 
     def verdict(self, message: m.Verdict, judged: bool) -> None:
         asked, bounds = self.pending, self.bounds
@@ -311,7 +311,7 @@ class Commits(Follower):
             case m.Vote():
                 named = self.prepared.get(message.height)
                 if self.mine and (message.view != self.view or named != message.digest):
-                    raise PeerError(ErrorCode.LEDGER_MISMATCH, "Q-24", "a VOTE for what was not sent")
+                    raise PeerError(ErrorCode.LEDGER_MISMATCH, "Q-24", "VOTE for a block that was not proposed")
                 self.voted = message.height
             case m.Commit():
                 self.committed = message.position

@@ -28,7 +28,7 @@ def check_join(given: Input) -> dict[str, Any]:
     join = from_json(Join, given["join"])
     secret_id, secret = bytes.fromhex(given["secret_id"]), bytes.fromhex(given["secret"])
     if (join.secret_id, join.secret) != (secret_id, secret):
-        raise PeerError(ErrorCode.JOIN_REFUSED, "J-4", "wrong secret")
+        raise PeerError(ErrorCode.JOIN_REFUSED, "J-4", "the secret in JOIN does not match the join token")
     if int(given["now"]) >= int(given["expires"]):
         raise PeerError(ErrorCode.JOIN_REFUSED, "J-6", "the token has expired")
     try:
@@ -51,7 +51,7 @@ def check_joined(given: Input) -> dict[str, Any]:
         raise Refused(f"not a certificate issued by that authority: {error}") from error
     pin = sha256(public(authority)).hexdigest()
     if (pin, pin[:32], given["cluster"]) != (given["authority"], joined["cluster"], joined["cluster"]):
-        raise Refused("wrong authority or cluster")
+        raise Refused("the certificate authority or cluster id is not the expected one")
     if public(node).hex() != given["spki"]:
         raise Refused("the certificate is for another key")
     return {}
@@ -64,7 +64,7 @@ def public(certificate: x509.Certificate) -> bytes:
 def read_txt(given: Input) -> dict[str, Any]:
     strings = [bytes.fromhex(string) for string in given["strings"]]
     if sum(1 + len(string) for string in strings) > MAX_TXT:
-        raise Refused("the record is too long")
+        raise Refused("the DNS TXT record is too long")
     values: dict[str, bytes] = {}
     for string in strings:
         key, _, value = string.partition(b"=")
@@ -73,7 +73,7 @@ def read_txt(given: Input) -> dict[str, Any]:
         text = {key: values[key].decode() for key in ("v", "id", "in", "c", "r")} | {"m": values.get("m", b"").decode()}
         node_id = identity.parse_node_id(text["id"])
     except (KeyError, UnicodeDecodeError, IdentityError) as error:
-        raise Refused(f"a key is missing or wrong: {error}") from error
+        raise Refused(f"a key of the DNS TXT record is missing or invalid: {error}") from error
     versions = [int(part) for part in text["v"].split("-") if NUMBER.fullmatch(part)]
     if text["v"].count("-") != 1 or len(versions) != 2 or not 1 <= versions[0] <= versions[1] <= 65535:
         raise Refused(f"v={text['v']}")

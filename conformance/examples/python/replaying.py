@@ -70,7 +70,7 @@ class End:
     def judge(self, frame: Frame, mine: bool) -> tuple[str, Any]:
         """(fate, message); raises PeerError for what the receiver refuses."""
         if not self.open and frame.type not in HANDSHAKE:
-            raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "C-4", "before READY")
+            raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "C-4", "a non-handshake message arrived before READY")
         if self.channels.is_closed(frame.channel):
             payload_item(frame)
             return "dropped", None
@@ -105,7 +105,7 @@ class End:
         me, peer = self.hellos["out"][0], self.hellos["in"][0]
         sender, receiver = (me, peer) if mine else (peer, me)
         if plane.opener not in sender.roles or plane.answerer not in receiver.roles:
-            raise PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", f"{kind.__name__} between these nodes")
+            raise PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", f"the nodes' roles do not allow {kind.__name__}")
         if not mine and self.channels.opened_by(False) >= me.limits.max_channels:
             raise PeerError(ErrorCode.OVERLOADED, "CH-5", "too many channels")
 
@@ -119,7 +119,7 @@ class End:
                 acceptor, dialer = ("in", "out") if self.dialer else ("out", "in")
                 wanted = self.agreed.digest(self.hellos[acceptor][1], self.hellos[dialer][1])
                 if message.negotiated != wanted:
-                    raise PeerError(ErrorCode.NEGOTIATION_MISMATCH, "C-6", "another digest")
+                    raise PeerError(ErrorCode.NEGOTIATION_MISMATCH, "C-6", "READY has the wrong negotiation digest")
                 self.decoders["in"].max_payload = self.hellos["out"][0].limits.max_payload
             case m.Ping() if mine:
                 self.pings.append(message.sequence)
@@ -140,9 +140,9 @@ class End:
         """Both HELLO are there (clauses C-5 to C-8)."""
         me, peer = self.hellos["out"][0], self.hellos["in"][0]
         if peer.node_id != self.peer_id or peer.node_id == me.node_id:
-            raise PeerError(ErrorCode.IDENTITY_MISMATCH, "C-5", "another node than TLS says, or this one")
+            raise PeerError(ErrorCode.IDENTITY_MISMATCH, "C-5", "HELLO's node id is ours, or not the TLS peer's")
         if peer.cluster != me.cluster:
-            raise PeerError(ErrorCode.CLUSTER_MISMATCH, "C-5", "another cluster")
+            raise PeerError(ErrorCode.CLUSTER_MISMATCH, "C-5", "the peer belongs to a different cluster")
         self.negotiated = negotiate(me, peer)
 
     def lose(self) -> None:
@@ -198,7 +198,7 @@ class Reader:
                 self.frame(end, way, frame)
             except PeerError as error:
                 if way == "out":
-                    raise ValueError(f"what the recorder sent is not in order: {error}") from error
+                    raise ValueError(f"the recording node itself sent an invalid frame: {error}") from error
                 raise Violation(end.number, end.narrow(frame, error), error) from error
 
     def frame(self, end: End, way: str, frame: Frame) -> None:

@@ -46,7 +46,7 @@ class Store:
             out.append(decode_payload(RECORDS[kind], payload))
             at += HEAD + size
         if at < int.from_bytes(_read(self.path.with_suffix(NOTE)), "big"):
-            raise OSError(f"{self.path}: has lost its end; this voter needs a new key (clause Q-62)")
+            raise OSError(f"{self.path}: the log has lost its end; this voter needs a new key (clause Q-62)")
         if at < len(data):
             os.truncate(self.path, at)
         return out

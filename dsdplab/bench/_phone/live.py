@@ -45,7 +45,7 @@ async def draft_live(
             assert node.address is not None
             node.guests.welcome(guest_id(key))
             if fault := await trio.to_thread.run_sync(tab.join, node.address, key):
-                raise StageError(f"the tab could not connect: {fault}")
+                raise StageError(f"the browser tab could not connect to the node: {fault}")
             for number, contract in enumerate(contracts):
                 progress("the real tab", number, len(contracts))
                 answers.append(Generation())

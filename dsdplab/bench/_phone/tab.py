@@ -119,7 +119,7 @@ def _evaluate(browser: Browser, expression: str) -> Any:
     try:
         return browser.js(expression)
     except RuntimeError as error:
-        raise StageError(f"the tab failed: {error}") from error
+        raise StageError(f"the browser tab failed: {error}") from error
 
 
 @contextmanager

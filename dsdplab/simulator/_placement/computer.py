@@ -207,7 +207,7 @@ class Computer:
         if seen != before or due:
             members = [replace(x, peers=tuple(p for p in x.peers if not p.limited), initial=()) for x in (seen, before)]
             if (actions := self._handle(seen)) and not due and members[0] == members[1]:
-                raise Violation("limited", f"a limited node's report makes {self.name} act: {actions[0]}")
+                raise Violation("limited", f"{self.name} must ignore a limited node's report, but acted: {actions[0]}")
         self._set_alarm()
 
     def _observe(self) -> e.Observed:
@@ -235,7 +235,7 @@ class Computer:
         actions = self.reconciler.handle(event, site.now)
         self.said = replace(state.machine(), id=self.name, holds=WHOLE if state.holds == e.ALL else state.holds)
         if state.model not in (None, MODEL):
-            raise Violation("limited", f"{self.name} wants {state.model!r}, which no member has named")
+            raise Violation("limited", f"{self.name} selected the model {state.model!r}, which no member requested")
         if failed != bool(state.failures):
             site.judge.cooldown(self)
         if self.said.holds != before.holds and not starting and not state.failures:

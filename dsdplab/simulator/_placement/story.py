@@ -241,7 +241,7 @@ class PlacementScenario:
             if not self._judged:
                 self._judge()
             if lan.now > max(began, self._struck) + SETTLE_TIMEOUT_S:
-                raise Violation("rest", f"the cluster has not come to rest in {SETTLE_TIMEOUT_S:g} s")
+                raise Violation("rest", f"model placement did not stabilize within {SETTLE_TIMEOUT_S:g} s")
 
     def _dues(self) -> list[float]:
         return [each.state.speed.due for each in self._measuring()]
@@ -277,13 +277,13 @@ class PlacementScenario:
             if stale and self.lan.now < self._struck + SETTLE_TIMEOUT_S:
                 self._skip(min(each.state.speed.due for each in stale))
             elif stale:
-                raise Violation("rest", f"{stale[0].name} never learns how fast it is")
+                raise Violation("rest", f"{stale[0].name} never got an accurate measurement of its own speed")
             elif self._answer is None or self._switched < self._answer.began or not self._owe(self.lan.now, "rest"):
                 break
         living = self._living()
         able = sum(each.holds == WHOLE or (not each.fixed and (each.room or Room()).whole) for each in living)
         if len(living) >= 3 and able >= 2 and (needed := survival(living, LAYERS)):
-            raise Violation("second-copy", f"{able} machines have room for the model, and it depends on {needed[0]}")
+            raise Violation("second-copy", f"{able} machines can hold the model, yet it fails without {needed[0]}")
         self._events, self._loading = 0, 0.0
         self._changes.clear()
         self.healed.lines.append((site.now, "at rest"))
@@ -297,13 +297,13 @@ class PlacementScenario:
             "changes", f"{name} is to hold {_describe_layers(holds)}{' (urgent)' if computer.state.urgent else ''}"
         )
         if computer.said.fixed or (holds is not None and not computer.room.takes(holds, LAYERS)):
-            raise Violation("room", f"{name} is told to hold what it has no room for, or its owner did not choose")
+            raise Violation("room", f"{name} was assigned layers that exceed its memory or override its owner's choice")
         self._changes[name] += 1
         if self._changes[name] > self._events:
-            raise Violation("flap", f"change {self._changes[name]} of {name} after {self._events} events")
+            raise Violation("flap", f"{name} changed layers {self._changes[name]} times for only {self._events} events")
         before, self._changed[name] = self._changed.get(name, -inf), self.lan.now
         if max(self._struck, self._measured) < before - PEER_TIMEOUT_S - PROPAGATION_S:
-            raise Violation("flap", f"{name} changes again though nothing has happened since its last change")
+            raise Violation("flap", f"{name} changed layers again, though nothing happened since its last change")
 
     def measured(self, computer: Computer) -> None:
         """Record that a machine reports a new speed."""
@@ -378,7 +378,7 @@ class PlacementScenario:
             return
         if self.lan.now > owed[0] + RECOVERY_TIMEOUT_S + self._loading:
             raise Violation(
-                "answers", f"no answer {RECOVERY_TIMEOUT_S:g} s and {self._loading:.0f} s of loading after {owed[1]}"
+                "answers", f"no answer within {RECOVERY_TIMEOUT_S:g} s (+{self._loading:.0f} s to load) of {owed[1]}"
             )
         if self._judged:
             self._ask(2, False, STEP)
@@ -402,10 +402,10 @@ class PlacementScenario:
         answer, now = self._answer, self.lan.now
         assert answer is not None
         if answer.broken and answer.started and self._calm and self._struck < answer.began:
-            raise Violation("mid-answer", f"an answer broke off though no machine had failed: {answer.broken}")
+            raise Violation("mid-answer", f"a response was interrupted though no machine had failed: {answer.broken}")
         if answer.quorum and now > max(answer.began, self._struck) + RECOVERY_TIMEOUT_S:
             raise Violation(
-                "survives", f"an answer under `quorum` stands at {answer.tokens} tokens for {RECOVERY_TIMEOUT_S:g} s"
+                "survives", f"a `quorum` response stalled at {answer.tokens} tokens for {RECOVERY_TIMEOUT_S:g} s"
             )
         if not answer.done:
             return

@@ -96,7 +96,7 @@ def _check_group(scenario: Scenario, group: Group) -> None:
 def _check_stay(group: Group) -> None:
     path = f"group.{group.name}"
     if group.leave and group.leave <= group.join:
-        raise ScenarioError(f"{path}.leave", f"{group.leave:g} s is no later than they join")
+        raise ScenarioError(f"{path}.leave", f"{group.leave:g} s must be later than the group's join time")
     if group.apart and not group.join and not group.leave:
         raise ScenarioError(f"{path}.apart", "has no effect without join or leave")
 
@@ -174,7 +174,7 @@ def _check_faults(scenario: Scenario) -> None:
                 text = f"no node or group {name!r}; there are {', '.join(known)} and so on{nearest(name, known)}"
                 raise ScenarioError(f"fault.{index}.{key}", text)
         if fault.other and fault.kind not in ("cut", "one-way", "pair", "clog"):
-            raise ScenarioError(f"fault.{index}.other", f"a fault of kind {fault.kind!r} has only a 'who'")
+            raise ScenarioError(f"fault.{index}.other", f"a fault of kind {fault.kind!r} takes only a 'who'")
 
 
 def _check_workload(scenario: Scenario) -> None:

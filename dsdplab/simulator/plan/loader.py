@@ -126,10 +126,10 @@ def put(holder: Any, names: list[str], value: Any, key: str) -> None:
             for item in holder:
                 put(item, names, value, key)
         else:
-            raise ScenarioError(key, f"there is nothing {first!r} to set it on")
+            raise ScenarioError(key, f"cannot be set: {first!r} does not select a table in this list")
         return
     if not isinstance(holder, dict):
-        raise ScenarioError(key, f"{first!r} is looked for inside {holder!r}")
+        raise ScenarioError(key, f"cannot set {first!r} inside {holder!r}, which is not a table")
     if not rest:
         holder[first] = value
         return

@@ -131,7 +131,7 @@ def remote_drafts() -> Iterator[Compared]:
     yield near("longest round trip at which four drafts pay, ms", LEVIATHAN, 1e3 * longest, 1e3 * crossing, 0.05)
     beside = _jobs(_run({"server": 0.02 + size * 0.005}, 20, rest=0.0, seconds=10.0))
     apart = _jobs(_run({"server": 0.02}, 20, rest=0.0, seconds=10.0, draft=0.005))
-    text = "clients of a full server that is spared the drafting, times as many"
+    text = "factor by which a saturated server's capacity grows when clients do the drafting"
     yield near(text, DISTANCE, 1.0 + size * 0.005 / 0.02, apart / beside, 0.02)
 
 

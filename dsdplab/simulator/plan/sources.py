@@ -70,10 +70,10 @@ def only(results: Results, where: Sequence[str]) -> Results:
         axis = next((axis for axis in results.axes if axis.key == key), None)
         if axis is None:
             known = ", ".join(axis.key for axis in results.axes) or "nothing"
-            raise ScenarioError("--where", f"{each}: swept was {known}")
+            raise ScenarioError("--where", f"{each}: this key was not swept; what was swept was {known}")
         found = [known for known in axis.values if value in (known, short(known)) or _equal(value, known)]
         if not found:
-            text = f"{each}: {key} took {', '.join(map(short, axis.values))}"
+            text = f"{each}: no such value in the sweep; {key} took {', '.join(map(short, axis.values))}"
             raise ScenarioError("--where", text)
         points = tuple(
             Point({name: at for name, at in point.at.items() if name != key}, point.runs)

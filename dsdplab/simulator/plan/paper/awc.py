@@ -71,7 +71,7 @@ def net_of(body: dict[str, Any]) -> ResidualNet:
         net = ResidualNet(np.array(body["mean"], dtype=float), np.array(body["scale"], dtype=float), layers)
         net.forward(np.zeros((1, 5)))
     except (KeyError, TypeError, ValueError) as error:
-        raise ScenarioError("awc", f"the weights do not fit together: {error!r}") from None
+        raise ScenarioError("awc", f"the window controller's weights do not fit together: {error!r}") from None
     return net
 
 

@@ -127,7 +127,7 @@ class Cluster:
         scenario = self.scenario
         model = device_model(scenario.device[device], Path(scenario.folder), role, f"device.{device}", scenario.device)
         if model.message:
-            raise Interferes("messages take time from the job during which they come in")
+            raise Interferes("messages take time on a device (per_message), which needs message-level simulation")
         return model
 
     def _leader(self, group: Group, name: str, model: DeviceModel, config: LeaderConfig) -> Leader:
