@@ -297,7 +297,7 @@ def test_a_stage_has_one_head() -> None:
     second = town.head("second")
     town.world.connect("stage0", "second", town.delay)
     town.world.run(lambda: town.world.now > 12.0)
-    assert "another head has these layers" in second.group.missing and not second.group.ready
+    assert "another verifier is using these layers" in second.group.missing and not second.group.ready
     assert not town.world.nodes["second"].machine.hello.models, "it offers nothing yet"
     town.world.crash("target")
     town.world.run(lambda: second.group.ready)
