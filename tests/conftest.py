@@ -21,7 +21,9 @@ os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # where a test asks for mor
 os.environ["GGML_CPU_TILED_MM"] = "0"
 
 # Whatever reads models by name finds what is on this machine, or says so. Tests of fetching bring a hub of their own.
-_OUTSIDE = dict(os.environ)
+# Workers of pytest-xdist inherit this environment, so the user's own setting is passed on under another name.
+_USER_OFFLINE = os.environ.setdefault("DSDP_TESTS_USER_OFFLINE", os.environ.get("HF_HUB_OFFLINE", "0"))
+_OUTSIDE = os.environ | {"HF_HUB_OFFLINE": _USER_OFFLINE}
 os.environ["HF_HUB_OFFLINE"] = "1"
 os.environ["DSDP_NO_GPU"] = "1"  # tests expect the CPU's engines and bits, on a machine with a GPU too
 
