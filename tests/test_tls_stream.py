@@ -132,7 +132,7 @@ async def test_the_end_of_the_stream_is_not_taken_for_a_cut(contexts):
     await client.transport_stream.aclose()
     with pytest.raises(trio.BrokenResourceError) as caught:
         await server.receive_some()
-    assert isinstance(caught.value.__cause__, ssl.SSLEOFError)
+    assert isinstance(caught.value.__cause__, ssl.SSLError) and "EOF" in str(caught.value.__cause__)
 
 
 @pytest.mark.trio

@@ -109,7 +109,9 @@ class Tap:
             with trio.move_on_after(FAREWELL):
                 await sink.aclose()
         except trio.BrokenResourceError as error:
-            if isinstance(error.__cause__, ssl.SSLEOFError):  # Half-closed: the other direction may continue.
+            cause = error.__cause__  # Python 3.11.2 reports an EOF as a plain SSLError.
+            if isinstance(cause, ssl.SSLEOFError) or "UNEXPECTED_EOF" in str(cause):
+                # Half-closed: the other direction may continue.
                 with suppress(*BROKEN):
                     await sink.transport_stream.send_eof()
                     return
