@@ -86,8 +86,8 @@ BAD = [
     ("7f6161ff", "B-4", 0, "indefinite"),
     ("8181818180", "B-5", 4, "deeper than 4"),
     ("a101a101a101a101a0", "B-5", 8, "deeper than 4"),
-    ("0000", "B-6", 1, "1 bytes follow"),
-    ("a0ff", "B-6", 1, "1 bytes follow"),
+    ("0000", "B-6", 1, "1 extra bytes follow"),
+    ("a0ff", "B-6", 1, "1 extra bytes follow"),
     ("62c328", "B-7", 1, "UTF-8"),
     ("63eda080", "B-7", 1, "UTF-8"),
 ]

@@ -168,7 +168,7 @@ def test_token_from_any_bytes_gives_typed_errors(data: bytes) -> None:
 @pytest.mark.parametrize(
     ("change", "says"),
     [
-        ({"cluster": b""}, "cluster has 16 bytes"),
+        ({"cluster": b""}, "cluster must have 16 bytes"),
         ({"expires": -1}, "expiry"),
         ({"addresses": ()}, "1 to 255"),
         ({"addresses": ("no port",)}, "host:port"),
