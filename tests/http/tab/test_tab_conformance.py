@@ -56,9 +56,9 @@ def answers(requests: list[dict[str, Any]]) -> list[Answer]:
 
 
 def applies(case: Case) -> bool:
-    """TLS is the bridge's here, and the browser's in a tab."""
-    of_tls = case.clauses[0].startswith(("T-", "RC-"))
-    return not of_tls and case.id.partition("/")[2] not in OF_CERTIFICATES + OF_TWINS + OF_MEMORY
+    """TLS is handled by the bridge here and by the browser in a tab. A guest takes no part in placement."""
+    excluded = case.clauses[0].startswith(("T-", "RC-", "PL-"))
+    return not excluded and case.id.partition("/")[2] not in OF_CERTIFICATES + OF_TWINS + OF_MEMORY
 
 
 @pytest.mark.parametrize(
