@@ -17,6 +17,7 @@ from conformance.case import ALONE, Case, Rung
 class Lane:
     width: int
     cases: list[Case] = field(default_factory=list)
+    serial: bool = False
 
 
 def lanes(cases: Iterable[Case], jobs: int) -> list[Lane]:
@@ -25,7 +26,7 @@ def lanes(cases: Iterable[Case], jobs: int) -> list[Lane]:
     for case in cases:
         serial = case.serial if case.serial != ALONE else ""
         key = (case.rung,) if case.rung is Rung.CHAOS else (case.rung, case.role, serial)
-        found.setdefault(key, Lane(1 if serial else jobs)).cases.append(case)
+        found.setdefault(key, Lane(1 if serial else jobs, serial=bool(serial))).cases.append(case)
     for lane in found.values():
         lane.cases.sort(key=lambda case: (case.serial != ALONE, -case.waits))
     return list(found.values())

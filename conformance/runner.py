@@ -250,14 +250,16 @@ class Runner:
                 await self._one_live(case)
 
     async def _side_by_side(self, cases: list[Case]) -> None:
-        for rung in (Rung.LIVE, Rung.CHAOS):
-            here = [case for case in cases if case.rung is rung]
-            while left := [case for case in here if case.id not in self._asked and self._due(case)]:
-                async with trio.open_nursery() as nursery:
-                    for lane in lanes(left, self.options.jobs):
-                        nursery.start_soon(self._one_after_the_other, lane.cases, lane.width)
-                await self._in_order([case for case in here if case.id in self._asked])
-                self._urgent = False
+        while left := [case for case in cases if case.id not in self._asked and self._due(case)]:
+            # Serial cases mostly wait, and rung 4 has its own nodes, so it does not wait for them.
+            async with trio.open_nursery() as serial:
+                for rung in (Rung.LIVE, Rung.CHAOS):
+                    async with trio.open_nursery() as parallel:
+                        for lane in lanes([case for case in left if case.rung is rung], self.options.jobs):
+                            nursery = serial if lane.serial else parallel
+                            nursery.start_soon(self._one_after_the_other, lane.cases, lane.width)
+            await self._in_order([case for case in cases if case.id in self._asked])
+            self._urgent = False
 
     async def _one_after_the_other(self, cases: Iterable[Case], width: int) -> None:
         """Up to ``width`` of them at one time."""

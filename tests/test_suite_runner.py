@@ -211,6 +211,24 @@ def test_no_more_live_cases_at_a_time_than_jobs() -> None:
     assert most == 3
 
 
+def test_rung_4_waits_for_parallel_cases_but_not_for_serial_ones() -> None:
+    cases, ended = Registry(), []
+
+    def add(name: str, rung: Rung, turns: int, serial: str = "") -> None:
+        async def check(t: Any) -> None:
+            for _ in range(turns):
+                await trio.lowlevel.checkpoint()
+            ended.append(name)
+
+        case(f"made/{name}", "x", clauses=("V-6",), rung=rung, role=Role.VERIFIER, serial=serial, registry=cases)(check)
+
+    add("serial", Rung.LIVE, 1000, "voters")
+    add("parallel", Rung.LIVE, 100)
+    add("chaos", Rung.CHAOS, 1)
+    Runner(FakeDoor(), Options(seed=1)).run(cases)
+    assert ended == ["parallel", "chaos", "serial"]
+
+
 # ---------------------------------------------------------------- seeds
 
 
