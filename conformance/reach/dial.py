@@ -88,7 +88,7 @@ class Dial:
 
         Raises :class:`Unreachable`, :class:`Refused`.
         """
-        # OpenSSL takes milliseconds to load a key, and the event loop is what limits the speed of a run.
+        # Loading a key takes OpenSSL milliseconds, which would delay all other cases on the event loop.
         context = await trio.to_thread.run_sync(lambda: identity.context(False, alpn=alpn, show=show, version=version))
         transport = await self.tcp(seconds)
         stream = trio.SSLStream(transport, context, server_hostname="dsdp.internal", https_compatible=True)
