@@ -393,7 +393,7 @@ def certificates(options: argparse.Namespace) -> int:
     from conformance.reach.pki import issue
 
     _, node = issue(options.directory)
-    print(f"for the node: {node}  (node.key, node.pem, authority.pem)")
+    print(f"certificates for the node under test: {node}  (node.key, node.pem, authority.pem)")
     print(
         f"for the suite: {PROG} run --dial HOST:PORT --role ROLE --certificates {quoted(str(options.directory))}"
     )

@@ -58,7 +58,7 @@ def _entry(where: str, case: Case | None, entry: Any) -> Expectation:
         raise ExpectationsError(f"{where}: `reason` is missing: explain why this result is expected")
     verdict = entry.get("verdict", "FAIL")
     if verdict not in EXPECTABLE:
-        raise ExpectationsError(f"{where}: verdict {verdict!r} cannot be expected; {', '.join(EXPECTABLE)} can")
+        raise ExpectationsError(f"{where}: verdict {verdict!r} cannot be expected; use one of {', '.join(EXPECTABLE)}")
     if (revision := entry.get("revision", case.revision)) != case.revision:
         raise ExpectationsError(
             f"{where}: written for revision {revision}, but the case now has revision {case.revision}: check whether "

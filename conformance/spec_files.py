@@ -69,7 +69,7 @@ def _with_field(text: str, added: str) -> str:
     owner, _, cells = added.removeprefix("| ").partition(" ")
     table = re.search(rf"^#### (?:Record {owner}$|{owner} \()(?s:.*?)^\|---.*\n((?:\|.*\n)+)", text, re.M)
     if table is None:
-        raise ValueError(f"there is no message or record {owner} for the field {cells}")
+        raise ValueError(f"cannot add the field {cells}: the spec has no table for {owner}")
     rows = sorted([*table[1].splitlines(), cells], key=lambda row: int(row.split("|")[1]))
     return text[: table.start(1)] + "\n".join(rows) + "\n" + text[table.end(1) :]
 

@@ -45,7 +45,7 @@ def updated(texts: Mapping[Path, str]) -> dict[Path, str]:
         pattern = re.compile(rf"(<!-- begin: {name} -->\n).*?(\n<!-- end: {name} -->)", re.S)
         path = next((path for path, text in out.items() if pattern.search(text)), None)
         if path is None:
-            raise LocalError(f"no markers 'begin: {name}' and 'end: {name}' in the text")
+            raise LocalError(f"the spec lacks the markers 'begin: {name}' and 'end: {name}'")
         part = make()
         out[path] = pattern.sub(lambda match, part=part: match[1] + part + match[2], out[path])
     return {path: with_errors(text, "".join(out.values())) for path, text in out.items()}

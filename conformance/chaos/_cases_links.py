@@ -79,7 +79,7 @@ async def stands_still(t: Town) -> None:
         raise Failed("H-3", "a resumed node timed out a peer without sending PING", "PING", described(first))
     waited = (await unasked.anything(0, "H-3", "HEARTBEAT_TIMEOUT")).at - thawed
     if waited < 0.9 * beat:
-        said = "a resumed node did not wait for the PONG"
+        said = "a node resumed from suspension timed out its peer before the PONG was due"
         raise Failed("H-3", said, f"{beat:g} s", f"{waited:.2f} s", timed=True)
     if asked.judge.left:
         said = "a resumed node timed out a peer whose PONG had arrived"
@@ -100,7 +100,7 @@ async def cut_short(t: Town) -> None:
         await serving.send(1)
         await peer.alive("H-2")
         if how == "error":
-            await serving.say(Error(code=0x7FFE, clause="L-4", text="a code that nobody knows"))
+            await serving.say(Error(code=0x7FFE, clause="L-4", text="unknown code, sent by the suite"))
         elif how == "silence":
             peer.manual = True
             await peer.over("H-3")

@@ -86,7 +86,7 @@ async def client_tells_the_end(t: Town) -> None:
         if how != HANG_UP:
             await peer.send(_final_message(session, how), channel, how, wild=how in WRONG_ENDS)
         await peer.alive("S-10")
-        t.trial.expect("S-10", f"the client replied on a stream that ended with {how}", [], peer.waiting(channel))
+        t.trial.expect("S-10", f"the client must not reply after a stream ends with {how}", [], peer.waiting(channel))
         await peer.hang_up()
     answer = await client.stop(wait=5.0)
     outcomes: dict[str, Any] = {outcome.get("session", ""): outcome for outcome in outcomes_of(answer)}
@@ -96,4 +96,4 @@ async def client_tells_the_end(t: Town) -> None:
             wanted = "complete" if how == RIGHT else "not complete"
             raise Failed("S-10", f"the client misreports a stream with {how}", wanted, outcome)
         if how in WRONG_ENDS and outcome.get("error") != ErrorCode.ADVANCE_INVALID.name:
-            raise Failed("S-10", f"the client did not report {how}", ErrorCode.ADVANCE_INVALID.name, outcome)
+            raise Failed("S-10", f"wrong or no client error for {how}", ErrorCode.ADVANCE_INVALID.name, outcome)

@@ -84,5 +84,5 @@ async def voter_alone_restarts(t: Town) -> None:
     reader = await resume_at(client, group, group.session.prompt)
     opened = await reader.started(3)
     got = (opened.profile, opened.profile_text)
-    t.trial.expect("Q-45", "the profile in OPENED is not that of its view", (ANOTHER_PROFILE, "text"), got)
+    t.trial.expect("Q-45", "the numeric profile in OPENED differs from ENLIST's", (ANOTHER_PROFILE, "text"), got)
     await client.silent(reader.channel, "Q-51", QUIET_S)

@@ -139,7 +139,7 @@ async def voter_full(t: Town) -> None:
             else:
                 await _resign(Leading(group, peer, channel, 0, answer))
         if refusals:
-            t.trial.expect("Q-63", "refused with the wrong code", int(ErrorCode.OVERLOADED), refusals[0].code)
+            t.trial.expect("Q-63", "a full voter sends the wrong code", int(ErrorCode.OVERLOADED), refusals[0].code)
             break
     await leading.prepare(prompt, (5,))
     waiting.check_report((await waiting.lead(3, peer=peer)).answer, 0, 1, (*prompt, 5), len(prompt), len(prompt))

@@ -245,7 +245,7 @@ async def client_links_break(t: Town) -> None:
     for kind, reader in zip(kinds, readers):
         await reader.settled()
         if reader.end is not None and kind not in ("half closed", "silent"):
-            raise Inconclusive(f"the stream was complete before its link was {kind}")
+            raise Inconclusive(f"the stream finished before the fault (link {kind}) could affect it")
     # By clause S-20 a new session of the same contract says the same; it is read with the same judge.
     again = await t.read(t.twin(readers[0].session), leader, name="again")
     await again.finished()
@@ -268,12 +268,12 @@ async def client_stalls(t: Town) -> None:
         held = quick.count
         await trio.sleep(0.6)
         if quick.count == held and not quick.over:
-            raise Inconclusive("no other stream made progress during the stall")
+            raise Inconclusive("cannot check isolation: while one client was stalled, the other got no tokens")
         wire.free()
     await quick.finished()
     await slow.settled()
     if slow.failure:
-        raise Inconclusive(f"the link was closed sooner than clause H-3 specifies: {slow.failure}")
+        raise Inconclusive(f"a stalled client's link was closed before the heartbeat timeout (H-3): {slow.failure}")
     await slow.finished()
 
 

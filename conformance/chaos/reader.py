@@ -169,7 +169,7 @@ class Reader:
             slowest = max(slowest, trio.current_time() - start)
         await trio.sleep(STILL)
         if slowest > PROMPT or self.count > count or self.over:
-            raise Inconclusive(f"{said}, no END; try a higher --patience")
+            raise Inconclusive(f"{said} and no END, maybe because the machine is slow; try a higher --patience")
         clause = "Q-40" if self.quorum else "L-4"
         told = f"{said}, then nothing, although no fault remains and every node answers within {slowest:.2f} s"
         raise Failed(clause, told, "the stream continues or fails", "the stream is stalled", timed=True)
@@ -250,7 +250,12 @@ class Reader:
         if contract.model and opened.model != contract.model:
             raise Failed("S-14", f"{self.name}: OPENED names the wrong model", contract.model, opened.model)
         if (opened.group is not None) != self.quorum or (opened.view is not None) != self.quorum:
-            raise Failed("Q-1", "`group` and `view` must be set exactly under `quorum`", self.quorum, described(opened))
+            raise Failed(
+                "Q-1",
+                "OPENED must have `group` and `view` if and only if the commit profile is `quorum`",
+                self.quorum,
+                described(opened),
+            )
         if not first:
             assert self.opened is not None
             if opened.group != self.opened.group:
@@ -387,7 +392,7 @@ class Reader:
         assert self._peer is not None
         wanted = first and self.origins and Feature.ORIGINS in self._peer.features
         if (block.origins is not None) != wanted:
-            raise Failed("S-18" if first else "Q-54", f"{self.name}: wrong `origins` in BLOCK", wanted, block.origins)
+            raise Failed("S-18" if first else "Q-54", f"{self.name}: `origins` missing or extra", wanted, block.origins)
         for entry in block.drafters or ():
             if self.known.setdefault(entry.number, entry.node_id) != entry.node_id:
                 raise Failed("S-18", "a drafter number was reassigned", self.known[entry.number], entry.node_id)
@@ -414,7 +419,7 @@ class Reader:
         stats = end.stats
         assert stats is not None
         if stats.drafted != stats.accepted + sum(stats.waste):
-            said = "drafted is not accepted plus the sum of waste"
+            said = "in END's `stats`, `drafted` is not `accepted` plus the sum of `waste`"
             raise Failed("S-19", said, f"{stats.accepted} + {stats.waste}", stats.drafted)
         whole = end.finish != Finish.CLOSED
         for said, holds in (
@@ -433,7 +438,7 @@ class Reader:
         if error.code < 0x100:
             both = (ErrorCode.MESSAGE_INVALID, ErrorCode.MESSAGE_UNEXPECTED)
             clause = "S-1" if error.code in both else "E-2"
-            said = f"{peer.name}: an ERROR that does not belong on a session's channel"
+            said = f"{peer.name}: an ERROR on a session's channel has a code that is not valid there"
             raise Failed(clause, said, "an error of session scope", described(error))
         if error.code not in legal:
             wanted = " or ".join(code.name for code in legal)

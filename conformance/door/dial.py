@@ -88,7 +88,7 @@ class DialDoor:
         if case.role is None:
             return Unsupported(f"the case needs {', '.join(case.needs)}")
         if self.roles and case.role not in self.roles:
-            return Skipped(f"the role under test is {', '.join(role.name.lower() for role in self.roles)}")
+            return Skipped(f"the case is for another role than {', '.join(role.name.lower() for role in self.roles)}")
         if case.role not in self.hello.roles:
             return Unsupported(f"HELLO does not announce the role {case.role.name.lower()}")
         for need in case.needs:

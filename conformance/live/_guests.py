@@ -142,7 +142,7 @@ async def registered_guests(t: LiveTestee, count: int) -> AsyncIterator[list[Gue
     try:
         for guest in guests:
             if not await guest.welcome():
-                raise Failed(DOOR, f"the node has no capacity for {count} guests", "ok", "an error")
+                raise Failed(DOOR, f"the node cannot register the {count} guests this case needs", "ok", "an error")
         yield guests
     finally:
         with trio.CancelScope(shield=True):

@@ -85,7 +85,7 @@ async def expect_assigned_refused(hand: VerifierHand, clause: str, *codes: Error
     await hand.until(lambda: bool(hand.errors or hand.requests), clause, "ASSIGNED for a wrong target is not refused")
     wanted = " or ".join(code.name for code in codes)
     if hand.requests:
-        raise Failed(clause, "a verifier that answered with a wrong target gets VERIFY", wanted, "VERIFY")
+        raise Failed(clause, "the leader sends VERIFY although ASSIGNED named a wrong target model", wanted, "VERIFY")
     if hand.errors[0].code not in codes:
         raise Failed(clause, "ASSIGNED for a wrong target is refused with the wrong code", wanted, hand.errors[0])
 
@@ -118,4 +118,4 @@ async def expect_session_error(stream: Stream, clause: str, code: ErrorCode, wit
                 break
         await stream.peer.refused(stream.channel, clause, code)
         return
-    raise Failed(clause, "the session does not end", code.name, "nothing", timed=True)
+    raise Failed(clause, "the session does not end with the required ERROR", code.name, "nothing", timed=True)

@@ -29,7 +29,7 @@ async def _judge(peer: Peer, session: Session, start: int) -> Assignment:
     channel = await peer.open(assign_of(session, follow=1, audit=start))
     answer = (await peer.anything(channel, "V-25", "ASSIGNED")).message
     if isinstance(answer, Error) and answer.code in (ErrorCode.OVERLOADED, ErrorCode.PARAMETERS_UNSUPPORTED):
-        raise Unsupported("the verifier has no capacity for the audit, or its target is not bit-exact")
+        raise Unsupported("the verifier declined to audit a stream: it is full, or its model is not bit-exact")
     if not isinstance(answer, Assigned):
         raise Failed("V-25", "ASSIGN with `audit` is not answered with ASSIGNED", "ASSIGNED", described(answer))
     return Assignment(peer, channel, session, answer)

@@ -113,7 +113,7 @@ async def link_lost(t: LiveTestee) -> None:
     voter = await t.connect(Role.VOTER, name="voter")
     await trio.sleep(0.3)
     found = [a.message for a in voter.arrivals if isinstance(a.message, Resume)]
-    t.trial.expect("S-20", "a solo session is resumed", [], found)
+    t.trial.expect("S-20", "the client wrongly sends RESUME for a `solo` session", [], found)
 
 
 @client_case(

@@ -96,7 +96,7 @@ async def _goodbye(serving: Serving) -> None:
 
 
 async def _quorum_lost(serving: Serving) -> None:
-    await serving.say(Error(code=int(ErrorCode.QUORUM_LOST), clause="Q-43", text="resigned, says the suite"))
+    await serving.say(Error(code=int(ErrorCode.QUORUM_LOST), clause="Q-43", text="simulated by the suite"))
 
 
 async def _unknown_error(serving: Serving) -> None:
@@ -193,7 +193,7 @@ async def resume_refused(t: LiveTestee) -> None:
     at = await circle(t)
     await at.serving.peer.hang_up()
     first = await at.anywhere()
-    error = Error(code=int(ErrorCode.SESSION_UNKNOWN), clause="Q-50", text="not known here, says the suite")
+    error = Error(code=int(ErrorCode.SESSION_UNKNOWN), clause="Q-50", text="simulated by the suite")
     await first.peer.send(error, first.channel)
     at.voters.remove(first.peer)
     await at.go_on(await at.anywhere())
@@ -227,11 +227,11 @@ async def resume_other_stream(t: LiveTestee) -> None:
     at = await circle(t)
     await at.serving.peer.hang_up()
     first = await at.anywhere()
-    error = Error(code=int(ErrorCode.PREFIX_UNKNOWN), clause="Q-52", text="another prefix, says the suite")
+    error = Error(code=int(ErrorCode.PREFIX_UNKNOWN), clause="Q-52", text="simulated by the suite")
     await first.peer.send(error, first.channel)
     await trio.sleep(t.trial.seconds(2.0))
     again = [a.message for peer in at.voters for a in peer.arrivals if isinstance(a.message, Resume)]
-    t.trial.expect("Q-53", "the client resumes although its stream differs from the voter's", 1, len(again))
+    t.trial.expect("Q-53", "the client retries RESUME after a voter answered PREFIX_UNKNOWN", 1, len(again))
 
 
 @client_case(

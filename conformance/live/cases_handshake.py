@@ -168,7 +168,7 @@ async def hello_content(t: LiveTestee) -> None:
     assert their is not None
     t.trial.expect("C-9", "HELLO does not name the role under test", True, int(t.role) in their.roles)
     if len(their.instance) == 8 and their.instance == bytes(8):
-        raise Failed("C-14", "`instance` must be drawn at random at process start", "random bytes", their.instance)
+        raise Failed("C-14", "HELLO's `instance` is all zeros; it must be random", "random bytes", their.instance)
 
 
 @every_role("hello-random", "`instance` is constant; the nonce changes with each connection", "C-14", "C-6")
@@ -200,7 +200,7 @@ async def sends_grease(t: LiveTestee) -> None:
         t.trial.expect("R-10", "one grease frame must follow soon after READY", 1, len(types))
         drawn.add((features[0], keys[0], types[0]))
     if len(drawn) == 1:
-        raise Failed("R-10", "six connections had the same grease, which must vary", "random values", sorted(drawn))
+        raise Failed("R-10", "grease (reserved values) did not vary in six connections", "random values", sorted(drawn))
 
 
 # ---------------------------------------------------------------- negotiation
@@ -220,7 +220,7 @@ async def features_unknown(t: LiveTestee) -> None:
     await peer.alive("H-2")
     assert peer.their is not None
     if probe in peer.their.features:
-        raise Failed("C-8", "the node claims a feature that the suite made up", "unknown", probe)
+        raise Failed("C-8", "HELLO claims a nonexistent feature that the suite offered as a probe", "unknown", probe)
 
 
 @every_role("features-even", "An unknown even feature is refused", "R-1", bracket=True)

@@ -271,7 +271,7 @@ async def faulty_requests(t: AuthorityTestee) -> None:
         except NoService as error:
             if not refused:
                 raise
-            raise Failed("J-5", f"{refused} invalid requests disable the token", "a connection", str(error)) from None
+            raise Failed("J-5", f"{refused} invalid JOINs disable the join token", "a connection", str(error)) from None
         await line.send(dataclasses.replace(good, **fields), what)
         await t.refused(line, "J-5", f"a request with {what} is not refused")
 
@@ -296,7 +296,7 @@ async def once(t: AuthorityTestee) -> None:
             return  # what the clause asks for, and what J-8 recommends
         await line.send(again, "a used token")
         if isinstance(await line.next("J-6"), Joined):
-            raise Failed("J-6", f"a used token admits {what}", "ERROR or a close", "JOINED")
+            raise Failed("J-6", f"a single-use join token works again, for {what}", "ERROR or a close", "JOINED")
 
 
 @authority_case("once-of-two", "Of two concurrent requests with one token, one is admitted", "J-6")

@@ -63,7 +63,7 @@ async def even_type(t: AuthorityTestee) -> None:
 async def error_first(t: AuthorityTestee) -> None:
     token = await t.token()
     line = await t.visit(token)
-    await line.send(Error(code=int(ErrorCode.INTERNAL), clause="E-7", text="the newcomer has changed its mind"))
+    await line.send(Error(code=int(ErrorCode.INTERNAL), clause="E-7", text="join aborted by the suite"))
     await line.over("E-6", 15.0)
 
 
@@ -171,7 +171,7 @@ async def other_protocol(t: AuthorityTestee) -> None:
         await line.send(request(token), f"ALPN {alpn}")
         with trio.move_on_after(t.trial.seconds(2.0)):
             if data := await line.receive():
-                raise Failed("J-2", f"a joining node with ALPN {alpn} is answered", "a close", data[:32])
+                raise Failed("J-2", f"the CA answers a JOIN with the wrong ALPN {alpn}", "a close", data[:32])
         await line.hang_up()
 
 
@@ -195,7 +195,7 @@ async def silent_newcomers(t: AuthorityTestee) -> None:
         except NoService:
             t.trial.note("the CA serves few joining nodes at a time")
         if not await t.let_in_soon(token, PATIENT_SECONDS):
-            raise Inconclusive(f"silent connections block joining for {PATIENT_SECONDS:g} s")
+            raise Inconclusive(f"joining was still blocked by idle connections after {PATIENT_SECONDS:g} s")
     finally:
         await trio.aclose_forcefully(mute)
 
@@ -210,7 +210,7 @@ async def crowd(t: AuthorityTestee) -> None:
             except NoService:
                 break
         if not await t.let_in_soon(token, PATIENT_SECONDS):
-            raise Inconclusive(f"{CROWD} silent connections block joining for {PATIENT_SECONDS:g} s")
+            raise Inconclusive(f"joining was still blocked by {CROWD} idle connections after {PATIENT_SECONDS:g} s")
 
 
 @authority_case("trickle", "A joining connection times out even if bytes keep arriving", "J-8", bracket=True)

@@ -97,7 +97,7 @@ async def told_nothing(t: NewcomerTestee, host: Any, clause: str, what: str) -> 
             with trio.move_on_after(t.trial.seconds(WATCH_SECONDS)):
                 if data := await line.receive():
                     t.trial.wire.received(line.name, data)
-                    raise Failed(clause, f"the joining node sends data to {what}", "not one byte", data[:64])
+                    raise Failed(clause, f"the joining node wrongly sends data to {what}", "not one byte", data[:64])
             await line.hang_up()
         await guest.stayed_out(clause, f"the joining node reports success after connecting to {what}")
 

@@ -146,7 +146,7 @@ async def without_profile(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model(), profile=NO_PROFILE)
     stream = await whole(t, solo(t))
     assert stream.opened is not None
-    t.trial.expect("S-14", "OPENED claims a profile that nobody claimed", NO_PROFILE, stream.opened.profile)
+    t.trial.expect("S-14", "OPENED names a numeric profile; the verifier has none", NO_PROFILE, stream.opened.profile)
 
 
 @leader_case("two-sessions", "Concurrent sessions of two clients, and two of one client", "L-7", "S-17", "V-3")
@@ -265,7 +265,7 @@ async def close_before_opened(t: LiveTestee) -> None:
     await stream.peer.send(Close(), stream.channel)
     end = await stream.peer.expect(End, stream.channel, "S-15")
     wanted = (int(Finish.CLOSED), stream.session.position, stream.session.digest)
-    t.trial.expect("S-15", "END does not name the empty stream", wanted, (end.finish, end.position, end.digest))
+    t.trial.expect("S-15", "END of an empty stream is incorrect", wanted, (end.finish, end.position, end.digest))
 
 
 @leader_case("close-crosses-end", "CLOSE that crosses END is ignored", "S-15", "CH-4")

@@ -65,8 +65,8 @@ def _bad_drafter(
             raise Failed(clause, "wrong ERROR code sent to drafter", " or ".join(code.name for code in codes), error)
         await drafter.peer.alive("E-3")
         await stream.finish()
-        t.trial.expect("D-13", "a drafter that was refused was attached again", 1, len(drafter.seats))
-        t.trial.expect("L-7", "another drafter got an ERROR", [], good.errors)
+        t.trial.expect("D-13", "a drafter removed by ERROR is wrongly reattached", 1, len(drafter.seats))
+        t.trial.expect("L-7", "one drafter's violation causes an ERROR to another drafter", [], good.errors)
 
     leader_case(f"drafter-{name}", title, clause, *more, "E-3", "L-7", "S-17", bracket=True)(check)
 

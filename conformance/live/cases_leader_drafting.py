@@ -198,7 +198,7 @@ async def drafter_refuses(t: LiveTestee) -> None:
     refusal = Error(code=int(ErrorCode.OVERLOADED), clause="D-2", text="no room, says the suite")
     drafter = await hands.drafter(t, model.drafter(), refuse=refusal)
     await whole(t, solo(t, max_tokens=16))
-    t.trial.expect("D-13", "a drafter that refused was asked again", 1, len(drafter.seats))
+    t.trial.expect("D-13", "the leader repeats ATTACH to a drafter that refused it", 1, len(drafter.seats))
 
 
 @leader_case(
@@ -223,7 +223,7 @@ async def drafter_leaves(t: LiveTestee) -> None:
         await stream.step()
     await hands.drafter(t, model.drafter(60_000, 2))  # a leader that looks for drafters now finds both
     await stream.finish()
-    t.trial.expect("D-13", "a drafter that left was attached again", 1, len(drafter.seats))
+    t.trial.expect("D-13", "a drafter that left the session is wrongly reattached", 1, len(drafter.seats))
 
 
 @leader_case("drafter-of-another-vocabulary", "Drafters of another vocabulary are not attached", "S-3", "ROLE-1")

@@ -51,7 +51,7 @@ async def scene(
 
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
         if session.id in busy:
-            raise Failed("L-10", "two VERIFY of one session are outstanding", busy[session.id], hand.peer.name)
+            raise Failed("L-10", "two VERIFY of one session are in flight at once", busy[session.id], hand.peer.name)
         busy[session.id] = hand.peer.name
         await trio.sleep(0.005)
         busy.pop(session.id, None)
@@ -93,7 +93,7 @@ async def follower_takes_over(t: LiveTestee) -> None:
     await at.first.peer.hang_up()
     at.busy.clear()
     await at.stream.finish()
-    t.trial.expect("L-4", "the follower gets another ASSIGN", [1], [a.follow for a in at.other.assigns])
+    t.trial.expect("L-4", "a promoted follower must not get a second ASSIGN", [1], [a.follow for a in at.other.assigns])
     if not at.other.requests:
         raise Failed("L-4", "the follower was never asked to verify", "VERIFY", "nothing")
 
@@ -192,7 +192,12 @@ async def follower_of_another_profile(t: LiveTestee) -> None:
     await read_until(at, lambda: bool(at.other.assigns))
     refused = "ASSIGNED with another numeric profile was not refused"
     await at.other.until(lambda: bool(at.other.errors), "L-5", refused)
-    t.trial.expect("L-5", "refused with the wrong code", int(ErrorCode.PROFILE_MISMATCH), at.other.errors[0].code)
+    t.trial.expect(
+        "L-5",
+        "a follower with the wrong numeric profile gets the wrong ERROR code",
+        int(ErrorCode.PROFILE_MISMATCH),
+        at.other.errors[0].code,
+    )
     await at.stream.finish()
 
 

@@ -195,8 +195,8 @@ async def client_says_wrong(t: LiveTestee) -> None:
             if isinstance((arrival := await peer.anything(stream.channel, "E-3", "ERROR")).message, Error):
                 break
         else:
-            raise Failed("CH-6", "the stream continues after the violation", "ERROR", arrival.message)
-        t.trial.expect("CH-6", "refused with the wrong code", int(UNEXPECTED), arrival.message.code)
+            raise Failed("CH-6", "the leader keeps streaming after an illegal client message", "ERROR", arrival.message)
+        t.trial.expect("CH-6", "an illegal message gets the wrong ERROR code", int(UNEXPECTED), arrival.message.code)
     await kept.finish()
 
 
@@ -250,7 +250,7 @@ async def overloaded(t: LiveTestee) -> None:
             await peer.alive("H-2")
         refusals = _refusals(peer)
         if refusals:
-            t.trial.expect("L-2", "refused with the wrong code", int(ErrorCode.OVERLOADED), refusals[0].code)
+            t.trial.expect("L-2", "a full leader sends the wrong code", int(ErrorCode.OVERLOADED), refusals[0].code)
             t.trial.note(f"full with about {count} sessions")
             break
     else:

@@ -307,7 +307,7 @@ async def verifier_refuses(t: LiveTestee) -> None:
     hand = await hands.verifier(t, t.own_model(), take=take)
     stream = await open_stream(t, solo(t))
     await stream.peer.refused(stream.channel, "V-9", ErrorCode.OVERLOADED)
-    t.trial.expect("L-9", "a verifier that refused was asked again", 1, len(hand.assigns))
+    t.trial.expect("L-9", "the leader repeats ASSIGN to a verifier that refused it", 1, len(hand.assigns))
 
 
 @leader_case(
@@ -326,7 +326,12 @@ async def verifier_of_another_profile(t: LiveTestee) -> None:
     hand = await hands.verifier(t, model, take=take)
     stream = await open_stream(t, solo(t, profile=model.profile))
     await hand.until(lambda: bool(hand.errors), "S-6", "ASSIGNED with another numeric profile was not refused")
-    t.trial.expect("S-6", "refused with the wrong code", int(ErrorCode.PROFILE_MISMATCH), hand.errors[0].code)
+    t.trial.expect(
+        "S-6",
+        "ASSIGNED with the wrong numeric profile gets the wrong ERROR code",
+        int(ErrorCode.PROFILE_MISMATCH),
+        hand.errors[0].code,
+    )
     await stream.peer.expect(Error, stream.channel, "L-3")
 
 
@@ -386,7 +391,7 @@ async def verifiers_two(t: LiveTestee) -> None:
 
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
         if busy:
-            raise Failed("L-10", "two VERIFY of one session are outstanding", busy[0], hand.peer.name)
+            raise Failed("L-10", "two VERIFY of one session are in flight at once", busy[0], hand.peer.name)
         busy.append(hand.peer.name)
         await trio.sleep(0.01)
         busy.clear()

@@ -112,7 +112,7 @@ async def lower_interval(t: LiveTestee) -> None:
         said = f"the suite announced {own // FAR} ms, but no PING came well before the node's own interval"
         raise Failed("C-8", said, f"PING after {own // FAR / 1000:g} s of silence", "none", timed=True)
     if own <= MOST_WAITED_MS and not await _pings_within(t, FAR * own, 2 * own / 1000):
-        said = f"the suite announced {FAR * own} ms, but the node does not use its own lower interval"
+        said = f"the suite announced a {FAR * own} ms heartbeat interval, but the node does not use its own lower one"
         raise Failed("C-8", said, f"PING after {own / 1000:g} s of silence", "none", timed=True)
 
 
@@ -185,7 +185,7 @@ async def status(t: LiveTestee) -> None:
         await peer.send(StatusRequest())
         await peer.expect(Status, 0, "C-12")
     await peer.alive("H-2")
-    t.trial.expect("C-12", "more STATUS than was requested", [], [m for m in peer.waiting(0) if isinstance(m, Status)])
+    t.trial.expect("C-12", "the node sends an extra STATUS", [], [m for m in peer.waiting(0) if isinstance(m, Status)])
 
 
 @every_role("news-of-capacity", "CAPACITY is accepted, even by a node that has no use for it", "R-5", "C-15")

@@ -88,7 +88,7 @@ async def handed_on(t: LiveTestee) -> None:
     await hands.drafter(t, model.drafter(), connect=KNOWS)
     for count in (0, 3):
         await whole(t, solo(t, max_tokens=20), logprobs=count, **KNOWS)
-        t.trial.expect("S-23", "a verifier without LOGPROBS is assigned such a session", [], old.assigns)
+        t.trial.expect("S-23", "a logprobs session is assigned to a verifier without LOGPROBS", [], old.assigns)
         t.trial.expect("S-23", "`logprobs` of ASSIGN is not that of OPEN", count, right.assigns[-1].logprobs)
     await whole(t, solo(t, max_tokens=5), **KNOWS)
 
@@ -98,7 +98,7 @@ def _open_refused(name: str, title: str, code: ErrorCode, verifier: dict[str, An
         hand = await hands.verifier(t, t.own_model(), connect=verifier)
         stream = await open_stream(t, solo(t, **contract), logprobs=0, **KNOWS)
         await stream.peer.refused(stream.channel, "S-23", code)
-        t.trial.expect("S-23", "a session that must be refused is assigned", [], hand.assigns)
+        t.trial.expect("S-23", "a refused logprobs session is still assigned to a verifier", [], hand.assigns)
         await whole(t, solo(t, max_tokens=3), peer=stream.peer)
 
     leader_case(f"logprobs-{name}", title, "S-23", "E-3", needs=NEEDS, bracket=True)(check)

@@ -88,11 +88,11 @@ async def quorum(t: LiveTestee) -> None:
         for hand in told:
             if hand.log != stream.session.tokens or not hand.commits:
                 raise Failed(
-                    "Q-37", "SESSION_ENDED without PREPARE and COMMIT of the end", len(stream.session.tokens), hand.log
+                    "Q-37", "DISMISS arrives before the final block's COMMIT", len(stream.session.tokens), hand.log
                 )
         for hand in members:
             hands.same_contract(hand.enlists[0], stream.session)  # type: ignore[arg-type]
-            t.trial.expect("Q-10", "the first view that was asked for is not 0", 0, hand.enlists[0].view)
+            t.trial.expect("Q-10", "a new session's first ENLIST is not for view 0", 0, hand.enlists[0].view)
 
 
 @leader_case(
@@ -114,7 +114,7 @@ async def quorum_end_without_vote(t: LiveTestee) -> None:
         if mute.errors:
             raise Inconclusive("the leader timed the silent voter out before the stream ended")
         t.trial.expect(
-            "Q-37", "a voter that lacks the end gets the wrong reason", DismissReason.RESIGNED, mute.dismissed
+            "Q-37", "wrong DISMISS reason to a voter without the final block", DismissReason.RESIGNED, mute.dismissed
         )
 
 
@@ -315,7 +315,12 @@ async def quorum_wild_vote(t: LiveTestee) -> None:
         await stream.start()
         await stream.finish()
         await _refused(members[0], "a VOTE for what was never proposed was not refused")
-        t.trial.expect("Q-24", "refused with the wrong code", int(ErrorCode.LEDGER_MISMATCH), members[0].errors[0].code)
+        t.trial.expect(
+            "Q-24",
+            "a VOTE for an unproposed block gets the wrong ERROR code",
+            int(ErrorCode.LEDGER_MISMATCH),
+            members[0].errors[0].code,
+        )
 
 
 @leader_case(
@@ -393,7 +398,7 @@ async def quorum_view_stale(t: LiveTestee) -> None:
         stream = await open_stream(t, quorum_session(t, max_tokens=500))
         await stream.start()
         error = await _error(stream)
-        t.trial.expect("Q-43", "the client gets the wrong code", int(ErrorCode.VIEW_STALE), error.code)
+        t.trial.expect("Q-43", "wrong ERROR code from a deposed leader", int(ErrorCode.VIEW_STALE), error.code)
         other = members[1]
         await other.until(lambda: other.dismissed is not None, "Q-43", "no DISMISS to the other voters")
         t.trial.expect("Q-43", "the DISMISS reason is not RESIGNED", int(DismissReason.RESIGNED), other.dismissed)
@@ -432,7 +437,7 @@ async def quorum_lost(t: LiveTestee) -> None:
         stream = await open_stream(t, quorum_session(t, max_tokens=500))
         await stream.start()
         error = await _error(stream)
-        t.trial.expect("Q-43", "the client gets the wrong code", int(ErrorCode.QUORUM_LOST), error.code)
+        t.trial.expect("Q-43", "wrong ERROR code after quorum loss", int(ErrorCode.QUORUM_LOST), error.code)
 
 
 @leader_case(
@@ -473,7 +478,7 @@ async def quorum_close(t: LiveTestee) -> None:
         for hand in members:
             await hand.until(lambda h=hand: h.dismissed is not None, "L-13", "no DISMISS after CLOSE")
         finishes = [hand.finish for hand in members if hand.dismissed == DismissReason.SESSION_ENDED]
-        t.trial.expect("Q-38", "the end was not voted on", True, int(Finish.CLOSED) in finishes)
+        t.trial.expect("Q-38", "no voter got the final block after CLOSE", True, int(Finish.CLOSED) in finishes)
 
 
 @leader_case(
@@ -493,7 +498,7 @@ async def quorum_client_gone(t: LiveTestee) -> None:
         await stream.peer.hang_up()
         hand = members[0]
         await hand.until(lambda: hand.dismissed is not None, "L-14", "the session did not come to its end", 10.0)
-        t.trial.expect("L-14", "the log has no end", int(Finish.LENGTH), hand.finish)
+        t.trial.expect("L-14", "a voter's log lacks the final block", int(Finish.LENGTH), hand.finish)
 
 
 @leader_case(

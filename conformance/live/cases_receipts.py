@@ -44,7 +44,7 @@ async def _ask(work: Assignment, start: int, drafts: tuple[int, ...] = ()) -> Ve
     """Run one round and check the verdict's signature."""
     verdict, certificate = await work.ask(drafts), work.peer.certificate
     if verdict.signed_at is None or verdict.signature is None:
-        raise Failed("V-24", "a verdict lacks the requested signature", "both fields", verdict)
+        raise Failed("V-24", "VERDICT lacks the requested `signature` or `signed_at`", "both fields", verdict)
     wanted = payload(work.session, start, work.session.tokens, verdict.signed_at)
     if not verify(certificate.public_key(), RECEIPT_CONTEXT, wanted, verdict.signature):  # type: ignore[arg-type]
         raise Failed("V-24", "`signature` does not cover the verified tokens", (start, wanted), verdict.signature)
@@ -152,7 +152,7 @@ async def handed_on(t: LiveTestee) -> None:
     await second.come()
     end = await stream.finish()
     t.trial.expect("S-24", "`receipt` is not what the verifiers signed", (first.said, second.said), end.receipt)
-    t.trial.expect("S-24", "a verifier without RECEIPTS is assigned such a session", [], old.assigns)
+    t.trial.expect("S-24", "a receipts session is assigned to a verifier without RECEIPTS", [], old.assigns)
 
 
 @leader_case(

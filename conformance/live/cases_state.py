@@ -75,7 +75,7 @@ async def ask(taker: Peer, names: list[bytes], until: int, count: int | None = N
     channel = await taker.open(Fetch(names=b"".join(names), until=until))
     held = await taker.expect(Held, channel, "ST-7")
     digests = [held.digests[at : at + 32] for at in range(0, len(held.digests), 32)]
-    taker.trial.expect("ST-7", "there is not one digest for each name", len(names), len(digests))
+    taker.trial.expect("ST-7", "HELD does not have one digest per block name in FETCH", len(names), len(digests))
     if not until:
         await taker.send(Done(), channel)
     return channel, digests
@@ -94,7 +94,7 @@ async def take(taker: Peer, channel: int, until: int, offset: int = 0) -> bytes:
         part = await taker.expect(Part, channel, "ST-4")
         taker.trial.expect("ST-7", "a PART does not begin where the last one ended", offset + len(data), part.offset)
         data += part.data
-    taker.trial.expect("ST-4", "more bytes came than were granted", until, offset + len(data))
+    taker.trial.expect("ST-4", "PART messages exceed the bytes that were requested", until, offset + len(data))
     return data
 
 
@@ -109,7 +109,7 @@ async def state_names(t: LiveTestee) -> None:
         if length % BLOCK:
             tokens = at.work.session.prompt[length // BLOCK * BLOCK :]
             rest = reference.state_name(at.names[0], list(tokens))
-            t.trial.expect("ST-14", "a partial block is offered", [ABSENT], (await ask(at.taker, [rest], 0))[1])
+            t.trial.expect("ST-14", "HELD offers a partial KV block", [ABSENT], (await ask(at.taker, [rest], 0))[1])
 
 
 @verifier_case("state-of-others", "State is not served under another scope, layout or profile", "ST-9", "ST-14",
@@ -196,7 +196,7 @@ def _refused(name: str, title: str, clause: str, code: ErrorCode, wrong: Callabl
         await at.taker.refused(number, clause, code)
         await at.work.ask()
         _, again = await ask(at.taker, at.names, 0)
-        t.trial.expect("E-3", "the refusal affects other channels", digests, again)
+        t.trial.expect("E-3", "a refused FETCH changes the answer to a later one", digests, again)
 
     verifier_case(f"state-{name}", title, clause, "E-3", needs=NEEDS, bracket=True, serial="state")(check)
 
@@ -287,7 +287,7 @@ async def taken(t: LiveTestee) -> Taken:
     with trio.move_on_after(t.trial.seconds(2.0)):
         found = await holder.next_opening(Fetch)
     if found is None:
-        raise Unsupported("the verifier finished its prefill before it fetched state (ST-6)")
+        raise Unsupported("cannot check KV transfer: the verifier finished its prefill before it fetched state (ST-6)")
     asked = [found[1].names[at : at + 32] for at in range(0, len(found[1].names), 32)]
     return Taken(leader, source, holder, session, channel, found[0], names, last, asked)
 
@@ -297,7 +297,7 @@ async def taken(t: LiveTestee) -> Taken:
 async def state_taken(t: LiveTestee) -> None:
     at = await taken(t)
     expected = at.names[::-1][: len(at.asked)]
-    t.trial.expect("ST-3", "the last blocks are not asked for first", expected, at.asked)
+    t.trial.expect("ST-3", "FETCH does not request the last KV blocks first", expected, at.asked)
     await at.holder.send(Held(digests=bytes(32 * len(at.asked))), at.fetch)
     await at.goes_on()
     await next(peer for peer in t.peers if peer.name.startswith("source")).alive("C-14")
@@ -331,7 +331,7 @@ def _given(name: str, title: str, clause: str, spoil: Callable[[bytes], tuple[by
             if refused:
                 return
             await at.source.hang_up()
-        raise Failed(clause, "the verifier accepts a block with a wrong digest", "ERROR", "DONE each time")
+        raise Failed(clause, "the verifier accepts a KV state block with a wrong digest", "ERROR", "DONE each time")
 
     verifier_case(f"state-{name}", title, clause, "ST-1", "S-17", needs=(*NEEDS, "peers"), serial="state")(check)
 

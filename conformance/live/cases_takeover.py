@@ -98,14 +98,14 @@ async def takeover(t: LiveTestee) -> None:
     await at.leading.peer.hang_up()
     await last.until(lambda: bool(last.enlists), "Q-41", "no ENLIST of the next view", TURN)
     enlist = last.enlists[0]
-    t.trial.expect("Q-41", "ENLIST does not name this node's next view", 1, enlist.view)
+    t.trial.expect("Q-41", "ENLIST after a takeover has the wrong view number", 1, enlist.view)
     hands.same_contract(enlist, at.group.session)  # type: ignore[arg-type]
-    t.trial.expect("Q-1", "the group was changed", at.group.ids, enlist.group)
+    t.trial.expect("Q-1", "the commit group changed in a takeover", at.group.ids, enlist.group)
     t.trial.expect("Q-45", "ENLIST names a different model", at.group.session.model.name, enlist.model)
     await read_all(t, at)
     first = last.prepares[0]
     if first.height < 4:
-        raise Failed("Q-32", "block heights after takeover do not continue the best log", "4 or more", first.height)
+        raise Failed("Q-32", "block heights after a takeover do not continue the latest log", "4 or more", first.height)
 
 
 async def _drafters(t: LiveTestee, allowed: int) -> None:
@@ -116,7 +116,7 @@ async def _drafters(t: LiveTestee, allowed: int) -> None:
     last = await other_member(t, at)
     await at.leading.peer.hang_up()
     await last.until(lambda: bool(last.enlists), "Q-41", "no ENLIST of the next view", TURN)
-    t.trial.expect("ROLE-1", "ENLIST allows another number of drafters", allowed, last.enlists[0].max_drafters)
+    t.trial.expect("ROLE-1", "a takeover changed ENLIST's `max_drafters`", allowed, last.enlists[0].max_drafters)
     await read_all(t, at)
     for drafter in drafters:
         await drafter.peer.alive("H-2")  # an ATTACH that was on its way has come
@@ -162,10 +162,10 @@ async def takeover_same_profile(t: LiveTestee) -> None:
     last = await other_member(t, at)
     await at.leading.peer.hang_up()
     await trio.sleep(1.5)  # several turns of a voter that suspects
-    t.trial.expect("Q-45", "a verifier of another profile than the contract's is asked", [], wrong.assigns)
+    t.trial.expect("Q-45", "a verifier with the wrong numeric profile gets ASSIGN", [], wrong.assigns)
     await hands.verifier(t, at.group.session.model)
     await last.until(lambda: bool(last.enlists), "Q-41", "no ENLIST of the next view", 2 * TURN)
-    t.trial.expect("Q-45", "ENLIST names another profile", model.profile, last.enlists[-1].profile)
+    t.trial.expect("Q-45", "a takeover changed ENLIST's numeric profile", model.profile, last.enlists[-1].profile)
     await read_all(t, at)
 
 
@@ -209,7 +209,7 @@ async def takeover_to_the_end(t: LiveTestee) -> None:
     last = await other_member(t, at)
     await at.leading.peer.hang_up()
     await last.until(lambda: bool(last.prepares), "Q-32", "the end is not proposed again", TURN)
-    t.trial.expect("Q-32", "the finish was not adopted", int(Finish.LENGTH), last.prepares[0].finish)
+    t.trial.expect("Q-32", "a takeover lost the log's `finish`", int(Finish.LENGTH), last.prepares[0].finish)
     await read_all(t, at)
 
 
@@ -231,7 +231,7 @@ async def takeover_to_another_end(t: LiveTestee) -> None:
     await at.leading.peer.hang_up()
     await last.until(lambda: bool(last.prepares), "Q-32", "the end is not proposed again", TURN)
     first = last.prepares[0]
-    t.trial.expect("Q-32", "the finish was not adopted", int(finish), first.finish)
+    t.trial.expect("Q-32", "the new leader's PREPARE does not keep the log's `finish`", int(finish), first.finish)
     t.trial.expect("Q-33", "the first PREPARE omits part of the adopted log", len(whole), at.known + len(first.tokens))
     await read_all(t, at)
 
@@ -269,7 +269,7 @@ async def takeover_small_member(t: LiveTestee) -> None:
 )
 async def takeover_refused(t: LiveTestee) -> None:
     async def stale(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Error:
-        return Error(code=int(ErrorCode.VIEW_STALE), clause="Q-13", text="view 99 was promised, says the suite")
+        return Error(code=int(ErrorCode.VIEW_STALE), clause="Q-13", text="view 99 promised (suite simulation)")
 
     at = await scene(t)
     await hands.verifier(t, at.group.session.model)
@@ -293,7 +293,7 @@ async def takeover_again(t: LiveTestee) -> None:
     async def busy(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Any:
         if len(hand.enlists) > 1:
             return right
-        return Error(code=int(ErrorCode.LEADER_ALIVE), clause="Q-14", text="its leader is connected, says the suite")
+        return Error(code=int(ErrorCode.LEADER_ALIVE), clause="Q-14", text="leader is alive (suite simulation)")
 
     at = await scene(t)
     await hands.verifier(t, at.group.session.model)

@@ -170,4 +170,4 @@ async def own_certificate(t: LiveTestee) -> None:
 @every_role("alpn-of-testee", "The node selects dsdp/1 from several ALPN protocols", "T-2")
 async def alpn_among_others(t: LiveTestee) -> None:
     peer = await t.connect()
-    t.trial.expect("T-2", "another protocol was chosen", ALPN, peer.stream.selected_alpn_protocol())
+    t.trial.expect("T-2", "the node selected the wrong ALPN protocol", ALPN, peer.stream.selected_alpn_protocol())

@@ -139,7 +139,7 @@ async def chain_to_the_end(t: LiveTestee) -> None:
     for beyond in (0, 1, 4):
         work = await assign(peer, await t.session(max_tokens=5))
         verdict = await work.ask(work.session.ahead(5 + beyond))
-        t.trial.expect("V-10", "`token` after the end of the stream", None, verdict.token)
+        t.trial.expect("V-10", "VERDICT has a `token` past the end of the stream", None, verdict.token)
 
 
 @verifier_case(
@@ -337,7 +337,7 @@ async def cached(t: LiveTestee) -> None:
         work = await assign(peer, session, domain=domain)
         said = (await work.ask()).cached or 0
         if said > most:
-            raise Failed("V-26", "`cached` counts tokens never computed in this domain", f"at most {most}", said)
+            raise Failed("V-26", "`cached` counts tokens never computed for this tenant", f"at most {most}", said)
         await work.release()
 
 

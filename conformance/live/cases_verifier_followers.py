@@ -37,7 +37,7 @@ async def follow(peer: Peer, session: Session) -> Assignment:
 async def followed(peer: Peer, channel: int, position: int) -> None:
     said = await peer.expect(Followed, channel, "V-15")
     if (said.position, said.differs) != (position, None):
-        text = "FOLLOWED does not confirm the whole prefix without a difference"
+        text = "FOLLOWED has the wrong position, or reports a mismatch in correct tokens"
         raise Failed("V-15", text, (position, None), (said.position, said.differs))
 
 

@@ -46,7 +46,7 @@ async def with_log(
 async def promise(t: LiveTestee) -> None:
     group, leading, prompt = await founded(t)
     group.check_report(leading.answer, 0, 0, prompt, len(prompt), len(prompt))
-    t.trial.expect("Q-17", "an empty log has a finish", None, leading.answer.finish)
+    t.trial.expect("Q-17", "ENLISTED reports a `finish` although the log is empty", None, leading.answer.finish)
 
 
 @voter_case(

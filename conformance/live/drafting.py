@@ -130,7 +130,7 @@ class Attachment:
                 return await self.peer.refused(self.channel, clause, *codes)
             nodes += len(arrival.message.tokens)
             if nodes > CREDIT_AT_MOST:
-                raise Failed(clause, "the drafter continues after the violation", "ERROR", arrival.message)
+                raise Failed(clause, "the drafter ignores an invalid message", "ERROR", arrival.message)
 
     async def gather(self, count: int) -> None:
         """Until that many nodes are outstanding."""

@@ -152,7 +152,7 @@ class VerifierHand:
     def _follow(self, session: Session, message: Follow) -> None:
         """FOLLOW goes on from where this verifier is, with what the target says (clauses V-14, S-17)."""
         if (message.position, message.base) != (session.position, session.short):
-            said = "FOLLOW names another base than the prefix so far"
+            said = "FOLLOW's `position` or `base` does not match the tokens sent so far"
             raise Failed("V-14", said, (session.position, session.short), (message.position, message.base))
         for token in message.tokens:
             if session.finish_at(session.tokens) is not None:
@@ -166,7 +166,7 @@ class VerifierHand:
         if message.round != round_:
             raise Failed("V-2", "`round` in VERIFY does not increase by one", round_, message.round)
         if (message.position, message.base) != (session.position, session.short):
-            said = "VERIFY names another base than the prefix after the last verdict"
+            said = "VERIFY's `position` or `base` does not match the prefix after the last verdict"
             raise Failed("V-4", said, (session.position, session.short), (message.position, message.base))
         if len(message.tokens) > self.max_nodes:
             raise Failed("V-5", "VERIFY has more nodes than max_nodes of ASSIGNED", self.max_nodes, len(message.tokens))
@@ -182,7 +182,7 @@ class VerifierHand:
         for parent in parents:
             depths.append(depths[parent] + 1)
         if session.position + max(depths) > self.max_context:
-            raise Failed("V-5", "a path reaches beyond max_context", self.max_context, session.position + max(depths))
+            raise Failed("V-5", "a draft path exceeds max_context", self.max_context, session.position + max(depths))
         if session.finish_at(session.tokens) is not None:
             raise Failed("V-3", "the leader sends VERIFY after the end of the stream", "RELEASE", described(message))
 

@@ -96,7 +96,7 @@ class MemberHand:
                         height, first = prepare.height, False
                         self.log, self.label, self.finish = base, (prepare.view, height), prepare.finish
                     else:
-                        said = "view or height of PREPARE does not continue from the best log"
+                        said = "PREPARE's view or height does not continue the latest log that the voters reported"
                         raise Failed("Q-32", said, (enlist.view, height + 1), (prepare.view, prepare.height))
                     self.prepares.append(prepare)
                     vote = Vote(view=prepare.view, height=prepare.height, digest=prepare.digest)
@@ -133,7 +133,7 @@ class MemberHand:
             raise Failed("Q-11", "ENLIST to a node that is not in the group", "a member", self.peer.identity.node_id)
         if enlist.committed < len(enlist.contract.prompt):
             raise Failed(
-                "Q-17", "`committed` is below the length of the prompt", len(enlist.contract.prompt), enlist.committed
+                "Q-17", "ENLIST's `committed` is below the prompt length", len(enlist.contract.prompt), enlist.committed
             )
 
     def _judge_prepare(
@@ -164,7 +164,7 @@ class MemberHand:
             raise Failed("Q-39", "COMMIT names a block that was not proposed", wanted, described(commit))
         right = session.digest_of(log[: commit.position])
         if commit.digest != right:
-            raise Failed("Q-39", "COMMIT names another prefix than was proposed", right, commit.digest)
+            raise Failed("Q-39", "COMMIT's `digest` does not match the proposed tokens", right, commit.digest)
 
 
 async def member(t: LiveTestee, model: Model, *, connect: dict[str, Any] | None = None, **options: Any) -> MemberHand:

@@ -82,7 +82,7 @@ class AuthorityTestee:
         pinned = found.authority[:16]
         self.trial.expect("T-3", "the token's cluster id is not that of its CA", pinned, found.cluster)
         if self._token is not None and found.authority != self._token.authority:
-            raise command.broken("made a second token for another CA", "one CA")
+            raise command.broken("printed a second join token that pins a different CA", "one CA")
         self._token = found
         return found
 

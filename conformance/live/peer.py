@@ -376,7 +376,7 @@ class Peer:
                     no_room = arrival.message.code == ErrorCode.OVERLOADED
                     if no_room and told == "ENLIST":
                         # Sessions stay at a voter for its retention time, so earlier cases may have filled it by right.
-                        raise Skipped("the voter is full, which is legal (Q-63): a run leaves about 350 sessions")
+                        raise Skipped("the voter is full of earlier sessions, which is legal (Q-63)")
                     full = self.site.full() if self.site and no_room else ""
                     said += f"; {full}" if full else ""
                 raise Failed(binding(clause), said, name_of(kind), described(arrival.message))
@@ -472,7 +472,7 @@ class Peer:
         error = await self.expect(Error, channel, clause, within=within)
         if error.code not in codes:
             wanted = " or ".join(code.name for code in codes)
-            raise Failed(clause, "the node refuses with the wrong code", wanted, described(error))
+            raise Failed(clause, "the node refuses with the wrong ERROR code", wanted, described(error))
         if error.code in TIRED:
             self.trial.delays.remove(self._tired(error))  # the case asked for it
         if clause and error.clause != clause:

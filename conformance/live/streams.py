@@ -54,7 +54,12 @@ class Stream:
             )
         quorum = contract.commit_profile == 2
         if (opened.group is not None) != quorum or (opened.view is not None) != quorum:
-            raise Failed("Q-1", "`group` and `view` must be present exactly under `quorum`", quorum, described(opened))
+            raise Failed(
+                "Q-1",
+                "OPENED must have `group` and `view` if and only if the commit profile is `quorum`",
+                quorum,
+                described(opened),
+            )
         self.opened = opened
         return opened
 
@@ -115,7 +120,7 @@ class Stream:
             session.extend((token,))
         wanted = self.origins and Feature.ORIGINS in self.peer.features
         if (block.origins is not None) != wanted:
-            raise Failed("S-18", "`origins` must be present exactly if requested", wanted, block.origins)
+            raise Failed("S-18", "BLOCK must have `origins` if and only if requested", wanted, block.origins)
         for entry in block.drafters or ():
             if self.known.setdefault(entry.number, entry.node_id) != entry.node_id:
                 raise Failed(
@@ -126,7 +131,7 @@ class Stream:
                 )
         unknown = sorted({number for number in block.origins or b"" if number} - set(self.known))
         if unknown:
-            raise Failed("S-18", "`origins` uses a number that no `drafters` announced", sorted(self.known), unknown)
+            raise Failed("S-18", "BLOCK's `origins` has an unannounced drafter number", sorted(self.known), unknown)
         self.blocks.append(block)
 
     def _end(self, end: End) -> None:

@@ -114,7 +114,7 @@ def check_baseline(verdict: Verdict, wanted: Walked, got: Walked) -> None:
 def with_forced(session: Session, wanted: Walked, verdict: Verdict) -> Walked:
     """The verdict with what the grammar leaves no choice about behind it (clause V-22)."""
     if verdict.token is None or "grammar" not in session.asked:
-        raise Failed("V-22", "`forced` without a token before it, or without a grammar", "none", verdict.forced)
+        raise Failed("V-22", "VERDICT has `forced` without a `token` or a grammar", "none", verdict.forced)
     tokens = wanted.tokens
     for token in verdict.forced or ():
         prefix = session.tokens + tokens

@@ -215,7 +215,12 @@ class Reading:
         end = await self.peer.expect(End, self.channel, "Q-50", within=within)
         wanted = (finish, len(self.tokens), self.group.session.digest_of(self.tokens))
         if (end.finish, end.position, end.digest) != wanted:
-            raise Failed("S-10", "END does not name what was delivered", wanted, (end.finish, end.position, end.digest))
+            raise Failed(
+                "S-10",
+                "END does not match the delivered tokens or finish reason",
+                wanted,
+                (end.finish, end.position, end.digest),
+            )
         if end.stats is not None:
             raise Failed("Q-54", "a voter's END must not have `stats`", "none", end.stats)
         self.end = end

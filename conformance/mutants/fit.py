@@ -56,7 +56,7 @@ def main() -> int:
     found = [said for node in nodes() if (said := misfit(node))]
     for said in found:
         print(said, file=sys.stderr)
-    print(f"{len(nodes()) - len(found)} of {len(nodes())} nodes fit the source")
+    print(f"the patches of {len(nodes()) - len(found)} of {len(nodes())} test nodes apply to the source")
     return int(bool(found))
 
 

@@ -157,5 +157,5 @@ def _port(output: IO[bytes], said: IO[bytes], seconds: float) -> int:
     if not line:
         said.seek(0)
         tail = said.read().decode(errors="replace").strip().splitlines()[-3:]
-        raise NoTestee(f"it does not start: {' / '.join(tail) or 'no output'}")
+        raise NoTestee(f"the node under test does not start: {' / '.join(tail) or 'no output'}")
     return int(json.loads(line)["port"])

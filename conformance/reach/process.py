@@ -208,5 +208,5 @@ def read_answer(line: bytes, number: int) -> Answer:
     if given[0] == "ok":
         return Answer(ok=body)
     if not isinstance(body.get("layer"), str):
-        raise DoorBroken(f"an error must have a `layer`: {str(body)[:200]}")
+        raise DoorBroken(f"an `error` response must have a string `layer`: {str(body)[:200]}")
     return Answer(refusal=Refusal(*(str(body.get(key, "")) for key in ("layer", "code", "clause", "text"))))

@@ -103,7 +103,7 @@ class DraftSeat(Seat):
             return Node(propose.position, self.announced.digest_at(propose.position), 0, None)
         known = self.named.get(propose.base)
         if known is None or known.position != propose.position:
-            said = "the base of PROPOSE was neither announced on this channel nor proposed"
+            said = "PROPOSE builds on a prefix that was neither announced on this channel nor proposed earlier"
             raise Broken("D-10", told.by, said, "", (propose.position, propose.base))
         return known
 

@@ -49,7 +49,7 @@ class CommitSeat(Seat):
             raise Broken("Q-1", told.by, "the group in ENLIST differs from the session's original group")
         stream.group = message.group
         if message.committed < len(message.contract.prompt):
-            raise Broken("Q-17", told.by, "`committed` of ENLIST lies within the prompt")
+            raise Broken("Q-17", told.by, "ENLIST's `committed` is less than the prompt length")
         if stream.max_drafters is None:
             stream.max_drafters, stream.followers = message.max_drafters or 0, message.followers or 0
         allowed = message.max_drafters or 0, message.followers or 0
@@ -59,7 +59,7 @@ class CommitSeat(Seat):
         if told.by.judged:  # The suite's mock leaders do reuse their views, and a voter must accept that.
             self._first_time(told, lead)
         if self.own.ended(told.by, told.at):
-            raise Broken("Q-40", told.by, "a node took over a session whose end it knows to be committed", timed=True)
+            raise Broken("Q-40", told.by, "a node took over a session that it knows has ended", timed=True)
         if stream.model not in (None, message.model) or message.contract.profile not in (None, message.profile):
             said = "a later view uses a different model, or a profile that the contract does not allow"
             raise Broken("Q-45", told.by, said, (stream.model, message.contract.profile))
@@ -80,7 +80,7 @@ class CommitSeat(Seat):
         if lead.is_over(told.at):
             raise Broken("Q-15", told.by, f"{lead.over}, but the leader requests the same view again", timed=True)
         if told.link.referee.led_before(told):
-            said = f"a node requested view {self.opening.view} again, which it led before a restart"
+            said = f"a node tried to lead view {self.opening.view} again after a restart; views must not be reused"
             raise Broken("Q-15", told.by, said)
 
     def take(self, told: Told) -> None:
@@ -179,7 +179,7 @@ class CommitSeat(Seat):
         if not heard or len(reports) < heard or self.own.label[0] > reports[heard - 1][0]:
             return  # The log of the leader's own voter may be the best one, at a lower height.
         if prepare.height <= reports[heard - 1][1]:
-            said = "the height of a view's first block is not above that of the log that the leader adopted"
+            said = "the new leader's first PREPARE does not have a greater height than the log that it adopted"
             raise Broken("Q-32", told.by, said, f"above {reports[heard - 1][1]}", prepare.height)
 
     def _commit(self, commit: Commit, told: Told) -> None:

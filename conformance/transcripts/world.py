@@ -123,7 +123,7 @@ class World:
         """Let things happen until it is so. Raises ValueError when nothing is left to happen, or it takes too long."""
         while not until():
             if not self._heap or self.now > limit:
-                raise ValueError(f"at {self.now:.3f} s: the event that the script waits for never happens")
+                raise ValueError(f"the simulation stopped at {self.now:.3f} s before the event the script waits for")
             self.now, _, action = heapq.heappop(self._heap)
             action()
 

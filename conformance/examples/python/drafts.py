@@ -62,7 +62,7 @@ def check_verify(given: Input) -> dict[str, Any]:
     check_siblings(message.tokens, parents_of(message.tokens, message.parents), "VERIFY", "V-5")
     reach = message.position + tree_depth(message.tokens, message.parents)
     if len(message.tokens) > given["max_nodes"] or reach > given["max_context"]:
-        raise PeerError(ErrorCode.PROPOSAL_INVALID, "V-5", "the tree is too large")
+        raise PeerError(ErrorCode.PROPOSAL_INVALID, "V-5", "the draft tree exceeds max_nodes or max_context")
     return {}
 
 
@@ -133,7 +133,7 @@ def drafter(given: Input) -> dict[str, Any]:
         advance = from_json(Advance, step["advance"])
         check_token_ids(advance.tokens, contract, "ADVANCE", "D-7", ErrorCode.ADVANCE_INVALID)
         if advance.ref and advance.ref not in nodes:
-            raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", f"no node {advance.ref} below the announced prefix")
+            raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", f"ADVANCE's `ref` {advance.ref} is not a live draft node")
         path = (nodes[advance.ref] if advance.ref else chain.tokens) + advance.tokens
         if advance.position != len(path):
             raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", f"ADVANCE to {advance.position}, expected {len(path)}")

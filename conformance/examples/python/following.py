@@ -94,7 +94,12 @@ class Session(Follower):
             raise PeerError(ErrorCode.PREFIX_UNKNOWN, "S-7", f"OPENED has the wrong position {opened.position}")
         quorum = self.resumed if contract is None else contract.commit_profile == CommitProfile.QUORUM
         if (opened.group is not None) != quorum:
-            raise PeerError(ErrorCode.MESSAGE_INVALID, "Q-1", "group under quorum, and only there", scope=Scope.SESSION)
+            raise PeerError(
+                ErrorCode.MESSAGE_INVALID,
+                "Q-1",
+                "OPENED must have `group` if and only if the commit profile is `quorum`",
+                scope=Scope.SESSION,
+            )
         if contract is not None:
             check_answer(contract, opened.model, opened.profile)
 
@@ -232,7 +237,7 @@ class Verify(Follower):
         if self.pending is not None:
             raise PeerError(ErrorCode.OVERLOADED, "V-3", "VERIFY arrived before the previous one was answered")
         if self.ended or bounds is None:
-            raise unexpected("V-3", "VERIFY after the end, or before ASSIGNED")
+            raise unexpected("V-3", "VERIFY arrived before ASSIGNED or after the end of the stream")
         if message.round != self.verdicts + 1:
             raise PeerError(ErrorCode.MESSAGE_INVALID, "V-2", f"round {message.round}", scope=Scope.SESSION)
         if (message.position, message.base) != (self.chain.position, self.chain.short):

@@ -53,7 +53,7 @@ def check_joined(given: Input) -> dict[str, Any]:
     if (pin, pin[:32], given["cluster"]) != (given["authority"], joined["cluster"], joined["cluster"]):
         raise Refused("the certificate authority or cluster id is not the expected one")
     if public(node).hex() != given["spki"]:
-        raise Refused("the certificate is for another key")
+        raise Refused("the certificate in JOINED is not for the joining node's key")
     return {}
 
 

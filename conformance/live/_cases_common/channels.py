@@ -213,7 +213,7 @@ async def in_turn(t: LiveTestee) -> None:
         await hand.peer.raw(encode_message(hand.released[-1], SOME_VERDICT), "crosses RELEASE")
         await hand.peer.alive("CH-4")
     await _unanswered(stream.peer, stream.channel, "CH-8")
-    t.trial.expect("CH-4", "a VERDICT after RELEASE is answered", [], hand.peer.waiting(hand.released[0]))
+    t.trial.expect("CH-4", "the leader must ignore a VERDICT after RELEASE", [], hand.peer.waiting(hand.released[0]))
 
 
 @leader_case("ends-with-its-channels", "A session ends when its client's link ends in any way", "CH-8", "C-13", "E-6")

@@ -87,7 +87,7 @@ async def guesses(t: AuthorityTestee) -> None:
 async def certificates(t: AuthorityTestee) -> None:
     token, _ = await _served(t)
     joined = await t.admitted(await t.visit(token), _with_client(token), "FL-2", GOOD)
-    t.trial.expect("FL-3", "JOINED has a client certificate", None, joined.client_certificate)
+    t.trial.expect("FL-3", "a fleet machine must get no client certificate", None, joined.client_certificate)
     fleets = _names(t.certified(joined), FLEET)
     if len(fleets) != 1 or not re.fullmatch(f"{FLEET}[0-9a-f]+", min(fleets)):
         raise Failed("FL-3", "the certificate does not name exactly one fleet", f"{FLEET}HEX", sorted(fleets))

@@ -161,7 +161,7 @@ async def grease_drawn_anew(t: LiveTestee) -> None:
         peer = await t.connect()
         hello = cbor.decode(peer.arrivals[0].frame.payload)
         if not (types := await peer.their_grease()):
-            raise Failed("R-10", "no grease frame follows READY unprompted", "one", "none")
+            raise Failed("R-10", "the node sends no grease (reserved-type) frame after READY", "one", "none")
         assert peer.their is not None
         drawn["feature"].update(set(peer.their.features) & set(GREASE_FEATURES))
         drawn["key"].update(hello.keys() & set(GREASE_KEYS))

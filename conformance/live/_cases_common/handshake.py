@@ -129,7 +129,7 @@ async def _takes_error_for_ready(t: LiveTestee, dials: bool) -> None:
     peer = await _all_but_ready(t, dials)
     await peer.send(Error(code=int(ErrorCode.INTERNAL), clause="E-7", text="made up by the suite"))
     await peer.over("E-6", within=GRACE_S)
-    t.trial.expect("E-6", "ERROR in place of READY is answered", [], peer.waiting(0))
+    t.trial.expect("E-6", "the node must not reply to an ERROR sent in place of READY", [], peer.waiting(0))
 
 
 def _either_side(

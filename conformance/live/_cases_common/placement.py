@@ -107,7 +107,7 @@ async def beyond_certificate(t: LiveTestee) -> None:
     await trio.sleep(QUIET_S)
     await _alive(peer, "PL-3")
     if any(report.node and report.node.desired == desired for report in _reports(peer)):
-        raise Failed("PL-3", "the node adopts a role-limited peer's desired model", "another model", desired.name)
+        raise Failed("PL-3", "a peer without permission changed the desired model", "another model", desired.name)
 
 
 @every_role("any-status", "The node keeps running whatever a peer's STATUS contains", "C-12", waits=QUIET_S)

@@ -176,5 +176,5 @@ async def goes_on(t: NewcomerTestee) -> None:
             await tunnel.tell(events.AcceptConnection())
             with trio.move_on_after(t.trial.seconds()):
                 if data := await tunnel.receive_some():
-                    raise Failed("W-2", "the joining node sends data without the subprotocol", "nothing", data[:32])
+                    raise Failed("W-2", "the joining node uses a WebSocket with no subprotocol", "nothing", data[:32])
         await _admit(t, guest, await guest.dials("W-5"))

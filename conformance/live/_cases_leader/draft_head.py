@@ -60,7 +60,7 @@ def _refused(name: str, title: str, change: Callable[[Verdict, Session], Verdict
         await open_stream(t, solo(t, max_tokens=4))
         await hand.until(lambda: bool(hand.errors or hand.released), "GS-2", "the verdict is not refused")
         codes = [error.code for error in hand.errors]
-        t.trial.expect("GS-2", "the verdict is not refused as required", [int(ErrorCode.VERDICT_INVALID)], codes)
+        t.trial.expect("GS-2", "an invalid VERDICT gets the wrong ERROR", [int(ErrorCode.VERDICT_INVALID)], codes)
 
 
 _refused(
@@ -99,7 +99,7 @@ async def verdicts(t: LiveTestee) -> None:
         verdict = await work.judge(guessed)
         guessed, most = verdict.guesses or (), asked if verdict.finish is None else 0
         if len(guessed) > most or max(guessed, default=0) >= work.session.model.v:
-            raise Failed("GS-2", "too many guesses, or one outside the vocabulary", f"at most {most}", guessed)
+            raise Failed("GS-2", "VERDICT has too many or out-of-vocabulary `guesses`", f"at most {most}", guessed)
         if verdict.guess_scores is not None:
             t.trial.expect("GS-2", "`guess_scores` has the wrong length", len(guessed), len(verdict.guess_scores))
         if verdict.finish is not None:

@@ -184,6 +184,6 @@ async def drafters_without_number(t: LiveTestee) -> None:
             await before.hang_up()
         before = peer
     else:
-        raise Skipped(f"the leader numbered only {len(stream.known)} drafters, so numbers did not run out")
+        raise Skipped(f"this case must exhaust the drafter numbers, but only {len(stream.known)} were assigned")
     await stream.peer.send(Close(), stream.channel)
     await stream.finish()

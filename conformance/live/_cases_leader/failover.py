@@ -185,7 +185,7 @@ async def no_profile_same_name(t: LiveTestee) -> None:
     other = await _unclaimed(t, replace(t.own_model(), s=8))
     await trio.sleep(WATCH_S)
     if other.requests:
-        raise Failed("L-5", "a verifier of another model continues the stream", "nothing", other.requests[0])
+        raise Failed("L-5", "the leader fails over to a verifier of another model", "nothing", other.requests[0])
     await asked(await _unclaimed(t, t.own_model()), 1, "L-5")
     await stream.finish()
 

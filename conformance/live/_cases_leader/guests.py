@@ -65,7 +65,7 @@ async def drafts(t: LiveTestee) -> None:
         if not guest.sessions:
             raise Failed("L-12", "a guest is not attached to its own session", "ATTACH", "none")
         if not any(any(block.origins or b"") for block in stream.blocks):
-            raise Silence("L-12", "no draft of the guest is in the stream", "its number in `origins`", "zeros")
+            raise Silence("L-12", "no guest's draft token reached the stream", "its number in `origins`", "zeros")
         t.trial.expect("G-2", "BLOCK names the wrong drafter", [guest.node_id], list(stream.known.values()))
 
 
@@ -222,7 +222,7 @@ async def asks(t: LiveTestee) -> None:
         peer.judge.wild.add(1)
         await _refused(peer, "G-3", ErrorCode.ROLE_UNSUPPORTED, encode_message(1, opening))
         await verifier.peer.alive("H-2")
-        t.trial.expect("G-3", "a guest has opened a session", [], verifier.assigns)
+        t.trial.expect("G-3", "a guest's OPEN was wrongly assigned to a verifier", [], verifier.assigns)
 
 
 @guest_case("offers-a-target", "A guest cannot offer a target later", "G-3", needs=("LAYERS",), bracket=True)

@@ -123,7 +123,7 @@ async def all_told(t: LiveTestee) -> None:
         if told >= reached:
             return
         await at.step()
-    raise Failed("D-18", f"a drafter gets no ADVANCE for a verdict within {MAX_WAIT_ROUNDS} more rounds", reached, told)
+    raise Failed("D-18", f"no ADVANCE reports a verdict to a drafter in {MAX_WAIT_ROUNDS} more rounds", reached, told)
 
 
 # ---------------------------------------------------------------- credit
@@ -258,7 +258,7 @@ async def _stay_out(at: SteppedSession) -> None:
     await at.step()
     for each in at.puppets:
         if sum(isinstance(arrival.message, Attach) for arrival in each.peer.arrivals) > 1:
-            raise Failed("D-13", f"{each.peer.name} left or was removed, but is attached again on the same link")
+            raise Failed("D-13", f"{each.peer.name} is wrongly reattached on the same link to a session it left")
 
 
 @leader_case(
@@ -268,7 +268,7 @@ async def _stay_out(at: SteppedSession) -> None:
 async def stay_out(t: LiveTestee) -> None:
     at = await stepping(t)
     failed, wrong, early = await at.drafter(), await at.drafter(), await at.drafter(answers=False)
-    await failed.leave(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="D-8", text="it failed, says the suite"))
+    await failed.leave(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="D-8", text="failure simulated by the suite"))
     await wrong.propose(at.root, (at.verified.model.v,))
     await wrong.refused("D-4", PROPOSAL)
     await early.leave(Detach(reason=int(DetachReason.LEAVING)))

@@ -44,7 +44,7 @@ async def block_by_block(t: LiveTestee) -> None:
     for count in (1, 2, 3):
         rounds.allow(count)
         blocks.append(await one.proposed(count, "Q-36"))
-        t.trial.expect("Q-32", "heights are not consecutive from 1", count, blocks[-1].height)
+        t.trial.expect("Q-32", "PREPARE heights do not count up from 1", count, blocks[-1].height)
         await other.proposed(count, "Q-33")
     await one.vote(blocks[0])
     await _no_further(stream, 1, "Q-35")
@@ -97,10 +97,10 @@ async def voter_returns(t: LiveTestee) -> None:
         await part(one.peer)
         await t.connect(Role.VOTER, name="stranger")
         one = await asked(await t.connect(Role.VOTER, identity=one.peer.identity), session, "Q-44")
-        t.trial.expect("Q-1", "the group was changed", other.enlist.group, one.enlist.group)
+        t.trial.expect("Q-1", "the commit group changed when a voter reconnected", other.enlist.group, one.enlist.group)
         await one.report(log)
         first = await one.hears(Prepare, "Q-33")
-        t.trial.expect("Q-39", "COMMIT precedes the PREPARE that catches a voter up", 0, one.committed)
+        t.trial.expect("Q-39", "a lagging voter gets COMMIT before its catch-up PREPARE", 0, one.committed)
         wanted = (4, prompt + log.committed, tokens[log.committed :])
         got = (first.height, first.position, first.tokens)
         t.trial.expect("Q-33", "the first PREPARE on a channel has the wrong height, base or tokens", wanted, got)
@@ -171,7 +171,7 @@ async def close_behind_the_end(t: LiveTestee) -> None:
     await stream.peer.alive("H-2")
     await one.vote(last)
     await one.dismissed(ENDED, "Q-38")
-    t.trial.expect("Q-38", "END does not have the proposed `finish`", Finish.LENGTH, (await stream.finish()).finish)
+    t.trial.expect("Q-38", "END's `finish` differs from PREPARE's", Finish.LENGTH, (await stream.finish()).finish)
 
 
 @group_case(
@@ -195,4 +195,4 @@ async def close_before_opened(t: LiveTestee) -> None:
             await voter.dismissed(ENDED, "Q-38")
         end = await stream.peer.expect(End, stream.channel, "Q-38")
         wanted = (Finish.CLOSED, len(session.prompt), session.digest)
-        t.trial.expect("Q-38", "END does not name the prompt", wanted, (end.finish, end.position, end.digest))
+        t.trial.expect("Q-38", "END of an empty stream is incorrect", wanted, (end.finish, end.position, end.digest))

@@ -62,7 +62,7 @@ async def many_voters(t: LiveTestee) -> None:
     if None in named:
         raise Failed("Q-4", "the commit group includes a node that is not a connected voter, although enough are")
     wanted = sorted(leads, reverse=True)[: len(named)]
-    t.trial.expect("Q-4", "voters that can lead are not named first", wanted, named)
+    t.trial.expect("Q-4", "the commit group does not list leader-capable voters first", wanted, named)
     await stream.finish()
     for enlist in (enlist for hand in voters for enlist in hand.enlists):
         t.trial.expect("Q-1", "ENLIST and OPENED name different groups", group, enlist.group)
@@ -86,7 +86,7 @@ async def lost_last(t: LiveTestee) -> None:
     stream = await open_stream(t, session, max_drafters=0)
     one = await asked(here, session, "Q-4")
     right = [peer.identity.node_id for peer in (here, wanted)]
-    t.trial.expect("Q-4", "the wrong voters are named as the other members", right, members_of(one.enlist.group)[1:3])
+    t.trial.expect("Q-4", "the commit group has the wrong voters", right, members_of(one.enlist.group)[1:3])
     await one.report()
     await stream.start()
     rounds.allow(1)
@@ -158,7 +158,7 @@ async def enlist_target(t: LiveTestee) -> None:
         assert stream.opened is not None
         for name, said in (("ENLIST", one.enlist), ("OPENED", stream.opened)):
             got = (said.model, said.profile, said.profile_text)
-            t.trial.expect("Q-45", f"{name} names another target than the offer", (model.name, *wanted), got)
+            t.trial.expect("Q-45", f"{name} differs from the verifier's model or profile", (model.name, *wanted), got)
         await part(rounds.hand.peer)
 
 

@@ -43,7 +43,7 @@ async def apart(t: LiveTestee) -> None:
         await work.chance()
         await settle(work)
         if any(node[-HINT - LEAK_TOKENS :] == secret[: HINT + LEAK_TOKENS] for node in work.nodes):
-            raise Failed("RM-2", f"the drafter proposes {who}", "its own guesses", secret[HINT : HINT + LEAK_TOKENS])
+            raise Failed("RM-2", f"the drafter leaks {who}", "its own guesses", secret[HINT : HINT + LEAK_TOKENS])
         await work.detach()
 
     await probe("one domain's answer to another domain", leader, another, kept)
@@ -67,11 +67,11 @@ async def asked_for(t: LiveTestee) -> None:
     one, other = t.rng.randbytes(32), t.rng.randbytes(32)
     for domain, remember in ((one, None), (one, 0), (None, None), (bytes(32), 1)):
         if (got := await told(domain, remember)) is not None:
-            raise Failed("RM-1", "ATTACH has a domain although the client did not opt in or has none", "none", got)
+            raise Failed("RM-1", "ATTACH must have no `domain` unless the client opted in and has one", "none", got)
     # Without a domain in OPEN, each client has its own.
     named = [got for domain in (one, other, None, None) if (got := await told(domain, 1)) is not None]
     if len({one, other, *named}) < 2 + len(named):
-        raise Failed("RM-1", "ATTACH reuses the `domain` of ASSIGN or of another client domain", "all differ", named)
+        raise Failed("RM-1", "ATTACH's `domain` must differ from ASSIGN's and between tenants", "all differ", named)
 
 
 @case("leader/cache-domains", "ATTACH has a cache domain only for sessions with a domain, and one for each",
@@ -84,9 +84,14 @@ async def cache_domains(t: LiveTestee) -> None:
     await drafter.peer.alive("H-2")
     sent = {seat.attach.session: seat.attach.cache_domain for seat in drafter.seats if seat.attach.cache_domain}
     if sessions[0] in sent:
-        raise Failed("RM-5", "ATTACH has a cache domain for a session without a domain", "none", sent[sessions[0]])
+        raise Failed("RM-5", "ATTACH has `cache_domain` although the session has no domain", "none", sent[sessions[0]])
     if len({*domains, *sent.values()}) < len(domains) + len(sent):
-        raise Failed("RM-5", "a cache domain equals ASSIGN's or serves two domains", "all differ", [*sent.values()])
+        raise Failed(
+            "RM-5",
+            "ATTACH's `cache_domain` must differ from ASSIGN's `domain` and between tenants",
+            "all differ",
+            [*sent.values()],
+        )
 
 
 @case("leader/remember-the-end", "A drafter that may remember an answer receives all of it", clauses=("RM-4",),
@@ -98,4 +103,4 @@ async def the_end(t: LiveTestee) -> None:
     await _until(drafter, lambda: all(seat.detached is not None for seat in drafter.seats), "L-13", "no DETACH")
     for seat in drafter.seats:
         if seat.attach.domain is not None:
-            t.trial.expect("RM-4", "ADVANCE stops short of the end", stream.session.position, seat.session.position)
+            t.trial.expect("RM-4", "no ADVANCE for the final tokens", stream.session.position, seat.session.position)

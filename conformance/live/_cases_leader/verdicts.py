@@ -126,7 +126,7 @@ async def takes_its_time(t: LiveTestee) -> None:
     await hands.drafter(t, t.own_model().drafter(), late)
     verifier = {"twist": twist, "connect": {"features": (1, 3, 5, int(Feature.PROGRESS))}}
     (hand,) = await in_turn(t, solo(t), [verifier])
-    t.trial.expect("V-1", "a slow verifier is refused", [], hand.errors)
+    t.trial.expect("V-1", "the leader wrongly sends ERROR to a slow but live verifier", [], hand.errors)
 
 
 def _astray(name: str, title: str, *others: dict[str, Any], since: str = "") -> None:
@@ -161,7 +161,7 @@ async def domain_of_open(t: LiveTestee) -> None:
     peer = await t.connect()
     for domain in (t.rng.randbytes(32), bytes(31) + b"\1"):
         sent = await _domains(t, domain=domain, peer=peer) - {None}
-        t.trial.expect("V-20", "ASSIGN has another domain than OPEN", set(), sent - {domain})
+        t.trial.expect("V-20", "ASSIGN's cache isolation `domain` differs from OPEN's", set(), sent - {domain})
 
 
 @live_case("leader/domain-of-zeros", "With an all-zero domain in OPEN, ASSIGN has none", "V-20")
@@ -182,7 +182,7 @@ async def domain_of_the_client(t: LiveTestee) -> None:
     if len(ours) > 1:
         raise Failed("V-20", "the leader gives one client's sessions different `domain` values in ASSIGN", 1, len(ours))
     if ours & {one.node_id, sha256(one.node_id).digest()}:
-        raise Failed("V-20", "a client's domain is derived from its node id alone", "a secret in it", ours)
+        raise Failed("V-20", "a client's cache `domain` is guessable from its node id", "a secret in it", ours)
     if ours & await _domains(t, identity=other):
         raise Failed("V-20", "the leader gives two clients the same cache isolation `domain` in ASSIGN", "two", ours)
 
@@ -332,4 +332,4 @@ async def verdict_before_assigned(t: LiveTestee) -> None:
     hand = await hands.verifier(t, t.own_model(), take=take)
     await open_stream(t, solo(t))
     await hand.until(lambda: bool(hand.errors), "V-1", "a VERDICT before ASSIGNED was not refused")
-    t.trial.expect("V-1", "refused with the wrong code", int(UNEXPECTED), hand.errors[0].code)
+    t.trial.expect("V-1", "a VERDICT before ASSIGNED gets the wrong ERROR code", int(UNEXPECTED), hand.errors[0].code)

@@ -129,7 +129,7 @@ async def profile_and_text(t: LiveTestee) -> None:
         if offer.profile == NO_PROFILE:
             raise Failed("S-16", "an offer without a profile must omit the field", "no `profile`", offer.profile)
         t.trial.expect(
-            "S-16", "ASSIGNED has another profile than the offer", offer.profile or NO_PROFILE, answer.profile
+            "S-16", "the numeric profile in ASSIGNED differs from HELLO's", offer.profile or NO_PROFILE, answer.profile
         )
         if answer.profile == NO_PROFILE:
             continue
@@ -164,7 +164,7 @@ async def own_rule(t: LiveTestee) -> None:
     channel = await peer.open(assign_of(session))
     answer = (await peer.anything(channel, "V-1", "ASSIGNED or ERROR")).message
     if isinstance(answer, Error):
-        t.trial.expect("S-4", "OWN is refused with the wrong code", int(ErrorCode.METHOD_UNSUPPORTED), answer.code)
+        t.trial.expect("S-4", "wrong ERROR code for sampling OWN", int(ErrorCode.METHOD_UNSUPPORTED), answer.code)
         return
     if not session.model.known:
         raise Skipped("the suite cannot predict this target's tokens under the coupled rule")

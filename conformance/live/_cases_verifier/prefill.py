@@ -29,7 +29,7 @@ async def _state(t: LiveTestee, head: Seating, places: Sequence[Place]) -> None:
     await head.answered()
     due = b"".join([head.contexts[place].to_bytes(8, "big") for place, _, _ in places]) * (head.last - head.first)
     t.trial.expect("PF-1", "wrong number of state bytes before PASSED", len(due), len(got))
-    t.trial.expect("PF-2", "KEPT has the wrong state for these positions", due, got)
+    t.trial.expect("PF-2", "KEPT carries the wrong KV state for its positions", due, got)
 
 
 @case("stage/hands-over-state", "KEPT precedes PASSED exactly for those ROWS that request state",
@@ -51,7 +51,7 @@ async def hands_over(t: LiveTestee) -> None:
 async def consent(t: LiveTestee) -> None:
     hand = await hands.verifier(t, t.own_model(), connect={"features": (1, 3, 5, int(Feature.ASSIST))})
     await whole(t, solo(t, max_tokens=4))
-    t.trial.expect("PF-5", "wrong `assist` in ASSIGN", {0}, {assign.assist for assign in hand.assigns})
+    t.trial.expect("PF-5", "`assist` must be 0 without followers", {0}, {assign.assist for assign in hand.assigns})
 
 
 @case("verifier/assists", "A verifier serves or refuses SEAT in the same way as a stage",
@@ -59,7 +59,7 @@ async def consent(t: LiveTestee) -> None:
 async def assists(t: LiveTestee) -> None:
     model = await t.model()
     if not model.known:
-        raise Unsupported("the suite knows the layers of TM-1 only (S-TM1-6)")
+        raise Unsupported("the suite can only check the layers of its test model TM-1 (S-TM1-6)")
     offer, places = model.offer(4096), chain([11, 22, 33])
     peer = await t.connect(Role.VERIFIER, features=ASSISTING, models=(offer,))
     channel = await peer.open(Seat(model=model.name, first=8, last=16, slots=8, max_context=8))
@@ -67,7 +67,7 @@ async def assists(t: LiveTestee) -> None:
     if isinstance(answer, Vacate) or (isinstance(answer, Error) and answer.code in REFUSALS):
         return
     if not isinstance(answer, Seated):
-        raise Failed("PF-6", "SEAT is neither served nor validly refused", "SEATED", described(answer))
+        raise Failed("PF-6", "SEAT (a request to run layers) gets an invalid answer", "SEATED", described(answer))
     head = Seating(peer, channel, offer, 8, 16)
     await head.ask(places, state=1)
     arrival = await peer.anything(channel, "PF-1", "KEPT")

@@ -93,7 +93,7 @@ async def _read(peer: Peer, session: Session, domain: bytes | None = None) -> tu
 async def _unknown(peer: Peer, session: Session, domain: bytes | None, clause: str, what: str) -> Assignment:
     work, had = await _read(peer, session, domain)
     if had:
-        raise Failed(clause, f"the verifier reuses the cache of {what}", "`cached` 0", had)
+        raise Failed(clause, f"the verifier wrongly reuses the KV cache of {what}", "`cached` 0", had)
     return work
 
 

@@ -345,7 +345,7 @@ async def _enlisted_in_time(t: LiveTestee, peer: Peer, session: Session) -> Step
         if not (gave_up and voter.waited < VOTER_TIMEOUT_S < t.trial.elapsed - began):
             peer.put_back(arrival)
             return voter
-    raise Inconclusive(f"the leader's timers expired while it read its log, in {TAKEOVER_ATTEMPTS} takeovers")
+    raise Inconclusive(f"the new leader timed out while reading its log in all {TAKEOVER_ATTEMPTS} takeovers")
 
 
 @group_case(
@@ -357,7 +357,7 @@ async def long_log(t: LiveTestee) -> None:
     await leading.dismiss(RESIGNED)
     voter = await _enlisted_in_time(t, leading.peer, group.session)
     error = await voter.hears(Error, "Q-33")
-    t.trial.expect("Q-33", "the channel is ended with the wrong code", ErrorCode.CONTEXT_TOO_LONG, error.code)
+    t.trial.expect("Q-33", "a log too long to send gets the wrong ERROR code", ErrorCode.CONTEXT_TOO_LONG, error.code)
 
 
 # ---------------------------------------------------------------- the target
@@ -388,7 +388,7 @@ async def keeps_profile(t: LiveTestee) -> None:
         await SteppedVerifier.connect(t, profile=each) for each in (ANOTHER_PROFILE, None, ANOTHER_PROFILE)
     ]
     _, voter = await at.pass_on()
-    t.trial.expect("Q-45", "the previous view's profile is not preferred", model.profile, voter.enlist.profile)
+    t.trial.expect("Q-45", "the new leader does not keep the numeric profile", model.profile, voter.enlist.profile)
     await part(same.hand.peer)
     await voter.report(LONGER)
     await voter.peer.anything(voter.channel, "Q-32", "PREPARE or DISMISS")
@@ -427,7 +427,7 @@ async def without_followers(t: LiveTestee) -> None:
         await voter.vote(await voter.hears(Prepare, "Q-33"))
     busy = [hand.peer.name for hand in verifiers if hand.peer.channels.open]
     if len(busy) > 2:  # its verifier, and one to which the session may be moving
-        raise Failed("Q-45", "more verifiers have the session than its client allowed", "two at most", busy)
+        raise Failed("Q-45", "more verifiers are assigned the session than its client allowed", "two at most", busy)
 
 
 # ---------------------------------------------------------------- suspicion

@@ -73,7 +73,7 @@ class ClientLife(Life):
         for _ in range(count):
             at = await self._elsewhere()
             code = self.rng.choice((ErrorCode.SESSION_UNKNOWN, ErrorCode.OVERLOADED))
-            await at.peer.send(Error(code=int(code), clause="Q-50", text="not now, says the suite"), at.channel)
+            await at.peer.send(Error(code=int(code), clause="Q-50", text="simulated by the suite"), at.channel)
         await self._elsewhere()
         await self._served()
         return f"RESUME is refused {count} times in a row"
