@@ -79,7 +79,9 @@ async def load_models(config: NodeConfig, say: Say, seats: EngineSeats | None = 
     if not roles and (config.identity is None or config.identity.roles is None):
         raise ConfigError("a node needs at least one role.", "Roles are client, leader, drafter, verifier, voter.")
     if Role.VOTER in roles and config.identity is None and config.store is None:
-        raise ConfigError("a voter without an identity needs a directory for its votes.", "Set `store`.")
+        raise ConfigError(
+            "a voter without an identity needs a directory for its votes.", "Set `store` in the node's configuration."
+        )
     if config.identity is None and not config.plain_loopback:
         raise ConfigError("a node needs an identity.", "Create one with `dsdp up`, `dsdp init` or `dsdp join TOKEN`.")
     await trio.to_thread.run_sync(_check_room, config, seats is not None, say)
@@ -118,7 +120,9 @@ async def _load_target(config: NodeConfig, say: Say) -> tuple[Role, LoadedTarget
     if isinstance(some, LoadedStage):
         role, other = other, role
     if role not in config.roles or other in config.roles:
-        raise ConfigError(f"a node with layers {config.layers} must be a {role.name.lower()}.", "Omit --roles.")
+        raise ConfigError(
+            f"a node with layers {config.layers} must have the {role.name.lower()} role.", "Omit --roles."
+        )
     return role, some
 
 
@@ -239,7 +243,7 @@ def _head(config: NodeConfig, head: LoadedHead, machine: NodeMachine, notary: No
     def complete(layout: Layout) -> VerifierConfig:
         backend, offer = head.whole(layout)
         parts = ", ".join([f"{first} to {last - 1}" for first, last in layout.parts])
-        log.info("%s is complete: other nodes hold layers %s", offer.name, parts)
+        log.info("all layers of %s are now available: other nodes hold layers %s", offer.name, parts)
         # As many forwards as machines: each can have one.
         return replace(_verifying(config, backend, offer, notary), forwards=1 + len(layout.parts))
 

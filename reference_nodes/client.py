@@ -271,7 +271,7 @@ async def _open_elsewhere(node: Node, session: Session, patience: float) -> None
     """
     failure, old = session.unheard, session.client
     assert failure is not None
-    log.info("session %s: %s before it was opened; opening another", old.session.hex()[:8], failure.text)
+    log.info("session %s failed before it was opened (%s); opening another", old.session.hex()[:8], failure.text)
     try:
         link = await node.leader_link(None, patience, voting=True, features=_needed(old.contract))
         del node.book.sessions[old.session]

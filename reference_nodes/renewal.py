@@ -74,7 +74,7 @@ class Renewal:
             try:
                 await trio.to_thread.run_sync(self._look)
             except (NodeError, OSError) as error:
-                log.warning("the certificate on disk cannot be used: %s", error)
+                log.warning("cannot reload this node's certificate from disk: %s", error)
             identity = self._node.identity
             again = min(ASK_AGAIN, step)
             if identity is not None and identity.expires_soon() and trio.current_time() >= self._asked + again:
@@ -122,7 +122,9 @@ class Renewal:
         who = node_id_text(peer_id)
         try:
             if node_id_of(load_public_key(request.public_key)) != peer_id or peer_id in barred(cluster):
-                log.warning("not renewing the certificate of %s: that node is barred, or the key is not its own", who)
+                log.warning(
+                    "not renewing the certificate of %s: it is revoked or denied, or sent another node's key", who
+                )
                 return None
             if (link := self._node.peers.any_link(peer_id)) is None or link.certificate is None:
                 certificate = issue(cluster, request.public_key, request.name)  # A direct call, not a linked peer.

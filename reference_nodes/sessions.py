@@ -209,7 +209,9 @@ class Session:
         at = block.position - len(self._contract.prompt)
         old = self._earlier[at : at + len(block.tokens)]
         if block.tokens[: len(old)] != old:
-            return Failed(None, "E-4", "after reconnecting to the leader, the target did not reproduce its tokens")
+            return Failed(
+                None, "E-4", "after reconnecting to the leader, the target model did not reproduce its earlier tokens"
+            )
         if len(old) == len(block.tokens):
             return None
         origins = None if block.origins is None else bytes(map(self._renumbered, block.origins[len(old) :]))

@@ -45,11 +45,11 @@ def decode(data: bytes, source: str) -> str:
         before = data[: error.start].decode(encoding, "ignore")
         line = before.count("\n") + 1
         after = before.rpartition("\n")[2][-SHOWN:]
-        what = f"byte 0x{data[error.start]:02x}" if error.start < len(data) else "its end"
+        what = f"byte 0x{data[error.start]:02x}" if error.start < len(data) else "truncated character"
         where = f" after {after!r}" if after else ""
         name = encoding.removesuffix("-sig").upper()
         raise TextError(
-            f"{source} is not {name}: {what} in line {line}{where}.",
+            f"{source} is not valid {name}: {what} in line {line}{where}.",
             "Save it as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 (-f takes its current encoding).",
         ) from None
     return text.replace("\r\n", "\n").replace("\r", "\n")

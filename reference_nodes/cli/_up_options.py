@@ -92,7 +92,7 @@ class Options:
         except DsdpError as error:
             named = [key for key, value in self._earlier.items() if value is not True and str(value) in str(error)]
             for key in () if self._taken else named:
-                say(f"note: {key} is set in {self._path}. {self._remedy(key)}")
+                say(f"note: the error may come from {key}, which is set in {self._path}. {self._remedy(key)}")
             raise
         finally:
             if not self._taken and self._args.token is not None and _cluster_of(self._directory) != self._cluster:

@@ -110,7 +110,10 @@ async def _wait_for(node: Node, node_id: bytes, source: Source) -> None:
             if offered and answers(*machines_of(Machine(""), 1, peers, desired)):
                 return
             heard, doing = trio.current_time(), await _activity(node, node_id)
-    raise NotChanged(f"the node has not been reachable for {LINK_TIMEOUT_S:.0f} s.", "See its terminal.")
+    raise NotChanged(
+        f"cannot confirm the model switch: the node has not been reachable for {LINK_TIMEOUT_S:.0f} s.",
+        "See the output of `dsdp up`.",
+    )
 
 
 async def _activity(node: Node, node_id: bytes) -> str:

@@ -93,7 +93,9 @@ async def _up(
             settings, roles=args.roles or tuple(sorted(certified - {Role.CLIENT, Role.STAGE})), limited=True
         )
         if not settings.roles and Role.CLIENT not in certified:
-            raise UsageError("this machine may only be a pipeline stage: run `dsdp serve --model MODEL --layers auto`")
+            raise UsageError(
+                "this machine is certified only as a pipeline stage: run `dsdp serve --model MODEL --layers auto`"
+            )
         http = http if Role.CLIENT in certified else None
     running, page, guest_urls = False, None, GuestUrls(place.identity.directory, args.json)
     if http is not None and not args.unattended:

@@ -116,7 +116,7 @@ def _print_signers(receipt: Receipt, signers: list[Signer], own: bool | None) ->
     for each in signers:
         when = f"{each.signed_at:%Y-%m-%d %H:%M:%S} UTC"
         print(f"tokens {each.first} to {each.last} signed on {when} by {node_id_text(each.node_id)}")
-    whose = "this machine's own" if own else "compare it with `dsdp status` on a machine that you trust"
+    whose = "this machine's own" if own else "compare this id with `dsdp status` on a machine that you trust"
     print(f"cluster {cluster_id_of(receipt.authority).hex()}: {whose}")
 
 

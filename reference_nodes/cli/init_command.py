@@ -65,6 +65,6 @@ def run(args: argparse.Namespace) -> int:
         return 0
     print(f"cluster {cluster.name!r}, id {cluster.cluster_id.hex()}")
     print(f"this node is {node_id_text(identity.node_id)}")
-    print(f"its key is in {identity.directory}, the CA's in {cluster.directory}; `dsdp backup FILE` saves the CA")
+    print(f"node key: {identity.directory}; CA key: {cluster.directory}; `dsdp backup FILE` saves the CA")
     print("next: run `dsdp up` to start the node and print a join command for other machines")
     return 0

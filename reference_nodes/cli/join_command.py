@@ -59,8 +59,8 @@ async def _join(args: argparse.Namespace) -> int:
     print(f"joined cluster {identity.cluster_id.hex()}")
     print(f"this node is {node_id_text(identity.node_id)}, valid until {identity.expires:%Y-%m-%d}")
     if identity.roles is not None:
-        print(f"its roles are limited to: {roles_text(identity.roles)}")
+        print(f"this node's roles are limited to: {roles_text(identity.roles)}")
     if identity.in_fleet:
-        print(f"it used a fleet token, so its certificate expires at {identity.expires:%H:%M} UTC unless renewed")
+        print(f"this node's certificate (from a fleet token) expires at {identity.expires:%H:%M} UTC unless renewed")
     print("next: run `dsdp up` to choose this machine's roles and start the node")
     return 0

@@ -142,7 +142,7 @@ async def open_leader(args: argparse.Namespace) -> AsyncIterator[Leader]:
         vocabulary = await trio.to_thread.run_sync(vocabulary_for, args.model, offered, offers)
         if quorum and not await gather_voters(node) and not args.quiet:
             known = len(node.links_to(Role.VOTER))
-            say(f"note: connected to {known} voter(s); if they fail, the response cannot resume. Add more with --peer.")
+            say(f"note: only {known} voter(s) found; if they fail, the response cannot resume. Add more with --peer.")
         yield Leader(args, node, link, vocabulary, offered, quorum)
 
 

@@ -75,7 +75,11 @@ def run(args: argparse.Namespace) -> int:
             print(json.dumps([{"model": m.name, "bytes": m.size, "path": str(m.path)} for m in models]))
         elif models:
             sizes = [size_text(model.size) + (", some layers" if model.in_part else "") for model in models]
-            print(table(("model", "on disk"), [(model.name, size) for model, size in zip(models, sizes, strict=True)]))
+            print(
+                table(
+                    ("model", "size on disk"), [(model.name, size) for model, size in zip(models, sizes, strict=True)]
+                )
+            )
         else:
             print("no models yet: dsdp pull smollm2, or dsdp pull ORG/NAME from the Hugging Face hub")
     else:
@@ -212,7 +216,7 @@ def text_of(found: dict[str, Any]) -> str:
         rows["on disk"] = f"{size_text(found['bytes'])}, {found['path']}"
     text = f"{found['model']}\n{figures(rows)}"
     if found.get("engine", "") is not None and (drafts := found.get("draft_models")):
-        text += "\n\n" + table(("draft model", "fetched", "expected speed-up"), [_row(each) for each in drafts])
+        text += "\n\n" + table(("draft model", "downloaded", "expected speedup"), [_row(each) for each in drafts])
     return text
 
 

@@ -107,5 +107,5 @@ def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, str]
 def some_text(text: str) -> str:
     """Validate a non-empty string, as an argparse type."""
     if not text:
-        raise argparse.ArgumentTypeError("must not be empty")
+        raise argparse.ArgumentTypeError("the value must not be empty")
     return text

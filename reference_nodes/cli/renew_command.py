@@ -45,7 +45,11 @@ def run(args: argparse.Namespace) -> int:
     if args.deny is not None:
         node = parse_node_id(args.deny)
         deny(cluster, node)
-        print(json.dumps({"denied": node_id_text(node)}) if args.json else f"{node_id_text(node)} will not be renewed")
+        print(
+            json.dumps({"denied": node_id_text(node)})
+            if args.json
+            else f"the certificate of {node_id_text(node)} will not be renewed"
+        )
         return 0
     found = [load_identity(base, args.name, check=False)] if args.name else list(identities(base))
     renewed = [renew_here(cluster, identity) for identity in found if identity.cluster_id == cluster.cluster_id]

@@ -96,7 +96,7 @@ def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[S
     from reference_nodes.trust.revoked import read_revoked, revoke_fleet
 
     if args.node is not None or args.undo:
-        raise UsageError("--fleet takes no NODE and cannot be undone; `dsdp token --fleet` makes a new fleet")
+        raise UsageError("--fleet cannot be combined with NODE or --undo; `dsdp token --fleet` makes a new fleet")
     fleet, nodes = args.fleet.lower(), []
     matches = [token for token in fleets if fleet and token.id.startswith(fleet)]
     if len(matches) == 1:
@@ -187,7 +187,7 @@ def _list(joined: Sequence[Member], fleets: Sequence[StoredToken], revoked: froz
         return 0
     if rows:
         shown = [(*row[:4], "revoked" if row[4] else "") for row in rows]
-        print(table(("name", "node", "came from", "joined", ""), shown))
+        print(table(("name", "node", "address", "joined", "status"), shown))
     else:
         say("no machine has joined this cluster yet")
     if tokens:
@@ -195,7 +195,7 @@ def _list(joined: Sequence[Member], fleets: Sequence[StoredToken], revoked: froz
             (one["id"], ", ".join(one["roles"] or ["all"]), f"{one['joined']} of {one['machines']}", one["expires"])
             for one in tokens
         ]
-        print("\n" + table(("fleet", "roles", "machines", "lets them in until"), lines))
+        print("\n" + table(("fleet", "roles", "machines", "token expires"), lines))
     return 0
 
 

@@ -47,12 +47,12 @@ async def _check_model(args: argparse.Namespace) -> None:
         return  # Draining reports that the node is not running.
     advice = "To stop the node anyway, omit the model."
     if (loaded := nodes[args.name]) is None:
-        raise NodeError("the node did not respond, so its models are unknown.", advice)
+        raise NodeError("the node was not stopped: it did not respond, so its models are unknown.", advice)
     names = names_of(args.model)
     if not any(each.model in names for each in loaded):
         raise NodeError(f"{args.model} is not loaded on this machine; see `dsdp ps`.", advice)
     if others := [each.model for each in loaded if each.role != "drafter" and each.model not in names]:
         raise NodeError(
-            f"a model cannot be unloaded on its own, and this node also serves {', '.join(others)}.", advice
+            f"cannot unload one model without stopping the node, which also serves {', '.join(others)}.", advice
         )
     say(f"note: unloading {args.model} stops the whole node; `dsdp up` starts it again")

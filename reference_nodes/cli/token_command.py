@@ -143,8 +143,8 @@ def _fleet(args: argparse.Namespace, cluster: Cluster) -> int:
         return 0
     print(token.encode())
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(token.expires))
-    say(f"{args.fleet} machine(s) at a time can join at {', '.join(addresses)} with this $DSDP_TOKEN, until {until}")
-    say(f"`dsdp revoke --fleet {kept.id}` revokes the token and its machines")
+    say(f"this token ($DSDP_TOKEN) admits up to {args.fleet} machine(s) at {', '.join(addresses)} until {until}")
+    say(f"`dsdp revoke --fleet {kept.id}` revokes this token and all machines that joined with it")
     return 0
 
 
@@ -155,7 +155,9 @@ async def _offer(args: argparse.Namespace, cluster: Cluster) -> int:
 
     outside = _node_here(args)[0]
     if args.advertise and args.host and not args.port:
-        raise UsageError("with --host and --advertise, also give the forwarded --port")
+        raise UsageError(
+            "--host with --advertise also requires --port: the local port to which the advertised address forwards"
+        )
     if outside and not args.port:
         one, note = partial(invite, cluster, outside), "this machine's running node accepts the token on its main port"
     else:
@@ -186,7 +188,7 @@ def _show(token: JoinToken, args: argparse.Namespace, note: str = "") -> None:
         return
     print(f"on the other machine, run:\n\n  dsdp join {line['token']}\n", flush=True)
     left = math.ceil(token.expires - time.time())
-    say(f"waiting for it at {', '.join(line['addresses'])} for {left} s; Ctrl-C cancels the token")
+    say(f"waiting {left} s for a machine to join at {', '.join(line['addresses'])}; Ctrl-C cancels the token")
     if note:
         say(note)
 

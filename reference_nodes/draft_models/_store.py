@@ -116,5 +116,5 @@ def _planner(stored: dict[str, Any]) -> DraftPlanner:
 def _numbers(values: Iterable[Any], count: int, low: float = 0.0, high: float = 1e4) -> list[float]:
     numbers = [float(value) for value in values]
     if len(numbers) != count or not all(low <= number <= high for number in numbers):
-        raise ValueError(f"expected {count} numbers between {low:g} and {high:g}")
+        raise ValueError(f"invalid saved drafter measurements: expected {count} numbers between {low:g} and {high:g}")
     return numbers

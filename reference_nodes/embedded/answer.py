@@ -133,7 +133,7 @@ class Answer:
     def _comes(self) -> bool:
         """Return whether more items will arrive. Raises UsageError in a process forked after the request."""
         if not self._over and self._process != os.getpid():
-            raise UsageError("this response was requested before the fork, and only the parent can read it: ask again")
+            raise UsageError("a forked process cannot read a response requested before the fork: send a new request")
         return not self._over
 
     def _ask(self) -> None:

@@ -123,7 +123,7 @@ class Answering:
         """Run a request on the cluster and send the response."""
         if request.count > 1:
             if not api.several:
-                raise invalid("n", "can only be 1 here.", "unsupported_value")
+                raise invalid("n", "can only be 1 on this endpoint.", "unsupported_value")
             await answer_several(lambda one, strand: self.answer(api, one, target, strand), request, sender)
             return
         async with open_answer(self._service.node, target, request) as answer:

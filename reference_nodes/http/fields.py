@@ -115,7 +115,7 @@ def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
         twice = next(name for name, count in Counter(name for name, _ in pairs).items() if count > 1)
-        raise ValueError(f"{twice!r} appears twice in one object")
+        raise ValueError(f"the key {twice!r} appears twice in one JSON object")
     return found
 
 

@@ -46,7 +46,7 @@ class JoinHandler:
                 raise refusal("J-4", UNKNOWN)
             return redeem(self._cluster, token, request, address, self._clock(), lambda: self._count_wrong(token))
         except (OSError, TrustError) as fault:
-            log.warning("this join token cannot be used: %s", fault)
+            log.warning("refusing a join request, because its stored token cannot be used: %s", fault)
             raise refusal("J-4", "the first machine cannot use this token's files; see its log") from None
 
     def _count_wrong(self, token: StoredToken) -> None:

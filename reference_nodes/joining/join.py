@@ -89,7 +89,9 @@ async def join(
     except trio.TooSlowError:
         raise JoinBroken(f"the join service did not respond within {EXCHANGE_SECONDS:g} s.", "Try again.") from None
     except (trio.BrokenResourceError, trio.ClosedResourceError) as fault:
-        raise JoinBroken(f"the join service hung up: {explain('it', fault).text}", "Ask for a new token.") from fault
+        raise JoinBroken(
+            f"the join service hung up: {explain('the service', fault).text}", "Ask for a new token."
+        ) from fault
     finally:
         await trio.aclose_forcefully(stream)
     certificate, authority = _check(joined, token, key, joined.certificate)

@@ -202,7 +202,7 @@ def redeem(
     except (TokenExhausted, NodeRevoked) as fault:
         raise refusal("J-6", str(fault)) from None
     except (OSError, DsdpError) as fault:
-        log.warning("refused %s, because its join cannot be recorded: %s", request.name, fault)
+        log.warning("refused the join request of %s, because it cannot be recorded: %s", request.name, fault)
         raise refusal("J-6", "the first machine cannot record the join; see its log") from None
     return joined
 
@@ -268,7 +268,7 @@ async def answer_join(arrival: Arrival, cluster: Cluster, decide: Callable[[Join
     finally:
         await trio.aclose_forcefully(arrival.stream)
     if answer is None:
-        raise TimedOut(f"{arrival.address} did not ask to join within {EXCHANGE_SECONDS:g} s.")
+        raise TimedOut(f"{arrival.address} connected, but sent no join request within {EXCHANGE_SECONDS:g} s.")
     if isinstance(answer, Error):
         raise JoinRefused(f"the peer's join request failed: {answer.text}")
 
@@ -303,7 +303,7 @@ async def _listen(hosts: Sequence[str], port: int) -> list[trio.SocketListener]:
         advice = "Choose an address with --host. For an address that is forwarded to this machine, use --advertise."
         raise JoinError(f"cannot listen for joining nodes ({'; '.join(faults) or 'no address'}).", advice)
     for fault in faults:
-        log.warning("the join service is not listening on %s", fault)
+        log.warning("the join service cannot listen on one of its addresses: %s", fault)
     return listeners
 
 

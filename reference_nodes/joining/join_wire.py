@@ -51,7 +51,7 @@ async def receive_message(stream: tls.Stream, *kinds: type) -> object:
     while True:
         data = await stream.receive_some(1 << 14)
         if not data:
-            raise Hung("the connection ended before the message was complete.")
+            raise Hung("the connection ended before a complete join message arrived.")
         for frame in decoder.feed(bytes(data)):
             message = decode_message(frame)
             if message is None:

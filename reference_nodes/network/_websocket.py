@@ -101,7 +101,7 @@ async def accept(transport: trio.abc.Stream, begun: bytes, where: str) -> tuple[
     stream, request = await _read_request(transport, begun, where)
     if request.target != TUNNEL_PATH or TUNNEL_PROTOCOL not in request.subprotocols:
         await transport.send_all(_refusal("400 Bad Request" if request.target == TUNNEL_PATH else "404 Not Found"))
-        raise NoTunnel(f"{where} requested a WebSocket other than {TUNNEL_PROTOCOL} at {TUNNEL_PATH}.")
+        raise NoTunnel(f"{where} was refused: a WebSocket must use the subprotocol {TUNNEL_PROTOCOL} at {TUNNEL_PATH}.")
     await stream.tell(events.AcceptConnection(subprotocol=TUNNEL_PROTOCOL))
     # Each proxy appends to the header. Earlier entries may have been supplied by the client.
     passed = b",".join(value for name, value in request.extra_headers if name == b"x-forwarded-for")
@@ -117,7 +117,7 @@ async def accept_guest(
     keys = [word.removeprefix("key.") for word in request.subprotocols if word.startswith("key.")]
     if request.target != TUNNEL_PATH or GUEST_PROTOCOL not in request.subprotocols or not (keys and takes(keys[0])):
         await transport.send_all(_refusal("403 Forbidden"))
-        raise NoGuest(f"{where} requested a guest link with a key that is not accepted.")
+        raise NoGuest(f"{where} was refused a guest connection: its guest key, path or subprotocol is invalid.")
     await stream.tell(events.AcceptConnection(subprotocol=GUEST_PROTOCOL))
     return stream, keys[0]
 
@@ -167,7 +167,7 @@ async def dial(host: str, port: int, reach: Reach) -> WebSocketStream:
                 raise NoTunnel(f"{where} responded with HTTP status {status}, not with a WebSocket.", ADVICE)
             case None:
                 raise trio.BrokenResourceError
-        raise NoTunnel(f"{where} has a WebSocket that does not carry {TUNNEL_PROTOCOL}.", ADVICE)
+        raise NoTunnel(f"{where} did not accept the WebSocket subprotocol {TUNNEL_PROTOCOL}.", ADVICE)
     except BaseException as fault:
         await trio.aclose_forcefully(transport)
         if isinstance(fault, HTTP_ERRORS):

@@ -134,7 +134,7 @@ def peer_certificate(stream: Stream) -> x509.Certificate:
     """Raises :class:`WrongNode` if the other end showed none."""
     der = stream.tls.getpeercert(binary_form=True)
     if der is None:
-        raise WrongNode("the peer showed no certificate.")
+        raise WrongNode("cannot authenticate the peer: it showed no certificate.")
     return x509.load_der_x509_certificate(der)
 
 

@@ -65,7 +65,7 @@ def encode_txt(description: Description) -> dict[str, str]:
         ("cluster", description.cluster, 16),
     ):
         if len(value) != size:
-            raise LocalError(f"mDNS TXT record: {name} has {len(value)} bytes; {size} are needed")
+            raise LocalError(f"cannot build the mDNS TXT record: {name} has {len(value)} bytes; {size} are needed")
     low, high = description.versions
     if not 1 <= low <= high <= _U16:
         raise LocalError(f"mDNS TXT record: {low}-{high} is not a range of versions")
@@ -170,10 +170,10 @@ def _node_id(text: str) -> bytes:
     try:
         node_id = parse_node_id(text)
     except IdentityError as fault:
-        raise TxtError("DI-5", f"TXT entry id={text!r:.60}: {fault}") from None
+        raise TxtError("DI-5", f"TXT entry id={text!r:.60} is not a valid node id: {fault}") from None
     # People may write a node id with hyphens and capitals; in a TXT record it has one spelling.
     if _plain(node_id) != text:
-        raise TxtError("DI-5", f"TXT entry id={text!r:.60} is not in lower case without hyphens")
+        raise TxtError("DI-5", f"TXT entry id={text!r:.60} must be in lower case without hyphens")
     return node_id
 
 

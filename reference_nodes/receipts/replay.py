@@ -47,9 +47,11 @@ class Difference:
 def check_profile(receipt: Receipt) -> None:
     """Raise :class:`CannotCheck` if no machine could reproduce the response reliably."""
     if receipt.contract.sampling.method != Method.COUPLED:
-        raise CannotCheck("the engine used its own sampler, which cannot be reproduced here.")
+        raise CannotCheck("cannot replay the response: the engine used its own sampler, which is not reproducible.")
     if not any(receipt.profile) or not promises_bits(receipt.profile_text):
-        raise CannotCheck("the response was computed by an engine that does not guarantee bit-identical results.")
+        raise CannotCheck(
+            "cannot replay the response: it was computed by an engine that does not guarantee bit-identical results."
+        )
 
 
 def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], None] | None = None) -> Difference | None:
@@ -90,7 +92,9 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
         room = offer.max_context - len(prefix)
         drafts = said[at : at + min(count, room)]
         if room < 1:
-            raise CannotCheck(f"the context of {offer.name} holds {offer.max_context} tokens, too few to replay.")
+            raise CannotCheck(
+                f"the context of {offer.name} holds {offer.max_context} tokens, too few to replay the response."
+            )
         item = ScoreItem(
             session=SESSION,
             prefix=prefix,
@@ -136,7 +140,7 @@ def forced_tokens(receipt: Receipt, target: LoadedTarget, count: int) -> int:
     try:
         return sum(int(matcher.allowed(receipt.tokens[:at]).sum()) == 1 for at in range(count))
     except GrammarError as error:
-        raise CannotCheck(f"the response's grammar fails here: {error}.") from error
+        raise CannotCheck(f"cannot replay the response: its grammar fails on this machine: {error}.") from error
 
 
 def _matcher(receipt: Receipt, asked: Parameters | None, target: LoadedTarget) -> GrammarMatcher | None:

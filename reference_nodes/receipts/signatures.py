@@ -39,13 +39,15 @@ def check_signatures(receipt: Receipt) -> list[Signer]:
     contract, prompt = receipt.contract, len(receipt.contract.prompt)
     for number, token in enumerate(receipt.tokens[:-1], 1):
         if finish_at(contract, prompt + number, token, NO_LIMIT) is not None:
-            raise BadReceipt(f"the response continues after token {number}, which should have ended it.")
+            raise BadReceipt(f"the receipt's response continues after token {number}, which should have ended it.")
     authority = receipt.authority
     _check_issued(authority, authority, "the CA certificate")
     chain, start, signers = chain_of(contract, receipt.tokens), prompt, []
     for stretch in receipt.stretches:
         if not start < stretch.position <= chain.position:
-            raise BadReceipt(f"a signature covers positions {start} to {stretch.position}, of {chain.position}.")
+            raise BadReceipt(
+                f"a signature covers the invalid range {start} to {stretch.position} of {chain.position} tokens."
+            )
         certificate = x509.load_der_x509_certificate(stretch.certificate)
         covered = f"tokens {start - prompt + 1} to {stretch.position - prompt}"
         _check_issued(certificate, authority, f"the certificate for {covered}")
@@ -66,7 +68,7 @@ def check_signatures(receipt: Receipt) -> list[Signer]:
         signers.append(Signer(node_id_of(key), start - prompt + 1, stretch.position - prompt, signed_at))
         start = stretch.position
     if start != chain.position:
-        raise BadReceipt(f"the tokens from number {start - prompt + 1} on are not signed.")
+        raise BadReceipt(f"the receipt is incomplete: the tokens from number {start - prompt + 1} on are not signed.")
     return signers
 
 

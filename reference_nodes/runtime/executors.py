@@ -239,7 +239,7 @@ class VerifyExecutor:
             if item.handed > had:
                 backend.hand_over(item.key, session, item.handed)
         except BackendError as error:
-            log.warning("prefilling without the help of other machines: %s", error)
+            log.warning("distributed prefill failed, so this machine prefills alone: %s", error)
             self.backend.release(item.key)
             return b"", isinstance(error, StateDiffers)
         self.backend.release(item.key)
@@ -251,7 +251,7 @@ class VerifyExecutor:
         try:
             return self.backend.adopt(item.session, item.prefix, item.start, item.blocks), False
         except BackendError as error:
-            log.warning("discarding %d KV cache blocks: %s", len(item.blocks), error)
+            log.warning("discarding %d received KV cache blocks, which cannot be imported: %s", len(item.blocks), error)
             return self.backend.cached(item.session, item.prefix), isinstance(error, StateDiffers)
 
     def _export(self, item: ExportItem) -> tuple[bytes, bytes] | None:

@@ -39,7 +39,9 @@ def part_of(files: ModelFiles, text: str) -> range:
         raise ModelError(f"{text!r} is not a layer range; 0:{total // 2} means the first {total // 2} of {files.name}")
     part = range(int(found[1] or 0), int(found[2] or total))
     if not part or part.stop > total:
-        raise ModelError(f"{files.name} has layers 0:{total}, and {text} is not a range within them")
+        raise ModelError(
+            f"invalid layer range {text}: it must be a non-empty part of 0:{total}, the layers of {files.name}"
+        )
     if len(part) == total:
         raise ModelError(f"{text} covers all layers of {files.name}: omit --layers")
     return part

@@ -147,7 +147,9 @@ class _Reader:
 
     def _letter(self, end: str) -> int:
         if not (found := self._take(LETTER)):
-            raise self._fault(f"{end} is expected" if self._at == len(self._text) else "unknown escape sequence")
+            raise self._fault(
+                f"the closing {end} is missing" if self._at == len(self._text) else "unknown escape sequence"
+            )
         digits = found[1] or found[2] or found[3]
         return int(digits, 16) if digits else ord(found[5] or ESCAPES.get(found[4], found[4]))
 
@@ -183,4 +185,4 @@ class _Reader:
     def _fault(self, what: str) -> GbnfError:
         line = self._text.count("\n", 0, self._at) + 1
         rest = self._text[self._at : self._at + 20].partition("\n")[0]
-        return GbnfError(f"{what}, in line {line} " + (f"before {rest!r}" if rest else "at its end"))
+        return GbnfError(f"{what}, in line {line} " + (f"before {rest!r}" if rest else "at the end of the line"))

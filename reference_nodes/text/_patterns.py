@@ -60,7 +60,7 @@ def _unanchored(pieces: list[str], begun: bool, ended: bool) -> str:
         if inner[:1] == ["("] and _end(inner, 1, ")") == len(inner) - 1:
             options.append(_unanchored(inner[1:-1], begun or begins, ended or ends))
         elif {"^", "$"} & set(inner):
-            raise Unenforceable("an anchor in its middle")
+            raise Unenforceable("an anchor (^ or $) in the middle of the regex")
         else:
             options.append(f"{ANY}*" * (not (begun or begins)) + "".join(inner) + f"{ANY}*" * (not (ended or ends)))
     return f"({'|'.join(options)})"
@@ -93,7 +93,7 @@ def _class_end(pattern: str, begin: int) -> int:
     for sign in CHAR_OR_ESCAPE.finditer(pattern, at):
         if sign[0] == "]":
             return sign.end()
-    raise Unenforceable(f"a class that is not closed, from character {begin} on")
+    raise Unenforceable(f"a character class that is not closed, from character {begin} on")
 
 
 def _end(pieces: Sequence[str], begin: int, wanted: str) -> int:

@@ -65,7 +65,9 @@ def shapes_of_tools(tools: Sequence[Mapping[str, Any]], wanted: Wanted) -> Itera
             lenient = _name(tool) not in wanted.strict
             shape = json_shape(_bound(tool, wanted), f"tools[{number}].function.parameters", lenient)
             if (size := size + len(shape.text)) > MAX_GRAMMAR:
-                text = f"`tools` was rejected: the first {number + 1} have more than {MAX_GRAMMAR} bytes as a grammar."
+                text = (
+                    f"`tools` was rejected: the grammar for the first {number + 1} tools exceeds {MAX_GRAMMAR} bytes."
+                )
                 raise RequestError(text, param="tools", code="invalid_value")
             yield shape
 

@@ -75,9 +75,9 @@ def bound(
 def _engine(target: Target, param: str) -> str:
     if target.engine is None:
         if target.offered:
-            text = f"{target.name} is served without grammars: its node has no llguidance, or no tokenizer for it."
+            text = f"{target.name} is served without grammars: its node lacks llguidance or the model's tokenizer."
             raise RequestError(text, param=param, code="unsupported_value")
-        text = "No connected verifier announces a grammar engine: use a node that is connected to one."
+        text = "Constrained output needs a verifier with a grammar engine, and none is connected to this node."
         raise RequestError(text, param=param, code="model_unavailable")
     return target.engine
 

@@ -128,7 +128,7 @@ def _keys(patterns: Mapping[str, Any]) -> dict[str, Any]:
     for pattern, values in patterns.items():
         first, *more = translated(pattern)
         if more or first in found:
-            raise Unenforceable("look-around" if more else "the same meaning as another one")
+            raise Unenforceable("look-around" if more else "the same meaning as another pattern")
         found[first] = values
     return found
 

@@ -113,13 +113,13 @@ def _prompt(entry: Any, where: str) -> Prompt:
     known = {str(key).strip().lower(): value for key, value in entry.items()}
     kind = next((known[key] for key in KINDS if key in known), "")
     if not isinstance(kind, str):
-        raise UsageError(f"{where}: class is {kind!r}; expected some text")
+        raise UsageError(f"{where}: the prompt's class is {kind!r}, but must be a string")
     if "prompt" not in known and "messages" in known:
         messages = conversation(known["messages"], where)
         return Prompt(messages[-1][1], kind=kind, messages=messages)
     names = ["prompt"] if "prompt" in known else [name for name in FIELDS if known.get(name)]
     if len(names) > 1:
-        raise UsageError(f"{where}: {' and '.join(names)} could each be the prompt; call the right one 'prompt'")
+        raise UsageError(f"{where}: {' and '.join(names)} could each be the prompt; rename the right field to 'prompt'")
     text = known[names[0]] if names else None
     if not isinstance(text, str) or not text.strip():
         raise _unknown(entry, where)

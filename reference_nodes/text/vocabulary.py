@@ -39,7 +39,9 @@ class Vocabulary:
             raise UsageError(f"{name} is only a draft model; specify the target model, for example smollm2")
         self.size, self.digest = vocabulary_of(self.files)
         if served not in (None, self.digest):
-            raise ModelError(f"a different model is called {name} here: give the path to the served model's files")
+            raise ModelError(
+                f"the local model {name} has a different vocabulary: give the path to the served model's files"
+            )
         self.name = self.files.name
         self._text: Text | None = None
         if self.files.kind == "tm-1":

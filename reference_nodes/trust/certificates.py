@@ -70,7 +70,9 @@ def certificate_node_id(certificate: x509.Certificate) -> bytes:
     try:
         key = certificate.public_key()
         if spki_of(key) not in certificate.tbs_certificate_bytes:
-            raise IdentityError("the public key is not in canonical DER: one key would have two node ids")
+            raise IdentityError(
+                "the public key is not in canonical DER, which is required so that its node id is unique"
+            )
         return node_id_of(key)
     except IdentityError as fault:
         raise UnsupportedKey(f"certificate of {certificate.subject.rfc4514_string()}: {fault}") from None
@@ -97,7 +99,9 @@ def check_node_certificate(certificate: x509.Certificate) -> None:
         lacks.append("extended key usages server and client authentication")
     if lacks:
         name = certificate.subject.rfc4514_string()
-        raise UnfitCertificate(f"certificate of {name}: no {', no '.join(lacks)}.", "Join that machine again.")
+        raise UnfitCertificate(
+            f"the certificate of {name} lacks required extensions: {', '.join(lacks)}.", "Join that machine again."
+        )
 
 
 def _says(certificate: x509.Certificate, kind: type[E], wanted: Callable[[E], bool]) -> bool:

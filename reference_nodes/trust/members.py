@@ -82,7 +82,9 @@ def members(directory: Path) -> list[Member]:
             client = row["client"] and parse_node_id(row["client"])
             found[node] = Member(node, client or None, row["name"], row["address"], row["joined"])
         except (ValueError, KeyError, TypeError, IdentityError):  # Earlier versions left half a line on a full disk.
-            log.warning("%s, line %d is damaged; that machine can be revoked only by its full id", path, number)
+            log.warning(
+                "%s, line %d is damaged; the member recorded there can be revoked only by its full id", path, number
+            )
     return list(found.values())
 
 

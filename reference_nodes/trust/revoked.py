@@ -69,7 +69,7 @@ def revoke_nodes(cluster: Cluster, nodes: Collection[bytes], now: float, *, undo
             if not undo:
                 entries[node] = None
             elif (expiry := entries.pop(node)) and expiry.fleet:
-                raise TrustError(f"that machine was revoked with fleet token {expiry.fleet}; this cannot be undone.")
+                raise TrustError(f"cannot reinstate a machine that was revoked with fleet token {expiry.fleet}.")
     return bool(changed)
 
 

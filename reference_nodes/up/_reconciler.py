@@ -199,7 +199,7 @@ class Reconciler:
             sources |= {old.model: saved.rollback.source} if saved.rollback.source else {}
             state.saved = replace(saved, sources=sources)
             self._adopt(state.next_desired(old.model, old.weights))
-            state.say(f"note: the cluster keeps {old.model}: {trouble}")
+            state.say(f"note: the model switch failed, so the cluster keeps {old.model}: {trouble}")
             state.failures[name] = str(trouble), state.now + (AGREE if name == old.model else SETTLE)
 
     # ------------------------------------------------------------ reconciliation

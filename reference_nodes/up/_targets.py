@@ -48,7 +48,7 @@ def take_share(state: NodeState) -> Steps[None]:
         if span is not None:
             yield from _load(state, name, span, force=state.urgent)
             if state.model == name and state.loaded_span() is None and state.holds == span:
-                raise ModelError("the model's files have changed since they were checked")
+                raise ModelError("cannot load the model: its files have changed since they were checked")
     except ModelError as error:
         _give_up(state, error)
 

@@ -88,7 +88,9 @@ def layers_here(files: ModelFiles, nodes: Iterable[_Report], compute: Compute = 
     total, held = layers_of(files), layers_held(name_of(files), nodes)
     found = choose(total, held, lambda first: fitting(files, first, compute))
     if found is None:
-        raise ModelError(f"none of the missing layers of {files.name} fits into this machine's memory")
+        raise ModelError(
+            f"this machine has too little memory for any layer of {files.name} that the cluster still lacks"
+        )
     return None if found == (0, total) else f"{found[0]}:{found[1]}"
 
 
@@ -148,7 +150,7 @@ def spare_part(part: Part, nodes: Sequence[_Report], model: str | None, compute:
             return part
         ensure_layers(model or shared, layers, compute)
     except ModelError as error:
-        say(f"note: this machine holds no standby layers: {error}")
+        say(f"note: this machine cannot hold standby layers for failover: {error}")
         return part
     why = f"{part.why}, and holds {told(layers, files)} on standby in case their machine leaves"
     return Part((Role.VOTER, Role.STAGE), model or shared, None, why, layers)

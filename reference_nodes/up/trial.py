@@ -72,7 +72,7 @@ def forward_here(model: str, compute: Compute, say: Say) -> Forward:
     except (ModelError, BackendError) as error:
         say(f"  the model cannot run here: {error}")
         return Forward(inf, ())
-    where = "" if card is None else f", {choice.on_gpu:.0%} of it on {card.name}"
+    where = "" if card is None else f", with {choice.on_gpu:.0%} of the model on {card.name}"
     say(f"  {1000 * found.seconds:.1f} ms per token{where}")
     return found
 

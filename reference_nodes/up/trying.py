@@ -201,7 +201,7 @@ async def drafts_for(
         say(f"note: {error} Choosing a draft model for {model} by estimate instead.")
         return (model, *await trio.to_thread.run_sync(first_draft, model, abandon_on_cancel=True))
     if part.model is None or part.draft_model is None:
-        raise ModelError("no draft model suits the cluster's target here: specify both --model and --draft-model")
+        raise ModelError("no draft model suits the cluster's target model: specify both --model and --draft-model")
     return part.model, part.draft_model, found
 
 
@@ -251,7 +251,7 @@ def read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabul
     name = model or offered[0].name
     try:
         if model is None and Path(name).exists() and not is_portable_name(name):  # Clause SEC-3.
-            raise ModelError(f"{name} is a file or folder on another machine")
+            raise ModelError(f"cannot read the leader's model {name}: it is a file or folder on another machine")
         return read_vocabulary(name), name
     except (ModelError, BackendError):
         # The target is a path on another machine. A model with the same vocabulary can supply the tokenizer.
@@ -279,7 +279,7 @@ def first_draft(
     while name := next(iter(usual(target, apart=apart, without=failed)), None):
         failed.append(name)
         if name not in known:
-            say(f"note: no drafts from {name}: not enough memory next to this machine's layers")
+            say(f"note: no drafts from {name}: it does not fit in memory next to the target model's layers")
             continue
         try:
             check_room([*whole, wanted(ensure_model(name, compute=compute), name, "--draft-model", compute)])

@@ -109,7 +109,7 @@ def _check_log(path: Path) -> None:
         raise JournalDamaged(f"{path} is missing, but its write-ahead log still exists.", advice(path))
     if found.hole is not None:
         raise JournalDamaged(
-            f"{wal_of(path)}, frame {found.hole}: it is damaged, and frames of later transactions follow it: "
+            f"{wal_of(path)}, frame {found.hole}: this log frame is damaged and later transactions follow it, so "
             "records that were stored are lost.",
             advice(path),
         )
@@ -177,9 +177,11 @@ def explained(path: Path) -> Iterator[None]:
             raise JournalDamaged(f"{path}: {error}.", advice(path)) from error
         if name.startswith("SQLITE_FULL"):
             raise JournalError(f"{path} cannot grow: {error}.", "Free some disk space.") from error
-        raise JournalError(f"{path}: {error}.", "Check the disk and the directory's permissions.") from error
+        raise JournalError(
+            f"cannot use the vote journal {path}: {error}.", "Check the disk and the directory's permissions."
+        ) from error
     except OSError as error:
-        text = f"{path}: {error.strerror or error}."
+        text = f"cannot access the vote journal {path}: {error.strerror or error}."
         raise JournalError(text, "Check the directory's permissions.") from error
 
 

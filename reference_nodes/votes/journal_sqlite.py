@@ -123,7 +123,9 @@ class SqliteJournal:
             expected = self._places.setdefault(row.session, 0)
             self._first.setdefault(row.session, row.number)
             if row.place != expected:
-                raise self._damaged(row, f"record {expected} of session {row.session.hex()} is missing before it")
+                raise self._damaged(
+                    row, f"record {expected} of session {row.session.hex()} should precede this row but is missing"
+                )
             self._places[row.session] = expected + 1
             record = self._decode(row)
             if type(record) is self._forgotten:
@@ -149,7 +151,7 @@ class SqliteJournal:
             rows = [_Row(*row) for row in self._file.execute(question, values)]
         bad = next((row for row in rows if not row.whole), None)
         if bad is not None:
-            raise self._damaged(bad, "its checksum is wrong, although it was written completely")
+            raise self._damaged(bad, "the record's checksum is wrong, although it was written completely")
         return rows
 
     def _decode(self, row: _Row) -> Any:
@@ -162,7 +164,7 @@ class SqliteJournal:
         try:
             return decode_payload(kind, row.body)
         except PeerError as error:
-            raise self._damaged(row, f"its checksum is right, but it cannot be read: {error.text}") from error
+            raise self._damaged(row, f"the record's checksum is right, but it cannot be read: {error.text}") from error
 
     def _damaged(self, row: _Row, what: str) -> JournalDamaged:
         return JournalDamaged(f"{self.path}, row {row.number}: {what}.", advice(self.path))
@@ -175,7 +177,7 @@ class SqliteJournal:
         Raises :class:`JournalError`; the journal is of no use after that.
         """
         if not self._loaded:
-            raise LocalError("append() before load(): the journal does not know what it holds yet")
+            raise LocalError("append() was called on the vote journal before load(); call load() first")
         self._compact_grown()
         with self._explained(), self._transaction():
             for _, record in records:

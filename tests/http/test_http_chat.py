@@ -281,7 +281,7 @@ def test_chats_move_to_another_browser_with_their_files(page: Browser, side: Htt
     page.js(NOTE_SENT)
     give(page, "drop", {"<b>.md": repr("```\r\n<img src=x>\r\n"), "a.png": "new Uint8Array([137, 80, 0, 0])"})
     page.until("document.querySelector('#attach-news p')")
-    assert texts(page, "#attach-news p")[0].startswith("a.png was not attached. It is not a text file")
+    assert texts(page, "#attach-news p")[0].startswith("a.png was not attached. This is not a text file")
     give(page, "paste", {"wide.txt": "new Uint8Array([255, 254, 252, 0])", "long.txt": "'a'.repeat(2e6)"})
     page.until("document.querySelector('#attach-news p')?.textContent.includes('2 MB per message')")
     give(page, "change", {"wrong.txt": "'no'"})

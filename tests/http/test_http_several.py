@@ -37,7 +37,7 @@ async def test_each_answer_has_a_seed_of_its_own(tmp_path: Path) -> None:
         assert usage is not None and usage.total_tokens == whole.usage.total_tokens
         with pytest.raises(openai.BadRequestError, match="holds"):
             await client.chat.completions.create(**{**ASKED, "messages": [{"role": "user", "content": "a" * 99999}]})
-        with pytest.raises(openai.BadRequestError, match="can only be 1 here"):
+        with pytest.raises(openai.BadRequestError, match="can only be 1 on this endpoint"):
             await client.responses.create(model=TARGET, input="Hi", extra_body={"n": 2})
 
 

@@ -198,7 +198,7 @@ def test_the_halves_of_the_mix_are_alike_and_share_no_question() -> None:
 def test_a_class_that_is_no_text_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "questions.jsonl"
     path.write_text('{"prompt": "one", "class": "a"}\n{"prompt": "two", "class": 3}\n')
-    with pytest.raises(UsageError, match="line 2: class is 3; expected some text"):
+    with pytest.raises(UsageError, match="line 2: the prompt's class is 3, but must be a string"):
         read_prompts(path)
 
 

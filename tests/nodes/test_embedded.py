@@ -153,7 +153,7 @@ async def test_a_process_that_is_forked_off_connects_anew(town: Town) -> None:
         done = await trio.run_process([sys.executable, "-W", "ignore", "-c", FORKED, *words], capture_stdout=True)
     first = " ".join(said("Hi").split()[:4])
     refused, *texts = done.stdout.decode().splitlines()
-    assert "before the fork, and only the parent can read it: ask again" in refused
+    assert "cannot read a response requested before the fork: send a new request" in refused
     assert texts == [first, said("Hi")[:9], first, first]
 
 

@@ -145,7 +145,7 @@ def test_what_version_0_3_0_took_beyond_llama_cpp_is_taken() -> None:
         ("root ::= b", "`b` is missing"),
         ('root ::= "a" root', "`root` never ends"),
         ('root ::= "a"\nb ::= <[7]>', "cannot name tokens.*line 2 before '<\\[7\\]>'"),
-        ('root ::= "a', '`"` is expected, in line 1 at its end'),
+        ('root ::= "a', 'the closing `"` is missing, in line 1 at the end of the line'),
         ('root ::= ("a"', r"`\)` is expected"),
         (r"root ::= [\q]", "unknown escape sequence"),
         (r'root ::= "\uD800"', r"U\+D800 is not a valid character"),

@@ -216,7 +216,7 @@ def test_any_text_is_translated_as_a_pattern_or_refused(pieces: list[str]) -> No
     try:
         assert all(isinstance(pattern, str) for pattern in translated("".join(pieces)))
     except Unenforceable as error:
-        assert re.match("look-around|a class|a back-reference", str(error))
+        assert re.match("look-around|a character class|a back-reference", str(error))
 
 
 @pytest.mark.parametrize(

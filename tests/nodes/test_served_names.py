@@ -133,7 +133,7 @@ async def test_another_model_of_that_name_is_refused_and_looked_for_again(
     async with served(town, FULL) as node:
         write_parrot(hub.folder / FULL, ["Wrong", " altogether"])
         async with gateway(town, node) as side, client_of(side) as client:
-            with pytest.raises(openai.InternalServerError, match=f"a different model is called {FULL} here"):
+            with pytest.raises(openai.InternalServerError, match=f"local model {FULL} has a different vocabulary"):
                 await client.chat.completions.create(model=FULL, messages=HELLO)
             shutil.rmtree(constants.HF_HUB_CACHE)
             write_parrot(hub.folder / FULL, SAID)

@@ -66,7 +66,7 @@ def test_layers_fit_as_far_as_memory_goes(tmp_path: Path, monkeypatch: pytest.Mo
     assert fitting(files, 1) == 3
     assert fitting(files, 0) == 1, "the output head takes room as well"
     free_memory(monkeypatch, each / 2)
-    with pytest.raises(ModelError, match="none of the missing layers"):
+    with pytest.raises(ModelError, match="this machine has too little memory for any layer"):
         layers_here(files, [])
 
 
@@ -151,5 +151,7 @@ def test_a_model_that_fits_nowhere_is_refused_with_the_reason(
     small_memory: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free_memory(monkeypatch, 1000)
-    with pytest.raises(NoRoom, match="cannot be split across machines: none of the missing layers"):
+    with pytest.raises(
+        NoRoom, match="cannot be split across machines: this machine has too little memory for any layer"
+    ):
         whole_or_first(small_memory, Compute())

@@ -74,7 +74,7 @@ class Answers:
                     nursery.cancel_scope.cancel()
         finally:
             self._kept.pop(heard.name, None)
-            heard.end(ApiError(503, "This response was stopped.", code="stopped"))
+            heard.end(ApiError(503, "This response was stopped before it was complete.", code="stopped"))
 
 
 async def _run(heard: Heard, work: Callable[[], Awaitable[None]]) -> None:

@@ -334,7 +334,7 @@ class Reader:
                 yield from cursor.run(NAME_CHARS)
             elif isinstance(element, str | tuple) and not (yield from cursor.mark(*choices_of(element))):
                 return False
-        raise AssertionError(f"the form {form.name} has no arguments")
+        raise AssertionError(f"the tool call format {form.name} defines no arguments element")
 
     def _name(self) -> Waits[str]:
         """Consume and return the name of a declared tool, or return an empty string."""

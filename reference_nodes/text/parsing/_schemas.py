@@ -59,10 +59,10 @@ class Arguments:
         try:
             objects = [option for option in self._options(self._whole) if option["type"] == "object"]
             if not objects or any("enum" in option for option in objects):
-                raise Unenforceable("arguments that are not an object with properties")
+                raise Unenforceable("tool arguments that are not an object with properties")
             return either(self._object(option, top=True) for option in objects)
         except (Unenforceable, RecursionError) as error:
-            what = error if isinstance(error, Unenforceable) else "references that lead back to themselves"
+            what = error if isinstance(error, Unenforceable) else "circular schema references"
             advice = "" if self._lenient else " Omit `strict` to ignore it."
             text = f"`{self._param}` was rejected: it has {what}, which {self._form.name} tool calls cannot enforce."
             raise RequestError(text + advice, param=self._param, code="invalid_value") from error
@@ -92,7 +92,7 @@ class Arguments:
         """Yield the alternatives of a schema, each with one `type` and no top-level references or choices."""
         self._steps += 1
         if self._steps > MAX_STEPS:
-            raise Unenforceable(f"more than {MAX_STEPS} choices")
+            raise Unenforceable(f"a schema that expands to more than {MAX_STEPS} choices")
         if schema is False:
             return
         rest = {} if schema is True else {key: value for key, value in schema.items() if key not in SHARED}
@@ -109,7 +109,7 @@ class Arguments:
 
     def _target(self, reference: Any) -> Any:
         if not isinstance(target := resolve(reference, self._whole), dict | bool):
-            raise Unenforceable(f"the reference {reference!r} without a target")
+            raise Unenforceable(f"a `$ref`, {reference!r}, that points to no schema")
         return target
 
     def _both(self, one: Any, other: Schema) -> Any:
