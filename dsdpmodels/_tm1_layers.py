@@ -40,7 +40,7 @@ class Layers:
 def held_of(model: TestModel, part: range, slots: int | None, max_context: int) -> Held:
     """Describe some layers to other machines. Raises ModelError if the model lacks them."""
     if not 0 <= part.start < part.stop <= LAYERS:
-        raise ModelError(f"{model.name} has layers 0 to {LAYERS}, not {part.start} to {part.stop}")
+        raise ModelError(f"invalid layer range: {model.name} has layers 0 to {LAYERS}, not {part.start} to {part.stop}")
     digests = tuple(repeat(bytes(32), len(part)))
     slots = offered(slots or SLOTS) if part.start else slots or SLOTS
     return Held(model.name, part, LAYERS, digests, f"tm-1 {model.name}\n", slots, max_context)

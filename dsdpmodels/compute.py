@@ -60,7 +60,7 @@ class Compute:
         if not _DEVICE.fullmatch(self.device):
             raise ValueError(f"no device {self.device!r}; there are: auto, cpu, cuda, cuda:N, mps")
         if self.threads is not None and self.threads < 1:
-            raise ValueError(f"{self.threads} threads; at least one is needed")
+            raise ValueError(f"cannot compute with {self.threads} threads; at least one is needed")
         for name in ("cache_tokens", "max_context"):
             if (value := getattr(self, name)) is not None and value < 2:
                 raise ValueError(f"{name} is {value}; it must be at least 2")

@@ -43,7 +43,9 @@ def load_target(
     if files.kind not in _TARGETS:
         raise ModelError(f"{files.name} is a draft model only; a target is smollm2, tm-1, a model directory or a .gguf")
     if layers_times != 1 and files.kind != "llama":
-        raise ModelError(f"{files.name} has no layers that could be multiplied by {layers_times}")
+        raise ModelError(
+            f"{files.name} has no layers that could be multiplied by {layers_times} to emulate a larger model"
+        )
     if layers_times != 1 and compute.device == "auto":
         compute = replace(compute, device="cpu")
     if layers_times != 1 and choose(files, compute).engine != OWN:
@@ -138,7 +140,10 @@ def load_draft(
     Raises UnsupportedModel or ModelError.
     """
     if files.kind == "server" and (target is None or target.path is None):
-        raise ModelError(f"{files.options} drafts in text: set --model to a target model that has a tokenizer")
+        raise ModelError(
+            f"the draft server {files.options} returns text, not token ids: "
+            "set --model to a target model that has a tokenizer"
+        )
     engine, request = _chosen(replace(_request(files, compute, say, cache_tokens, max_context), target=target))
     if target is None or target.path is None or not speaks_otherwise(files, target):
         return engine.load_draft(request)

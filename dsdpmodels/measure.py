@@ -49,7 +49,10 @@ def main() -> None:
     def score(prefix: list[int], rows: int) -> None:
         target.score([TreeRequest("s", prefix, ids(rows), range(rows))])
 
-    print(f"{target.name}: ms per forward without the head, by rows\ncontext " + "".join(f"{n:>8}" for n in ROWS))
+    print(
+        f"{target.name}: ms per forward pass without the LM head, by tokens per pass\ncontext "
+        + "".join(f"{n:>8}" for n in ROWS)
+    )
     for context in CONTEXTS:
         prefix = ids(context)
         target.prefill("s", prefix, context)

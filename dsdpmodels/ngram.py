@@ -27,7 +27,9 @@ class NgramDraft:
     def __init__(self, longest: int = LONGEST, shortest: int = SHORTEST, choices: int = CHOICES) -> None:
         """Raises BadRequest unless 1 <= shortest <= longest and choices >= 1."""
         if not 1 <= shortest <= longest or choices < 1:
-            raise BadRequest(f"ngram: invalid lookup with lengths {shortest}..{longest} and {choices} choices")
+            raise BadRequest(
+                f"ngram: need 1 <= shortest <= longest and choices >= 1, got {shortest}..{longest} and {choices}"
+            )
         self._longest, self._shortest, self._choices = longest, shortest, choices
         self._sessions: dict[Hashable, Index] = {}
         self.counters = Counters()

@@ -141,7 +141,11 @@ def remove(name: str) -> Stored:
         gone.append(Stored(name, size_of(cached), cached))
         _remove_from_cache(hub, cached)
     if not gone:
-        what = "is yours: delete it yourself" if path.exists() and name == whole else "is not here; see `dsdp models`"
+        what = (
+            "is not managed by dsdp: delete it yourself"
+            if path.exists() and name == whole
+            else "is not here; see `dsdp models`"
+        )
         raise ModelError(f"{name} {what}")
     return Stored(name, sum(model.size for model in gone), gone[-1].path)
 

@@ -63,7 +63,9 @@ class _Contexts:
         """The context after each token of `prefix`. Raises BadRequest where the session has not come so far."""
         tokens, contexts = self._known.get(key, ([], []))
         if tokens[: len(prefix)] != list(prefix):
-            raise BadRequest(f"positions up to {len(prefix)} are not computed for this session")
+            raise BadRequest(
+                f"cannot export the KV cache: positions up to {len(prefix)} are not computed for this session"
+            )
         return contexts[: len(prefix)]
 
     def put(self, key: Hashable, prefix: Sequence[int], contexts: Sequence[int]) -> None:
@@ -160,14 +162,17 @@ class Tm1Target:
         """Go on from blocks that were computed elsewhere (see `StateBackend`)."""
         have, end = self._contexts.cached(key, prefix), start + STATE_BLOCK * len(blocks)
         if any(len(block) != self.block_bytes for block in blocks) or start > have or end > len(prefix):
-            raise BadRequest(f"cannot import {len(blocks)} blocks at {start}: {have} of {len(prefix)} computed")
+            raise BadRequest(
+                f"cannot import {len(blocks)} KV cache blocks at position {start}: "
+                f"wrong block size or range ({have} of {len(prefix)} positions are computed)"
+            )
         if end <= have:
             return have
         rows = b"".join(blocks)[(have - start) * ROW_BYTES :]
         contexts = [int.from_bytes(rows[at : at + 8], "big") for at in range(0, len(rows), ROW_BYTES)]
         before = contexts[-2] if len(contexts) > 1 else self._contexts.of(key, prefix[:have])
         if state_row(advance(before, int(prefix[end - 1]))) != rows[-ROW_BYTES:]:
-            raise StateDiffers(f"the state of position {end - 1} differs from the one computed here")
+            raise StateDiffers(f"the imported state of position {end - 1} differs from the one computed here")
         self._contexts.put(key, prefix[:end], contexts)
         self._check_held()
         return end

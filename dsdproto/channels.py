@@ -93,7 +93,7 @@ class Channels:
     def check_number(self, number: int, sender_is_me: bool) -> None:
         """Raises PeerError(CHANNEL_MISUSED) unless ``number`` may be opened by that side (clauses CH-1, CH-2)."""
         if number == 0:
-            raise PeerError(ErrorCode.CHANNEL_MISUSED, "CH-1", "channel 0 cannot be opened")
+            raise PeerError(ErrorCode.CHANNEL_MISUSED, "CH-1", "channel 0 cannot be opened: it is reserved")
         if self.is_mine(number) != sender_is_me:
             text = f"channel {number} opened by the wrong side: the dialer opens odd numbers, the acceptor even ones"
             raise PeerError(ErrorCode.CHANNEL_MISUSED, "CH-1", text)
@@ -126,7 +126,10 @@ class Channels:
         speaker = plane.opener if by_opener else plane.answerer
         if spec.plane != plane.name or speaker not in spec.senders or BY_OPENER.get(kind, by_opener) != by_opener:
             end = "opener" if by_opener else "answerer"
-            text = f"{kind.__name__.upper()} from the {end} of a {plane.name} channel (role: {speaker.name.lower()})"
+            text = (
+                f"{kind.__name__.upper()} is not allowed "
+                f"from the {end} of a {plane.name} channel (role: {speaker.name.lower()})"
+            )
             raise _unexpected("CH-6", text, spec.type)
         if by_opener or kind is plane.closing or kind in BEFORE_ANSWER:
             return

@@ -249,7 +249,9 @@ class Connection:
                 self._check_kind(channel, kind)
                 self._judge(channel, message, sender_is_me=True)
         except PeerError as error:
-            raise LocalError(f"not legal on channel {channel} now: {error.text} (clause {error.clause})") from None
+            raise LocalError(
+                f"this message is not legal on channel {channel} now: {error.text} (clause {error.clause})"
+            ) from None
         assert self.peer is not None
         carried = CARRIED.get(kind)
         if carried is not None and len(getattr(message, carried)) > MAX_PROMPT:
@@ -490,7 +492,7 @@ class Connection:
     def _agree(self, ready: m.Ready, now: float, events: list[Event]) -> None:
         """READY came: both HELLOs arrived as they were sent, or somebody changed them (C-6)."""
         if ready.negotiated != self._digest():
-            text = "the digests of the negotiation differ: a HELLO was changed on its way, or one side errs"
+            text = "the handshake digests differ: a HELLO was altered in transit, or one side has a bug"
             raise PeerError(ErrorCode.NEGOTIATION_MISMATCH, "C-6", text)
         if self.side is Side.ACCEPTOR:
             self._send_ready()

@@ -113,7 +113,7 @@ class NodeMachine:
     def channel(self, link: int) -> int:
         """A fresh channel number on ``link`` (clause CH-1): odd for the dialer, even for the acceptor."""
         if link not in self._next:
-            raise LocalError(f"link {link} is not up")
+            raise LocalError(f"cannot open a channel: link {link} is not up")
         number = self._next[link]
         self._next[link] = number + 2
         return number
@@ -205,7 +205,7 @@ class NodeMachine:
             if owner is None:
                 return None
             if self._from_guest(event):
-                error = PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", "a guest only drafts, and opens no channel")
+                error = PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", "a guest only drafts, and may not open a channel")
                 out.append(Refuse(event.link, event.channel, error))
                 return None
             if owner is Role.STAGE and owner not in self.roles and Role.VERIFIER in self.roles:

@@ -52,7 +52,9 @@ def _check_token(token: int) -> None:
 
 def _check_digest(digest: bytes) -> None:
     if len(digest) != DIGEST_SIZE:
-        raise PrefixError(f"a prefix digest of {len(digest)} bytes: only a full one ({DIGEST_SIZE}) can be extended")
+        raise PrefixError(
+            f"got a prefix digest of {len(digest)} bytes, but only a full one ({DIGEST_SIZE} bytes) can be extended"
+        )
 
 
 class PrefixChain:

@@ -139,7 +139,7 @@ def check_siblings(tokens: tuple[int, ...], parents: tuple[int, ...], where: str
             raise PeerError(
                 ErrorCode.PROPOSAL_INVALID,
                 clause,
-                f"{where}: node {number} repeats token {pair[1]} below node {pair[0]}",
+                f"{where}: node {number} repeats token {pair[1]} below node {pair[0]}; siblings must differ",
             )
         seen.add(pair)
 

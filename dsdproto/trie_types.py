@@ -111,6 +111,6 @@ def check_proposal(
     for n, (token, parent, cost) in enumerate(zip(tokens, parents, costs)):
         check_token(token)
         if not 0 <= parent <= n:
-            raise TrieError(f"token {n + 1} has parent {parent}: parents come first, and 0 is the base")
+            raise TrieError(f"draft token {n + 1} has parent {parent}, which must be an earlier token or 0 (the root)")
         if not 0 <= cost <= COST_MAX:
             raise TrieError(f"token {n + 1} has cost {cost}: must be in 0..{COST_MAX}")

@@ -343,7 +343,7 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("propose-of-any-parents", "does not look at the parents of PROPOSE", "R-8", "leader/drafter-parent-cycle", CHECKS, "propose.parents,", "None,"),
     #
     broken("leader-says-another-code", "refuses a VERDICT without token and finish with COMPUTE_FAILED", "R-9", "leader/verdict-without-token", CHECKS, Unchecked(within="_verdict"), "",
-           Patch("dsdproto.roles.verdict_check", 'raise _invalid("V-6", "a verdict without any token")', "raise PeerError(ErrorCode.COMPUTE_FAILED, 'V-6', 'no token')")),
+           Patch("dsdproto.roles.verdict_check", 'raise _invalid("V-6", "the verdict has no token; at least one is required")', "raise PeerError(ErrorCode.COMPUTE_FAILED, 'V-6', 'no token')")),
     #
     broken("no-grease-feature", "sends no grease feature", "R-10", "verifier-link/sends-grease", GREASE, "{*hello.features, feature}", "hello.features"),
     broken("no-grease-key", "sends no grease key", "R-10", "verifier-link/sends-grease", GREASE, "extra={key: noise[3 : 3 + noise[2] % 16]}", "extra={}"),

@@ -89,7 +89,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(DRAFTER, "if chain.position >= offer.max_context:", "if chain.position + contract.max_tokens > offer.max_context:")),
     # D-2.2
     drafter("drafter-full-other-code", "says CONTEXT_TOO_LONG when it is full", "D-2", "drafter/overloaded",
-        Patch(DRAFTER, 'ErrorCode.OVERLOADED, "D-2", f"{len', 'ErrorCode.CONTEXT_TOO_LONG, "D-2", f"{len')),
+        Patch(DRAFTER, 'ErrorCode.OVERLOADED, "D-2", f"cannot', 'ErrorCode.CONTEXT_TOO_LONG, "D-2", f"cannot')),
     drafter("drafter-full-is-silent", "does not answer when it is full", "D-2", "drafter/overloaded",
         before(DRAFTER, "        check_method(contract)\n", "        if len(self.sessions) >= self.config.max_sessions:\n            return\n")),
     # D-2.3

@@ -120,7 +120,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("dialer-greets-what-it-refuses", "answers a HELLO of another cluster with its own, and then refuses it", "C-3", "dials-a-hello-of-another-cluster", before('            text = f"the peer is of cluster', f"if {DIALS}: self._send_hello()")),
     mutant("acceptor-ready-at-hello", "says READY as soon as it has the dialer's HELLO", "C-3", "ready-last",
            before("        self.peer = peer\n", f"if {ACCEPTS}: self._send_ready()"), Patch(CONNECTION, Unchecked(within="_agree", about="ACCEPTOR"))),
-    mutant("acceptor-ready-unchecked", "says READY before it has compared the dialer's", "C-3", "ready-of-another", before('            text = "the digests of', f"if {ACCEPTS}: self._send_ready()")),
+    mutant("acceptor-ready-unchecked", "says READY before it has compared the dialer's", "C-3", "ready-of-another", before('            text = "the handshake digests', f"if {ACCEPTS}: self._send_ready()")),
     mutant("acceptor-greases-early", "sends grease behind its HELLO", "C-4", "waits-for-ready", before("        self.peer = peer\n", f"if {ACCEPTS}: self._put(*grease_frame(self._entropy))"), hopeless=True),
     mutant("dialer-greases-early", "sends grease behind its READY, before it has received one", "C-4", "dials-and-waits-for-ready", Patch(CONNECTION, GREETS, GREETS + "            self._put(*grease_frame(self._entropy))\n")),
     mutant("pings-before-ready", "begins its heartbeats with the peer's HELLO", "C-4", "waits-for-ready",

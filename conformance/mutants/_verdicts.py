@@ -150,7 +150,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # V-6.2
     broken("any-accepted-node", "takes a node behind the last for the last", "V-6", "leader/verdict-node-behind-the-last", VERDICT, "verdict.accepted > len(subtree.tokens):", "verdict.accepted > len(subtree.tokens) + 1:",
            Patch(VERDICT, "path_to(verdict.accepted,", "path_to(min(verdict.accepted, len(subtree.tokens)),")),
-    broken("takes-an-empty-verdict", "takes a verdict without any token that says `finish`", "V-6", "leader/verdict-says-nothing", VERDICT, "        raise _invalid(\"V-6\", \"a verdict without any token\")\n", "        return path, tokens\n"),
+    broken("takes-an-empty-verdict", "takes a verdict without any token that says `finish`", "V-6", "leader/verdict-says-nothing", VERDICT, "        raise _invalid(\"V-6\", \"the verdict has no token; at least one is required\")\n", "        return path, tokens\n"),
     broken("half-a-verdict-digest", "compares eight bytes of a verdict's digest", "V-6", "leader/verdict-digest-last-bit", VERDICT, "short != verdict.digest", "short[:8] != verdict.digest[:8]"),
     broken("finish-zero-for-none", "takes `finish` 0 for no `finish`", "V-6", "leader/verdict-stops-for-nothing", VERDICT, FINISH, "if (finish or 0) != (verdict.finish or 0):"),
     broken("any-reason-to-finish", "does not look why a verdict ends the stream", "V-6", "leader/verdict-wrong-finish", VERDICT, FINISH, "if (finish is None) != (verdict.finish is None):"),

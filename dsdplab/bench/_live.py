@@ -68,7 +68,7 @@ async def bench_live(model: str, asked: Sequence[Contract], folder: Path, agains
         async with AsyncExitStack() as stack:
             setups = []
             for number, (name, machines, options, program) in enumerate(plans):
-                say(f"starting: {name}, {len(first)} core(s) per machine")
+                say(f"starting the benchmark setup {name}, {len(first)} core(s) per machine")
                 home = folder / f"{len(first)}-{number}"
                 cluster = open_up_cluster(home, machines, ["--model", model, *options], program)
                 setups.append(Setup(name, *await stack.enter_async_context(cluster)))

@@ -125,7 +125,7 @@ def bench_prefill(model: str, tokens: int, most: int, gigabits: float, say: Call
     """
     target = load_verifier(model, say, compute=ONE_THREAD)
     if pipeline_of(target, lambda link: 0).config is None:
-        raise UsageError(f"stages cannot help prefill {model}: it does not run on the built-in engine")
+        raise UsageError(f"prefill of {model} cannot be split across machines: it does not run on the built-in engine")
     if tokens >= target.offer.max_context - COMPARED:
         raise UsageError(f"--tokens {tokens}: {model} fits {target.offer.max_context} tokens, including the response")
     prompt = long_prompt(model, tokens)

@@ -119,12 +119,14 @@ def load_live(path: Path) -> tuple[dict[str, Any], list[Cell]]:
     try:
         found = json.loads(path.read_text("utf-8"))
         if found["v"] != VERSION:
-            raise LiveError(f"{path}: v is {found['v']!r}, this program reads {VERSION}; measure again")
+            raise LiveError(
+                f"{path}: the format version v is {found['v']!r}, this program reads {VERSION}; measure again"
+            )
         cells = [
             Cell(float(row["rtt"]), int(row["sessions"]), [_run(run) for run in row["live"]]) for row in found["cells"]
         ]
         if not cells or not all(cell.live for cell in cells):
-            raise ValueError("`cells` is empty, or has an entry without a run")
+            raise ValueError("the file's `cells` list is empty, or has an entry without a run")
         about = found["about"]
         known = {name: float(about[name]) for name in ("base_rtt", "passing")}
         counts = {"cores": int(about["cores"]), "drafts_per_step": int(about.get("drafts_per_step", 0))}

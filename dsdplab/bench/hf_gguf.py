@@ -71,7 +71,9 @@ def write_gguf_of(
 
     config = model.config
     if config.model_type not in FAMILIES:
-        raise UnsupportedModel(f"{config.model_type}: the supported types are {', '.join(FAMILIES)}")
+        raise UnsupportedModel(
+            f"cannot write {config.model_type} as GGUF: the supported types are {', '.join(FAMILIES)}"
+        )
     family = FAMILIES[config.model_type]
     writer = GGUFWriter(path, family.architecture)
     _add_config(writer, config, config.num_hidden_layers + bool(head))
@@ -166,7 +168,9 @@ def _add_config(writer: GGUFWriter, c: Any, blocks: int) -> None:
         writer.add_rope_freq_base_swa(float(ropes["sliding_attention"]["rope_theta"]))
     if getattr(c, "sliding_window", None) and getattr(c, "use_sliding_window", True):
         if writer.arch == "llama":
-            raise UnsupportedModel(f"{c.model_type} with a sliding window: llama.cpp computes it without one")
+            raise UnsupportedModel(
+                f"{c.model_type} with a sliding window cannot be written as GGUF: llama.cpp would ignore the window"
+            )
         writer.add_sliding_window(c.sliding_window)
     for key, add in (
         ("attn_logit_softcapping", writer.add_attn_logit_softcapping),

@@ -76,7 +76,7 @@ class Site:
             try:
                 line = process.stdout.readline()
                 if not line:
-                    raise WireBroken(f"the peer for {kind} did not start; its error is above")
+                    raise WireBroken(f"the benchmark's peer process for {kind} did not start; its error is above")
                 yield json.loads(line)["port"]
             finally:
                 process.stdin.close()
@@ -191,14 +191,14 @@ async def bench_wire(count: int, repeat: int) -> dict[str, Any]:
         usual, full = AGREEMENTS
         moved: dict[str, dict[float, float]] = {kind: {} for kind in kinds}
         with ExitStack() as peers:
-            say("starting the drafter side of each link")
+            say("starting a drafter process for each transport to compare")
             ports = {kind: peers.enter_context(site.peer(kind, usual)) for kind in kinds}
             for kind in kinds:
-                say(f"counting the bytes of {TITLES[kind]}")
+                say(f"measuring the bytes sent over {TITLES[kind]}")
                 moved[kind][usual] = await count_bytes(site, kind, ports[kind], usual, counted)
                 with site.peer(kind, full) as port:
                     moved[kind][full] = await count_bytes(site, kind, port, full, counted)
-            say(f"timing {repeat} x {count} rounds of each, interleaved")
+            say(f"timing {repeat} x {count} rounds of each transport, interleaved")
             times = await time_rounds(site, ports, usual, count, repeat)
         played = {agreement: rounds(site.total + 1, agreement)[1 : 1 + counted] for agreement in AGREEMENTS}
         sizes = echo_sizes(rounds(site.total, AGREEMENTS[0]))

@@ -147,7 +147,7 @@ class Leader:
         # In place of a verifier: both ends worked out beforehand what it would say to this chain.
         self._item = next(self._rounds)
         if propose.tokens != self._item.chain:
-            raise WireBroken(f"unexpected draft chain at position {propose.position}")
+            raise WireBroken(f"the draft tokens at position {propose.position} differ from the benchmark's script")
         self._numbered += len(propose.tokens)
 
 

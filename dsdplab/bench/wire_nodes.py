@@ -86,7 +86,7 @@ class KnowingLeader:
         propose = event.message
         expected = (self._chain.position, self._chain.short, self.played[self._round].chain)
         if (propose.position, propose.base, propose.tokens) != expected:
-            raise WireBroken(f"unexpected draft chain at position {propose.position}")
+            raise WireBroken(f"the draft tokens at position {propose.position} differ from the benchmark's script")
         if self.left:
             self.left -= 1
             return self.go_on()

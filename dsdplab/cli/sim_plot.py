@@ -157,7 +157,7 @@ def _source(args: argparse.Namespace, name: str) -> Source:
             raise UsageError(f"--set, --seed and --duration apply only to scenarios; {name} holds results")
         return read_source(path, args.where)
     if args.where:
-        raise UsageError(f"--where picks points of a sweep, and {name} is a scenario")
+        raise UsageError(f"--where applies only to a sweep, but {name} is a scenario")
     settings = list(args.settings)
     if args.duration is not None:
         settings.append(f"duration={args.duration}")

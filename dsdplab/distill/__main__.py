@@ -89,7 +89,7 @@ def _target(a: argparse.Namespace) -> None:
         ) from error
     model.save_pretrained(a.out)
     AutoTokenizer.from_pretrained(folder, gguf_file=file).save_pretrained(a.out)
-    print(f"{a.out}: bfloat16 weights and tokenizer", file=sys.stderr)
+    print(f"wrote the bfloat16 weights and the tokenizer to {a.out}", file=sys.stderr)
 
 
 def _prompts(a: argparse.Namespace) -> None:

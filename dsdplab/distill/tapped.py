@@ -27,7 +27,10 @@ class Tapped:
         """
         ends = [*taps, model.config.layers]
         if any(b <= a for a, b in zip([0, *ends], ends)):
-            raise ValueError(f"taps {list(taps)} must ascend and lie between the {model.config.layers} layers")
+            raise ValueError(
+                "taps (layers whose hidden states are saved) must ascend "
+                f"within 1 to {model.config.layers - 1}, got {list(taps)}"
+            )
         self.model, self.taps = model, tuple(taps)
         self._stretches = []
         for start, stop in zip([0, *taps], ends):

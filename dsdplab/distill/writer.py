@@ -102,7 +102,9 @@ class Writer:
         hidden, first = model.model.config.hidden, sum(map(len, headers))
         needed = self.slots(headers, limits, lanes)
         if model.model.slots < needed:
-            raise ValueError(f"{lanes} lanes need {needed} cache slots, the model has {model.model.slots}")
+            raise ValueError(
+                f"{lanes} parallel sequences need {needed} cache slots, but the model has {model.model.slots}"
+            )
         self._stripes = np.arange(first, needed, dtype=np.int32).reshape(lanes, limits.total)
         self._states = np.zeros((lanes, 1 + len(model.taps), limits.total, hidden), np.float16)
         self._shared: list[tuple[list[int], np.ndarray, np.ndarray]] = []
@@ -122,7 +124,7 @@ class Writer:
 
     def _begin(self, job: Job, n: int) -> _Lane:
         if not 0 < len(job.ids) <= self._limits.prompt:
-            raise ValueError(f"job {job.key} has {len(job.ids)} tokens; 1 to {self._limits.prompt} fit")
+            raise ValueError(f"prompt {job.key} has {len(job.ids)} tokens; it must have 1 to {self._limits.prompt}")
         path, shared = self._stripes[n].copy(), 0
         for ids, slots, states in self._shared:
             # The last token is always fed: its state chooses the first new one.

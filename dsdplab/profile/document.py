@@ -139,16 +139,17 @@ def profile_of(found: Any, where: str = "profile") -> Profile:
         raise ProfileError(f"{where}: expected one JSON object, found {type(found).__name__}")
     if found.get("v") != VERSION:
         raise ProfileError(
-            f"{where}: v is {found.get('v')!r}, this program reads {VERSION}; regenerate it with `dsdp profile`"
+            f"{where}: the format version v is {found.get('v')!r}, "
+            f"this program reads {VERSION}; regenerate it with `dsdp profile`"
         )
     if found.get("role") not in ROLES:
         raise ProfileError(f"{where}: role is {found.get('role')!r}; expected one of {', '.join(ROLES)}")
     beside = found.get("beside") or {}
     if not isinstance(beside, dict):
-        raise ProfileError(f"{where}: beside is {type(beside).__name__}; expected an object")
+        raise ProfileError(f"{where}: `beside` is {type(beside).__name__}; expected an object")
     node = found.get("node") or {}
     if not isinstance(node, dict) or not all(_seconds(value) for value in node.values()):
-        raise ProfileError(f"{where}: node is {node!r}; expected an object of seconds, none below 0")
+        raise ProfileError(f"{where}: `node` is {node!r}; expected an object of durations in seconds, none below 0")
     return Profile(
         role=found["role"],
         model=str(found.get("model", "")),

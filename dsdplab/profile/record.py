@@ -158,7 +158,10 @@ def record_of(found: Any, where: str) -> StreamRecord:
     """From JSON. Raises :class:`RecordError`."""
     if not isinstance(found, dict) or found.get("v") != VERSION:
         version = found.get("v") if isinstance(found, dict) else found
-        raise RecordError(f"{where}: v is {version!r}, this program reads {VERSION}; regenerate it with `dsdp record`")
+        raise RecordError(
+            f"{where}: the format version v is {version!r}, "
+            f"this program reads {VERSION}; regenerate it with `dsdp record`"
+        )
     ranks, scores = found.get("ranks"), found.get("scores")
     if not _bytes(ranks) or not ranks:
         raise RecordError(f"{where}: ranks must be a list of numbers from 0 to 255, one for each token, and not empty")

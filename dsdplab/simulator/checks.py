@@ -180,7 +180,9 @@ class Checker:
             case Promised():
                 log = self.logs[key]
                 if record.view < log.promised:
-                    raise Violation("promise", f"{node.name} promises view {record.view} after {log.promised}")
+                    raise Violation(
+                        "promise", f"{node.name} promises view {record.view} after the higher view {log.promised}"
+                    )
                 log.promised = record.view
             case Accepted():
                 self._accepted(node.name, record, self.logs[key])
@@ -233,7 +235,9 @@ class Checker:
             # What a storm does to messages is for the receiver to notice.
             judged = message.code in BREACHES and message.clause.startswith(("V-", "L-", "ST-", "LY-"))
             if judged and not self.world.lossy:
-                raise Violation("refusal", f"{node.name} wrongly rejects under {message.clause}: {message.text}")
+                raise Violation(
+                    "refusal", f"{node.name} rejects a valid message, citing clause {message.clause}: {message.text}"
+                )
         elif type(message) is Enlist and message.view == 0 and message.session not in self.groups:
             linked = [up.peer.node_id for up in node.machine.links.values()]
             if any(member not in linked for member in split_group(message.group) if name_of(member) != node.name):
@@ -246,13 +250,21 @@ class Checker:
         guest = ends[0].name
         if type(message) is Attach:
             if self.guests.get(message.session) != guest:
-                raise Violation("guest", f"{node.name} shows {guest} the text of a session that does not name it")
+                raise Violation(
+                    "guest",
+                    f"{node.name} leaks a session's text to the guest {guest}, which the session did not invite",
+                )
             session = node.machine.roles[Role.LEADER].sessions.get(message.session)
             if session is not None and session.view:
-                raise Violation("guest", f"{node.name} attaches {guest} to a session that it took over")
+                raise Violation(
+                    "guest",
+                    f"{node.name} must not attach the guest {guest} to a session that it took over from another leader",
+                )
             self.attached[link, channel] = message.session
         elif type(message) not in (Advance, Detach, Error) or (link, channel) not in self.attached:
-            raise Violation("guest", f"{node.name} sends {guest} {type(message).__name__} on channel {channel}")
+            raise Violation(
+                "guest", f"{node.name} must not send {type(message).__name__} to the guest {guest} on channel {channel}"
+            )
 
     def observed(self, node: SimNode, event: Any) -> None:
         """A node's machine handled an event."""

@@ -360,7 +360,10 @@ class Member:
                     client.handle(Received(link, channel, message), NOW)
             got = client.tokens + (END,) * (client.state is ClientState.ENDED)
             if got != whole:
-                raise Broken("stream", f"resuming at {self.name} with {held} tokens gives {got}, committed is {whole}")
+                raise Broken(
+                    "stream",
+                    f"a client resuming at {self.name} with {held} tokens gets {got}, but {whole} was committed",
+                )
             self.voter.handle(LinkDown(link, "done"), NOW)
 
 

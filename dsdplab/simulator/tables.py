@@ -148,7 +148,9 @@ def alone(contract: Contract, model: TestModel) -> tuple[int, ...]:
     """
     asked = parameters_of(contract)
     if contract.max_tokens > LONGEST or (contract.stop_tokens and (asked is None or asked.grammar is None)):
-        raise LocalError(f"only streams of up to {LONGEST} tokens without stop tokens are compared")
+        raise LocalError(
+            f"only streams of up to {LONGEST} tokens without stop tokens can be checked against the target alone"
+        )
     return _alone(contract.prompt, contract.sampling, model.target, asked, contract.stop_tokens)[: contract.max_tokens]
 
 

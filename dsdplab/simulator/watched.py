@@ -89,7 +89,9 @@ class WatchedLeader(Leader):
     def _asks(self, key: Key) -> None:
         rounds, target = self.rounds.setdefault(self._verifiers[key], Rounds()), self._targets[key]
         if rounds.waits is not None:
-            text = f"channel {key} is sent VERIFY while {rounds.waits} owes a VERDICT for the same session"
+            text = (
+                f"the leader sent VERIFY on channel {key} while still awaiting the session's VERDICT on {rounds.waits}"
+            )
             raise Violation("one-verifier", text)
         rounds.target = rounds.target or target
         if target != rounds.target:
@@ -176,5 +178,5 @@ def _check_prefix(world: World, node: SimNode, session: Session, key: Key) -> No
         return
     last = min(reader.chain.position, session.chain.position)
     if reader.chain.digest_at(last) != session.chain.digest_at(last):
-        text = f"{found[0].name} follows a session of {node.name} and has another prefix at position {last}"
+        text = f"the standby verifier {found[0].name} diverges from the leader {node.name} at position {last}"
         raise Violation("prefix", text)

@@ -137,7 +137,7 @@ def stack_of(family: StackFamily, raw: Mapping[str, Any], head_dim: int, rotated
     """
     count, rotated = int(raw["num_hidden_layers"]), int(head_dim * rotated_share)
     if not 0 < count <= MAX_LAYERS:
-        raise UnsupportedModel(f"num_hidden_layers is {count}")
+        raise UnsupportedModel(f"num_hidden_layers is {count}, but must be 1 to {MAX_LAYERS}")
     if raw.get("use_sliding_window"):
         raise UnsupportedModel("use_sliding_window is set, which is not supported for this model family")
     if rotated % 16 or not 0 < rotated <= head_dim or (rotated < head_dim and not family.hybrid):
@@ -168,7 +168,7 @@ def _delta(raw: Mapping[str, Any], tiled: bool) -> Delta:
     key_heads, value_heads, key_dim, value_dim, taps = sizes = [int(raw[f"linear_{name}"]) for name in names]
     if min(sizes) < 1 or key_dim % 8 or value_dim % 8 or value_heads % key_heads:
         heads = f"{key_heads} key heads of {key_dim} and {value_heads} value heads of {value_dim}"
-        raise UnsupportedModel(f"its linear attention has {heads}, which the kernels do not support")
+        raise UnsupportedModel(f"the model's linear attention has {heads}, which the kernels do not support")
     return Delta(key_heads, value_heads, key_dim, value_dim, taps, tiled)
 
 
@@ -179,7 +179,9 @@ def _experts(raw: Mapping[str, Any], family: StackFamily) -> Experts:
     if not 0 < chosen <= count:
         raise UnsupportedModel(f"invalid expert count: each token uses {chosen} of {count} experts")
     if inner < 1 or inner % EXPERT_ROWS or int(raw["hidden_size"]) % EXPERT_ROWS or shared % 8:
-        raise UnsupportedModel(f"its expert sizes {raw['hidden_size']} by {inner} are not multiples of {EXPERT_ROWS}")
+        raise UnsupportedModel(
+            f"the model's expert sizes {raw['hidden_size']} by {inner} are not multiples of {EXPERT_ROWS}"
+        )
     # transformers reads this field only for the families that have a default for it.
     normalised = "norm_topk_prob" not in family.usual or bool(raw["norm_topk_prob"])
     return Experts(count, chosen, inner, shared, normalised)

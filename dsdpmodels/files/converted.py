@@ -139,7 +139,9 @@ def add_weights(directory: Path, progress: Progress = lambda stage, done, total:
         return (directory / WEIGHTS).is_file()
     gguf = Path(mark["gguf"])
     if not gguf.is_file() or _combined_digest(_digests(gguf, {})) != mark.get("gguf_sha256"):
-        raise UnsupportedModel(f"{directory}: its source {gguf} is missing or has changed; give the .gguf file instead")
+        raise UnsupportedModel(
+            f"{directory}: was converted from {gguf}, which is missing or has changed; give the .gguf file instead"
+        )
     file = GgufFile(gguf)
     if file.refusal:
         raise UnsupportedModel(f"{gguf}: {file.refusal}")

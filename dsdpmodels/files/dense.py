@@ -107,5 +107,8 @@ def _configured_window(config: Mapping[str, Any], window: int) -> int:
     if kinds <= {FULL}:
         return 0
     if kinds != {SLIDING} or not window:
-        raise UnsupportedModel(f"use_sliding_window is {asked}, and layers have {' and '.join(sorted(kinds))}")
+        raise UnsupportedModel(
+            f"unsupported attention layout: use_sliding_window is {asked}, "
+            f"and layers have {' and '.join(sorted(kinds))}"
+        )
     return window

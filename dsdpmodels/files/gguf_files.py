@@ -66,7 +66,7 @@ class GgufFile:
         for number, part in enumerate(parts[1:], 1):
             fields, tensors, _ = _read(part)
             if fields.get("split.no") != number or self.tensors.keys() & tensors.keys():
-                raise UnsupportedModel(f"{part}: is not part {number + 1} of this model")
+                raise UnsupportedModel(f"{part}: is not part {number + 1} of this split GGUF model; download it again")
             self.tensors |= tensors
 
     def _check(self) -> None:

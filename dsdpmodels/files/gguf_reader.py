@@ -132,7 +132,7 @@ class _Reader:
             raise ValueError(f"a GGUF metadata key has the unknown type {kind}")
         end = self.at + count * np.dtype(NUMBERS[kind]).itemsize
         if end > self._size:
-            raise ValueError("the header is truncated")
+            raise ValueError("the GGUF header is truncated")
         found = np.frombuffer(self._data[self.at : end], np.dtype(NUMBERS[kind]).newbyteorder("<"))
         self.at = end
         return found
@@ -144,7 +144,7 @@ class _Reader:
             begin = at + 8
             at = begin + length.unpack_from(data, at)[0]
             if at > size:
-                raise ValueError("the header is truncated")
+                raise ValueError("the GGUF header is truncated")
             found.append(str(data[begin:at], "utf-8"))
         self.at = at
         return found

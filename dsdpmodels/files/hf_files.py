@@ -84,7 +84,10 @@ def parse_config(raw: Mapping[str, Any], where: str) -> LlamaConfig:
 
     family = family_of(raw) or stack_family(raw)
     if family is None:
-        raise refuse(f"architectures is {raw.get('architectures') or []}, model_type is {raw.get('model_type')!r}")
+        raise refuse(
+            f"unsupported model: architectures is {raw.get('architectures') or []}, "
+            f"model_type is {raw.get('model_type')!r}"
+        )
     if why := unsupported_setting(raw):
         raise refuse(why)
     stacked = family if isinstance(family, StackFamily) else None
@@ -144,7 +147,9 @@ def _rope(raw: Mapping[str, Any]) -> tuple[dict[str, Any], float]:
     theta = section.get("rope_theta", raw.get("rope_theta"))
     hidden = (raw.get("rope_parameters") or {}).get("rope_theta", theta)
     if theta != hidden:
-        raise UnsupportedModel(f"rope_scaling hides the rope_theta {hidden} of rope_parameters; merge the two sections")
+        raise UnsupportedModel(
+            f"rope_scaling hides the rope_theta {hidden} of rope_parameters in config.json; merge the two sections"
+        )
     turned = float(section.get("partial_rotary_factor", raw.get("partial_rotary_factor")) or 1)
     if kind == "llama3":
         length = section.get("original_max_position_embeddings", raw.get("max_position_embeddings", 2048))

@@ -48,7 +48,9 @@ def weight_files(directory: Path) -> dict[Path, list[str] | None]:
     if parts and parts[0] is not None:
         sets = {(part[1], int(part[3])) for part in parts if part}
         if len(sets) > 1 or len(found) != next(iter(sets))[1]:
-            raise UnsupportedModel(f"{directory}: found {len(found)} of {sets.pop()[1]} parts; download the rest")
+            raise UnsupportedModel(
+                f"{directory}: found {len(found)} of {sets.pop()[1]} parts of the weights; download the rest"
+            )
     return dict.fromkeys(found)
 
 

@@ -73,7 +73,7 @@ def _header(path: Path) -> tuple[dict[str, Any], int]:
         file.seek(8)
         header = from_json(file.read(length))
     if not isinstance(header, dict):
-        raise ValueError("the header is not a JSON object")
+        raise ValueError("the safetensors header is not a JSON object")
     header.pop("__metadata__", None)
     return header, 8 + length
 
@@ -96,7 +96,7 @@ def tensor_places(path: Path) -> dict[str, tuple[int, int]]:
         offsets = {name: entry["data_offsets"] for name, entry in header.items()}
         places = {name: (start + int(begin), start + int(end)) for name, (begin, end) in offsets.items()}
         if any(not start <= begin <= end <= path.stat().st_size for begin, end in places.values()):
-            raise ValueError("a tensor lies outside the file")
+            raise ValueError("a tensor lies outside the file (truncated download?)")
     except (OSError, ValueError, KeyError, TypeError, MemoryError) as error:
         raise unreadable(path, SAFETENSORS, error) from error
     return places

@@ -62,7 +62,7 @@ class TokenizerFiles:
                 }
             found = {int(number): dict(entry) for number, entry in entries.items()}
             if not all(isinstance(entry["content"], str) for entry in found.values()):
-                raise ValueError("a token is not a string")
+                raise ValueError("the `content` of an added token is not a string")
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise UnsupportedModel(f"{self.directory}: the added tokens have an unknown layout ({error})") from error
         return dict(sorted(found.items()))

@@ -31,7 +31,7 @@ def grammar_engine(directory: Path) -> LibraryEngine | None:
     try:
         return LibraryEngine(directory)
     except PackageNotFoundError:
-        log.info("no grammars: llguidance is not installed")
+        log.info("grammar-constrained decoding is unavailable: llguidance is not installed")
     except BackendError as error:
         log.info("%s: no grammars: %s", directory, error)
     return None

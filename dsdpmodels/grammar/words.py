@@ -18,7 +18,7 @@ def check_kind(raw: Mapping[str, Any]) -> bool:
     """Return True for a byte-level tokenizer, and False for byte fallback. Raises UnsupportedModel otherwise."""
     kinds = {step.get("type") for step in steps(raw.get("decoder"))}
     if not kinds & {"ByteLevel", "ByteFallback"}:
-        raise UnsupportedModel("its tokenizer cannot encode every text, as its decoder has no byte tokens")
+        raise UnsupportedModel("the model's tokenizer cannot encode every text, as its decoder has no byte tokens")
     return "ByteLevel" in kinds
 
 

@@ -213,7 +213,9 @@ class Engine:
         """
         cache = self._sessions.get(key)
         if cache is None or not cache.holds(prefix) or self._blank[cache.chain[len(prefix) - 1]]:
-            raise BadRequest(f"positions up to {len(prefix)} are not computed for this session")
+            raise BadRequest(
+                f"cannot export the KV cache: positions up to {len(prefix)} are not computed for this session"
+            )
         slots = cache.chain[len(prefix) - STATE_BLOCK : len(prefix)]
         return slots, self._hidden[slots[-1]]
 
@@ -234,7 +236,9 @@ class Engine:
         cache = self._touch(key)
         have = cache.follow(prefix)
         if start > have or end > len(prefix):
-            raise BadRequest(f"bad range: positions {start} to {end} of {len(prefix)}, {have} of which are computed")
+            raise BadRequest(
+                f"cannot import KV cache positions {start} to {end}: the prefix has {len(prefix)} tokens, {have} cached"
+            )
         if end <= have:
             return have
         cache.keep_only(())
@@ -266,7 +270,9 @@ class Engine:
         self._check_length(len(prefix))
         cache = self._touch(key)
         if len(cache.tokens) != start:
-            raise BadRequest(f"the rows start at position {start}, but {len(cache.tokens)} positions are cached")
+            raise BadRequest(
+                f"new rows must start where the KV cache ends, at position {len(cache.tokens)}, not at {start}"
+            )
         self._reserve(len(prefix) - start, {key})
         slots = np.array([cache.extend(int(token)) for token in prefix[start:]], np.int32)
         return slots, np.tile(cache.chain, (len(slots), 1))
@@ -275,7 +281,7 @@ class Engine:
         """Note the hidden states of such rows, float32 [rows, hidden]. Returns their slots. Raises BadRequest."""
         slots = self._touch(key).chain[start : start + len(hidden)]
         if len(slots) < len(hidden):
-            raise BadRequest(f"positions from {start} on are not cached")
+            raise BadRequest(f"cannot finish the forward pass: positions from {start} on are not cached")
         if not self._hidden.size:
             self._hidden = np.empty((self.model.slots, hidden.shape[1]), np.float32)
         self._hidden[slots], self._blank[slots] = hidden, False
@@ -285,7 +291,10 @@ class Engine:
         """Cut such a session to `length` positions, and compute the last one again. Raises BadRequest, StateDiffers."""
         cache = self._touch(key)
         if len(cache.tokens) < length:
-            raise BadRequest(f"{length} positions are expected, but {len(cache.tokens)} are cached")
+            raise BadRequest(
+                "the session's KV cache is too short: "
+                f"{length} positions are expected, but {len(cache.tokens)} are cached"
+            )
         cache.cut(length)
         self._reserve(1, {key})
         if not self._same_seam(cache):

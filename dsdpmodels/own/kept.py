@@ -133,7 +133,7 @@ class Form:
         """Return whether the file exists and is intact. Raises OSError, or ModelError if a later version made it."""
         mark = mark_of(self.folder)
         if mark.get("layout", 0) > LAYOUT:
-            raise ModelError(f"{self.folder} was made by a later version of dsdp")
+            raise ModelError(f"{self.folder} was made by a later version of dsdp, so this one cannot read it")
         if mark.get("layout") != LAYOUT or mark.get("weights") != self.weights or not (self.folder / FILE).is_file():
             return False
         seen = self._seen()

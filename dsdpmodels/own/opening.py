@@ -81,7 +81,9 @@ def open_model(files: ModelFiles, part: range | None = None) -> Opened:
     assert files.path is not None
     config = read_config(files.path)
     if part is not None and not 0 <= part.start < part.stop <= config.layers:
-        raise ModelError(f"{files.name} has layers 0 to {config.layers}, not {part.start} to {part.stop}")
+        raise ModelError(
+            f"invalid layer range: {files.name} has layers 0 to {config.layers}, not {part.start} to {part.stop}"
+        )
     if files.gguf is not None and config.stack:
         return _with_draft_head(config, stack_in_gguf(GgufFile(files.gguf), config, part), parts_of(files.gguf), part)
     if files.gguf is not None and (blocks := read_blocks(GgufFile(files.gguf), part)) is not None:

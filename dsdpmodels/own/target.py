@@ -72,7 +72,9 @@ class LlamaTarget(TreeTarget):
     def adopt(self, key: Hashable, prefix: Sequence[int], start: int, blocks: Sequence[bytes]) -> int:
         """Go on from blocks that were computed elsewhere (see `StateBackend`)."""
         if any(len(block) != self.block_bytes for block in blocks):
-            raise BadRequest(f"blocks of {[len(block) for block in blocks]} bytes; {self.block_bytes} are needed each")
+            raise BadRequest(
+                f"KV cache blocks must have {self.block_bytes} bytes each, got {[len(block) for block in blocks]}"
+            )
         values = [np.frombuffer(block, "<f4") for block in blocks]
         size = math.prod(self._shape)
         states = [each[:size].reshape(self._shape) for each in values]

@@ -26,16 +26,18 @@ class Places:
         A row must come after its parent. Raises BadRequest or ContextFull, in which case nothing has changed.
         """
         if len(slots) != len(parents) or not slots:
-            raise BadRequest(f"{len(slots)} slots and {len(parents)} parents: one of each for every row, at least one")
+            raise BadRequest(
+                f"got {len(slots)} slots and {len(parents)} parents; need one of each per row, and at least one row"
+            )
         if min(*slots, *parents) < 0 or max(*slots, *parents) >= self.slots:
             raise BadRequest(f"a row refers to a KV cache slot outside 0 to {self.slots - 1}")
         if len(set(slots)) < len(slots):
-            raise BadRequest("two rows of one forward pass have the same slot")
+            raise BadRequest("two rows of one forward pass must not have the same slot in the KV cache")
         known, own = dict.fromkeys(slots, NOBODY), self.positions
         for slot, parent in zip(slots, parents):
             before = NOBODY if parent == slot else known.get(parent, own[parent])
             if before == NOBODY and parent != slot:
-                raise BadRequest(f"slot {slot} follows slot {parent}, in which nothing was computed")
+                raise BadRequest(f"KV cache slot {slot} cannot follow slot {parent}, in which nothing was computed")
             known[slot] = int(before) + 1
         if max(known.values()) >= self.max_context:
             raise ContextFull(f"position {max(known.values())} is beyond max_context {self.max_context}")

@@ -102,7 +102,10 @@ class SplitModel:
             elif not wanted:
                 return rows
             elif len(given.rows) != len(asked.rows):
-                raise BackendError(f"{len(given.rows)} bytes came back for {len(slots)} rows, not {len(asked.rows)}")
+                raise BackendError(
+                    f"a pipeline stage returned {len(given.rows)} bytes for {len(slots)} rows, "
+                    f"expected {len(asked.rows)}"
+                )
             else:
                 return np.frombuffer(given.rows, rows.dtype).reshape(rows.shape)
 

@@ -49,7 +49,7 @@ def config_of(raw: Mapping[str, Any], directory: Path) -> Any:
     if why := unsupported_setting(raw):
         raise UnsupportedModel(why)
     if any(isinstance(count, int) and count > MOST_LAYERS for count in _layer_counts(raw)):
-        raise UnsupportedModel(f"this {family} has more than {MOST_LAYERS} layers")
+        raise UnsupportedModel(f"this {family} model has more than {MOST_LAYERS} layers, which is not supported")
     try:
         with quietly():
             config = AutoConfig.from_pretrained(directory, trust_remote_code=False, local_files_only=True)

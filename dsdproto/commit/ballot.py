@@ -127,7 +127,9 @@ class Ballot:
         Raises PeerError(LEDGER_MISMATCH) for one that contradicts itself, or what was adopted (clause Q-31).
         """
         if report.committed > report.position:
-            raise mismatch("Q-31", f"voter claims {report.committed} committed in a log that ends at {report.position}")
+            raise mismatch(
+                "Q-31", f"a voter claims {report.committed} committed tokens, but its log ends at {report.position}"
+            )
         if self.adopted:
             self.check_known(report, chain)
         member.report, member.waiting = report, None
@@ -136,7 +138,9 @@ class Ballot:
     def check_known(report: Enlisted, chain: PrefixChain) -> None:
         """Raises PeerError(LEDGER_MISMATCH) for commits that this leader does not have (clause Q-31)."""
         if report.committed > chain.position:
-            raise mismatch("Q-31", f"the voter has {report.committed} committed tokens, this log only {chain.position}")
+            raise mismatch(
+                "Q-31", f"the voter has {report.committed} committed tokens, but the leader's log only {chain.position}"
+            )
 
     @property
     def ready_to_adopt(self) -> bool:
@@ -157,9 +161,15 @@ class Ballot:
         best = self.best.report
         assert best is not None
         if chain.position + len(best.tokens) != best.position:
-            raise mismatch("Q-31", f"the best log ends at {best.position}, but its tail has {len(best.tokens)} tokens")
+            raise mismatch(
+                "Q-31",
+                f"the most up-to-date voter's log ends at {best.position}, "
+                f"which does not match the {len(best.tokens)} tokens it sent after position {chain.position}",
+            )
         if PrefixChain(chain.digest, best.tokens).digest != best.digest:
-            raise mismatch("Q-31", f"the best log's tail from {chain.position} does not match its digest")
+            raise mismatch(
+                "Q-31", f"the most up-to-date voter's log from position {chain.position} on does not match its digest"
+            )
         chain.extend(best.tokens)
         self.adopted, self.height = True, best.height
         return best.finish

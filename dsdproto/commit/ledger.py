@@ -166,7 +166,8 @@ class Ledger:
         held = (self.view, self.height) >= (commit.view, commit.height)
         if not held or not self.chain.names(commit.position, commit.digest):
             raise mismatch(
-                "Q-39", f"COMMIT of height {commit.height} at {commit.position}, which this log does not hold"
+                "Q-39",
+                f"COMMIT names block {commit.height} at position {commit.position}, which this log does not hold",
             )
         if commit.height <= self.committed_height or commit.position < self.committed:
             return False

@@ -257,7 +257,7 @@ class Client:
                     raise PeerError(
                         ErrorCode.PREFIX_UNKNOWN,
                         "S-7",
-                        f"OPENED at position {message.position}, this client holds {self.chain.position} tokens",
+                        f"OPENED names position {message.position}, but this client holds {self.chain.position} tokens",
                     )
                 self._check_answer(message)
                 return self._opened(message)
@@ -295,13 +295,13 @@ class Client:
             raise PeerError(
                 ErrorCode.MODEL_UNAVAILABLE,
                 "S-14",
-                f"OPENED with model {opened.model!r}, the contract names {wanted!r}",
+                f"OPENED reports model {opened.model!r}, but the contract names {wanted!r}",
             )
         if profile not in (None, opened.profile):
             raise PeerError(
                 ErrorCode.PROFILE_MISMATCH,
                 "S-14",
-                f"OPENED with profile {opened.profile.hex()[:16]}, the contract names {profile.hex()[:16]}",
+                f"OPENED reports profile {opened.profile.hex()[:16]}, but the contract names {profile.hex()[:16]}",
             )
 
     def _block(self, block: Block) -> list[Effect]:

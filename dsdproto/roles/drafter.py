@@ -290,7 +290,7 @@ class Drafter(Speaker):
             self._detach_overloaded(other)
         if len(self.sessions) >= self.config.max_sessions:
             raise PeerError(
-                ErrorCode.OVERLOADED, "D-2", f"{len(self.sessions)} sessions, which is this drafter's limit"
+                ErrorCode.OVERLOADED, "D-2", f"cannot exceed {len(self.sessions)} sessions, this drafter's limit"
             )
         if not self.admission.arrive(session):
             self.admission.leave(session)
@@ -310,14 +310,15 @@ class Drafter(Speaker):
             raise PeerError(
                 ErrorCode.ADVANCE_INVALID,
                 "D-7",
-                f"ref {advance.ref} is not a node of this channel that descends from the last announced prefix",
+                f"ADVANCE's ref {advance.ref} is not a node of this channel's draft tree below the last prefix",
             )
         path = [*tree.path_to(node), *advance.tokens]
         if advance.position != tree.root.position + len(path):
             raise PeerError(
                 ErrorCode.ADVANCE_INVALID,
                 "D-7",
-                f"ADVANCE to position {advance.position}, but prefix {tree.root.position} grew by {len(path)} tokens",
+                f"ADVANCE names position {advance.position}, "
+                f"but the prefix of {tree.root.position} tokens grew by {len(path)} tokens",
             )
         if path:
             self._learn(session.acceptance, tree.root, path)

@@ -118,10 +118,16 @@ class EngineSeats:
             case Verify():
                 session = self._by_key.get(key)
                 if session is None:
-                    raise PeerError(ErrorCode.SESSION_UNKNOWN, "V-1", "VERIFY in a channel without ASSIGN")
+                    raise PeerError(
+                        ErrorCode.SESSION_UNKNOWN,
+                        "V-1",
+                        "VERIFY is not allowed before ASSIGN opens a session on the channel",
+                    )
                 seat = self._seats[session]
                 if seat.verify is not None:
-                    raise PeerError(ErrorCode.OVERLOADED, "V-3", "a VERIFY of this session is waiting already")
+                    raise PeerError(
+                        ErrorCode.OVERLOADED, "V-3", "a VERIFY of this session is waiting for its verdict already"
+                    )
                 check_verify(message, seat, self.max_nodes, self.offer.max_context)
                 seat.round, seat.verify = message.round, message
                 self._settle(session, effects)
@@ -144,11 +150,17 @@ class EngineSeats:
             raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-23", text)
         check_notary(assign, None)
         if parameters_of(assign.contract) is not None and assign.contract.parameters != self._applied[assign.session]:
-            text = f"{self.offer.name!r} applies the parameters of its engine's request, and the contract's differ"
+            text = (
+                f"the contract's sampling parameters differ from those that {self.offer.name!r} uses for this request"
+            )
             raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-PAR-1", text)
         chain = prefix_of(assign, self.offer.max_context)
         if list(assign.committed) != stream[: len(assign.committed)]:
-            raise PeerError(ErrorCode.PREFIX_UNKNOWN, "V-19", "`committed` does not match the engine's output")
+            raise PeerError(
+                ErrorCode.PREFIX_UNKNOWN,
+                "V-19",
+                "ASSIGN's `committed` tokens differ from what the inference engine generated",
+            )
         self._seats[assign.session] = _EngineSession(key, assign.contract, chain)
         self._by_key[key] = assign.session
         answer = Assigned(

@@ -36,7 +36,10 @@ class Readers:
     def resume(self, key: Key, message: Resume, ledger: Ledger) -> list[Effect]:
         """A client wants the rest of a stream. Raises PeerError(PREFIX_UNKNOWN)."""
         if message.position < len(ledger.contract.prompt):
-            text = f"cannot resume at {message.position}, within the prompt of {len(ledger.contract.prompt)} tokens"
+            text = (
+                f"cannot resume at position {message.position}, "
+                f"within the prompt of {len(ledger.contract.prompt)} tokens"
+            )
             raise PeerError(ErrorCode.PREFIX_UNKNOWN, "Q-52", text, scope=Scope.SESSION)
         self.at[key] = Reader(message.session, message.position, message.digest)
         return self._serve(key, ledger)
@@ -59,7 +62,10 @@ class Readers:
             if ledger.committed < reader.position:
                 return []  # the client knows more than this voter yet (clause Q-51)
             if not ledger.chain.names(reader.position, reader.digest):
-                text = f"{reader.digest.hex()[:16]} at {reader.position} is not a prefix of the committed stream"
+                text = (
+                    f"cannot resume: the client's first {reader.position} tokens (digest "
+                    f"{reader.digest.hex()[:16]}) are not a prefix of the committed stream"
+                )
                 raise PeerError(ErrorCode.PREFIX_UNKNOWN, "Q-52", text, scope=Scope.SESSION)
             reader.digest = None
             effects.append(Send(*key, self._opened(reader, ledger)))

@@ -138,7 +138,7 @@ class Stage(Speaker):
             text = f"a context of {seat.max_context} was requested, but these layers support {offer.max_context}"
             raise PeerError(ErrorCode.CONTEXT_TOO_LONG, "LY-2", text)
         if offer.slots is not None and seat.slots > offer.slots:
-            text = f"{seat.slots} positions were requested, but there is memory for {offer.slots}"
+            text = f"{seat.slots} KV cache positions were requested, but there is memory for {offer.slots}"
             raise PeerError(ErrorCode.COMPUTE_FAILED, "LY-2", text)
         node, tenant = self._nodes.get(key[0], b""), self.tenant
         if tenant is not None:
@@ -159,9 +159,9 @@ class Stage(Speaker):
         positions, seat = tenant.positions, tenant.work
         for slot, parent in zip(rows.slots, rows.parents, strict=True):
             if slot >= seat.slots:
-                raise _invalid(f"slot {slot} is out of range: there are {seat.slots}")
+                raise _invalid(f"KV cache slot {slot} is out of range: there are {seat.slots}")
             if slot != parent and parent not in positions:
-                raise _invalid(f"slot {slot} follows slot {parent}, which is empty")
+                raise _invalid(f"KV cache slot {slot} cannot follow slot {parent}, which is empty")
             positions[slot] = 0 if slot == parent else positions[parent] + 1
             if positions[slot] >= seat.max_context:
                 raise _invalid(f"position {positions[slot]} does not fit in a context of {seat.max_context}")

@@ -30,12 +30,14 @@ def check_verdict(
         tokens += (verdict.token,)
     if verdict.forced is not None:
         if verdict.token is None or not has_grammar(contract):
-            raise _invalid("V-22", "forced tokens without a token before them, or without a grammar that forces them")
+            raise _invalid(
+                "V-22", "a verdict may have forced tokens only after a sampled token, and only with a grammar"
+            )
         tokens += verdict.forced
     if len(tokens) > MAX_VERDICT:
         raise _invalid("V-22", f"{len(tokens)} tokens in one verdict; {MAX_VERDICT} are allowed")
     if not tokens:
-        raise _invalid("V-6", "a verdict without any token")
+        raise _invalid("V-6", "the verdict has no token; at least one is required")
     check_token_ids(tokens, contract, "VERDICT", "V-6", ErrorCode.VERDICT_INVALID)
     digest, position = chain.digest, chain.position
     finish = None

@@ -115,7 +115,10 @@ class Voter:
                 self._let_go(record.session)  # a store may keep no more of a session than this
                 continue
             if seat is None:
-                raise LocalError(f"a stored {type(record).__name__} of unknown session {record.session.hex()}")
+                raise LocalError(
+                    "cannot restore the log: "
+                    f"it has a {type(record).__name__} of unknown session {record.session.hex()}"
+                )
             match record:
                 case Promised():
                     seat.ledger.replay_promise(record)
@@ -190,7 +193,7 @@ class Voter:
         sender = self._peers.get(key[0])
         group = self._group_of(message)
         if sender != group[leader_of(message.view, len(group))]:
-            raise mismatch("Q-11", f"ENLIST of view {message.view} from a node that does not lead it")
+            raise mismatch("Q-11", f"ENLIST refused: its sender is not the leader of view {message.view}")
         if message.committed < len(message.contract.prompt):
             raise mismatch("Q-17", f"ENLIST reports {message.committed} committed tokens, fewer than the prompt has")
         seat = self.seats.get(message.session)
@@ -203,7 +206,7 @@ class Voter:
         ledger = seat.ledger
         if seat.leader is not None:  # of the same view, or this one would have been refused (clause Q-14)
             self._by_leader.pop(seat.leader, None)
-            text = f"the leader of view {message.view} opened another channel"
+            text = f"the leader of view {message.view} opened another channel, which replaces this one"
             effects.append(Refuse(*seat.leader, PeerError(ErrorCode.SESSION_EXISTS, "Q-16", text)))
         if (message.model, message.profile) != (ledger.model, ledger.profile):
             text = "the stream continues with another model or numeric profile; resume the session"
@@ -220,7 +223,7 @@ class Voter:
         except ValueError as error:
             raise mismatch("Q-1", f"group: {error}") from error
         if self.node_id not in group:
-            raise mismatch("Q-11", "ENLIST for a group that this node is not in")
+            raise mismatch("Q-11", "ENLIST refused: this node is not in its group of voters")
         return group
 
     def _found(self, message: Enlist, group: tuple[bytes, ...], now: float, effects: list[Effect]) -> Seat:
@@ -257,10 +260,12 @@ class Voter:
     def _check_promise(self, seat: Seat, message: Enlist, group: tuple[bytes, ...], own: bool) -> None:
         ledger = seat.ledger
         if (message.contract, group) != (ledger.contract, ledger.group):
-            raise mismatch("Q-12", "ENLIST with a different contract or group than this session started with")
+            raise mismatch(
+                "Q-12", "ENLIST refused: it has a different contract or group than this session started with"
+            )
         if message.view < ledger.promised or (own and message.view == ledger.promised):
             clause = "Q-13" if message.view < ledger.promised else "Q-15"
-            text = f"ENLIST of view {message.view} refused: view {ledger.promised} was promised by this voter"
+            text = f"ENLIST of view {message.view} refused: this voter has already promised view {ledger.promised}"
             raise PeerError(ErrorCode.VIEW_STALE, clause, text, scope=Scope.SESSION)
         if message.view > ledger.promised and seat.leader is not None:
             text = f"ENLIST of view {message.view} refused: the leader of view {ledger.promised} is connected"

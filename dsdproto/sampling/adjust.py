@@ -225,7 +225,7 @@ def parameters_from_floats(
     """
     bias = {token: value for token, value in sorted((bias or {}).items()) if value}
     if len(bias) > MAX_BIASED:
-        raise ParameterError("logit_bias", f"{len(bias)} tokens", f"for at most {MAX_BIASED}")
+        raise ParameterError("logit_bias", f"{len(bias)} tokens", f"given for at most {MAX_BIASED} tokens")
     if window is not None and not 0 < window < 1 << 32:
         raise ParameterError("repetition_window", window, "a number of tokens, at least 1")
     often, said = _units("frequency_penalty", frequency, -2, 2), _units("presence_penalty", presence, -2, 2)

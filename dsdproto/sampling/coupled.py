@@ -281,7 +281,7 @@ def _arrays(logits: np.ndarray, ids: Row | None) -> tuple[np.ndarray, np.ndarray
     order = np.argsort(ids, kind="stable")
     ids = ids[order]
     if (ids[1:] == ids[:-1]).any():
-        raise RowError("a token id appears twice in the row")
+        raise RowError("a token id appears twice in the row of logits; ids must be distinct")
     return logits[order], ids
 
 

@@ -80,12 +80,17 @@ class TableEngine:
             raise GrammarError(f"{self.name} takes grammars of kind {GrammarKind.TABLE:d}, not {kind}")
         states, rest = divmod(len(grammar), STATE_BYTES)
         if rest or not 1 <= states <= MAX_STATES:
-            text = f"a table of {len(grammar)} bytes is invalid: need 1 to {MAX_STATES} states of {STATE_BYTES} bytes"
+            text = (
+                f"invalid grammar: got a table of {len(grammar)} bytes, "
+                f"need 1 to {MAX_STATES} states of {STATE_BYTES} bytes"
+            )
             raise GrammarError(text)
         for state in range(states):
             legal, *following = grammar[STATE_BYTES * state : STATE_BYTES * (state + 1)]
             if not 0 < legal < 2 * COMPLETE:
-                raise GrammarError(f"grammar state {state} begins with {legal}; 1 to {2 * COMPLETE - 1} are allowed")
+                raise GrammarError(
+                    f"grammar state {state} has the invalid token mask {legal}; 1 to {2 * COMPLETE - 1} are allowed"
+                )
             if max(following) >= states:
                 raise GrammarError(f"grammar state {state} leads to state {max(following)}; there are only {states}")
         return TableMatcher(grammar, self.vocabulary_size, stop_tokens)
@@ -119,7 +124,7 @@ class TableMatcher:
         state = 0
         for at, token in enumerate(stream):
             if token in self._stops or not self._table[STATE_BYTES * state] >> token % RESIDUES & 1:
-                raise GrammarError(f"token {token} at {at} of the stream is not allowed in state {state}")
+                raise GrammarError(f"token {token} at {at} of the stream is not allowed in grammar state {state}")
             state = self._after(state, token)
         return state
 
@@ -131,5 +136,5 @@ class TableMatcher:
         mask: np.ndarray = (legal >> self._residues & 1).astype(bool)
         mask[self._stops] = bool(legal & COMPLETE)
         if not mask.any():
-            raise GrammarError(f"nothing may follow in grammar state {state}")
+            raise GrammarError(f"the grammar is stuck: nothing may follow in grammar state {state}")
         return mask

@@ -38,9 +38,12 @@ def tree_children(tokens: Sequence[int], parents: Sequence[int]) -> list[dict[in
     children: list[dict[int, int]] = [{} for _ in range(len(tokens) + 1)]
     for node, (token, parent) in enumerate(zip(tokens, parents), 1):
         if not 0 <= parent < node:
-            raise TreeError(f"node {node} has parent {parent}: parents come first, and 0 is the base")
+            raise TreeError(f"draft node {node} has parent {parent}, which must be an earlier node or 0 (the root)")
         if children[parent].setdefault(token, node) != node:
-            raise TreeError(f"nodes {children[parent][token]} and {node} are siblings with the same token {token}")
+            raise TreeError(
+                "invalid draft tree: "
+                f"nodes {children[parent][token]} and {node} are siblings with the same token {token}"
+            )
     return children
 
 

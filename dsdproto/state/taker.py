@@ -44,7 +44,9 @@ class Portion:
         """Record which blocks the holder has. Raises PeerError unless there is a digest for each name."""
         count = len(message.digests) // DIGEST_BYTES
         if count != len(self.names):
-            raise PeerError(ErrorCode.STATE_INVALID, "ST-7", f"got {count} digests for {len(self.names)} names")
+            raise PeerError(
+                ErrorCode.STATE_INVALID, "ST-7", f"got {count} digests for {len(self.names)} requested KV cache blocks"
+            )
         digests = [message.digests[at : at + DIGEST_BYTES] for at in range(0, len(message.digests), DIGEST_BYTES)]
         self.due = [(number, digest) for number, digest in zip(self.numbers, digests) if digest != ABSENT]
 

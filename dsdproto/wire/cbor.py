@@ -201,7 +201,7 @@ class _Reader:
                 at = inside
                 kind, key, inside = self.head(at)
                 if kind != UINT:
-                    raise _error(ErrorCode.CBOR_MALFORMED, "B-3", "a map key that is no unsigned integer", at)
+                    raise _error(ErrorCode.CBOR_MALFORMED, "B-3", "a CBOR map key is not an unsigned integer", at)
                 if key <= last:
                     text = f"map key {key} after {last}; keys must ascend"
                     raise _error(ErrorCode.CBOR_NOT_DETERMINISTIC, "B-3", text, at)
@@ -219,5 +219,5 @@ class _Reader:
                 self.payload[inside:end].decode()
             except UnicodeDecodeError as error:
                 where = inside + error.start
-                raise _error(ErrorCode.CBOR_MALFORMED, "B-7", "text that is not UTF-8", where) from None
+                raise _error(ErrorCode.CBOR_MALFORMED, "B-7", "a CBOR text string is not UTF-8", where) from None
         return end

@@ -58,7 +58,9 @@ def _within(field: str, tokens: tuple[int, ...], vocabulary_size: int) -> None:
 
 def _one_each(field: str, values: bytes | None, count: int) -> None:
     if values is not None and len(values) != count:
-        raise field_fault(CLAUSE_TREE, field, f"{len(values)} bytes for {count} tokens; there must be one each")
+        raise field_fault(
+            CLAUSE_TREE, field, f"has {len(values)} bytes for {count} tokens; there must be one byte per token"
+        )
 
 
 def _tree(parents: bytes | None, count: int) -> None:
@@ -73,7 +75,9 @@ def _tree(parents: bytes | None, count: int) -> None:
 
 def _whole(clause: str, field: str, values: bytes, size: int) -> None:
     if len(values) % size:
-        raise field_fault(clause, field, f"{len(values)} bytes; {size} for each entry are needed")
+        raise field_fault(
+            clause, field, f"the length, {len(values)} bytes, must be a multiple of the entry size, {size}"
+        )
 
 
 def _group(field: str, group: bytes) -> None:
@@ -101,7 +105,9 @@ def _offer(offer: messages.ModelOffer) -> None:
         text = f"invalid layer range {list(layers)}; expected the first layer and the one after the last"
         raise field_fault(CLAUSE_LAYERS, "layers", text)
     if digests is not None and len(digests) != DIGEST_BYTES * (layers[1] - layers[0]):
-        raise field_fault(CLAUSE_LAYERS, "digests", f"{len(digests)} bytes; {DIGEST_BYTES} for each layer are needed")
+        raise field_fault(
+            CLAUSE_LAYERS, "digests", f"has {len(digests)} bytes, but needs {DIGEST_BYTES} for each layer"
+        )
 
 
 @_check(messages.Contract)
@@ -165,19 +171,21 @@ def _verify(verify: messages.Verify) -> None:
 @_check(messages.Verdict)
 def _verdict(verdict: messages.Verdict) -> None:
     if verdict.token is None and verdict.finish is None:
-        raise field_fault(CLAUSE_VERDICT, "token", "absent although the stream continues (no finish)")
+        raise field_fault(CLAUSE_VERDICT, "token", "is required when the verdict has no `finish`")
 
 
 @_check(messages.Seat)
 def _seat(seat: messages.Seat) -> None:
     if seat.first >= seat.last:
-        raise field_fault(CLAUSE_SEAT, "last", f"{seat.last} is not above the first layer, {seat.first}")
+        raise field_fault(CLAUSE_SEAT, "last", f"{seat.last} must be above the first layer, {seat.first}")
 
 
 @_check(messages.Rows)
 def _rows(rows: messages.Rows) -> None:
     count = len(rows.slots)
     if len(rows.parents) != count:
-        raise field_fault(CLAUSE_ROWS, "parents", f"{len(rows.parents)} for {count} slots; there must be one each")
+        raise field_fault(
+            CLAUSE_ROWS, "parents", f"has {len(rows.parents)} entries for {count} slots; there must be one per slot"
+        )
     if len(rows.rows) % count:
         raise field_fault(CLAUSE_ROWS, "rows", f"{len(rows.rows)} bytes do not divide into {count} equal rows")

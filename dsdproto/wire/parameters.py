@@ -87,10 +87,12 @@ def _check(parameters: Parameters) -> None:
     given = {name: getattr(parameters, name) is not None for name in ("engine", "kind", "grammar")}
     if len(set(given.values())) > 1:
         there = ", ".join(name for name, is_there in given.items() if is_there)
-        raise field_fault(CLAUSE, "grammar", f"engine, kind and grammar belong together; there is only {there}")
+        raise field_fault(
+            CLAUSE, "grammar", f"engine, kind and grammar belong together: set all three or none, not only {there}"
+        )
     ascending("bias_tokens", parameters.bias_tokens)
     if len(parameters.bias_tokens) != len(parameters.bias_values):
-        text = f"{len(parameters.bias_values)} values for {len(parameters.bias_tokens)} tokens; there must be one each"
+        text = f"{len(parameters.bias_values)} values for {len(parameters.bias_tokens)} tokens; each token needs one"
         raise field_fault(CLAUSE, "bias_values", text)
 
 

@@ -81,7 +81,7 @@ def _field(key: int, kind: Kind, default: Any) -> Any:
     if default is REQUIRED:
         return dataclasses.field(metadata=metadata)
     if default not in (None, ()):
-        raise LocalError(f"key {key}: an optional field must have the default None or ()")
+        raise LocalError(f"map key {key}: an optional field must have the default None or ()")
     return dataclasses.field(default=default, metadata=metadata)
 
 
@@ -282,9 +282,9 @@ def record_from_item(cls: type[T], item: Any) -> T:
             if key in spec.keys:
                 continue
             if spec.closed:
-                raise Fault(CLAUSE_CLOSED, f"map key {key}, which is not in the table").inside(f"[{key}]", key)
+                raise Fault(CLAUSE_CLOSED, f"map key {key} is not allowed in this record").inside(f"[{key}]", key)
             if key % 2 == 0:
-                raise Fault(CLAUSE_KEYS, f"unknown even map key {key}").inside(f"[{key}]", key)
+                raise Fault(CLAUSE_KEYS, f"unknown even map key {key}; only odd are optional").inside(f"[{key}]", key)
     if spec.check is not None:
         _check(spec.check, spec, built)
     return built
@@ -298,7 +298,7 @@ def validate(value: Any) -> None:
 def to_item(value: Any) -> dict[int, Any]:
     """The CBOR item of a record that was built here. Raises LocalError."""
     if type(value) not in SPECS:
-        raise LocalError(f"{shown(value)} is not a record of the message table")
+        raise LocalError(f"cannot encode {shown(value)}: it is not a record type of the wire protocol")
     try:
         return record_to_item(value)
     except Fault as fault:

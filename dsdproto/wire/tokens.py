@@ -49,7 +49,7 @@ def unpack_tokens(data: bytes) -> tuple[int, ...]:
         return (int.from_bytes(data, "big"),)
     count, rest = divmod(len(data), TOKEN_BYTES)
     if rest:
-        raise ValueError(f"a token string of {len(data)} bytes is not a multiple of {TOKEN_BYTES} for each token")
+        raise ValueError(f"cannot unpack {len(data)} bytes as token ids: they take {TOKEN_BYTES} for each token")
     if count <= SMALL:
         return tuple([high << 8 | low for high, low in _halves(data)])
     words = bytearray(4 * count)

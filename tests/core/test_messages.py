@@ -79,7 +79,7 @@ def test_missing_unknown_and_misplaced_keys(cls: type) -> None:
         assert error.offset is not None
     grown = cbor.encode(dict(sorted({**item, 33: {1: [b"anything"]}, 65: 0}.items())))
     if SPECS[cls].closed:
-        with pytest.raises(PeerError, match="map key 33, which is not in the table") as caught:
+        with pytest.raises(PeerError, match="map key 33 is not allowed in this record") as caught:
             decode_payload(cls, grown)
         assert caught.value.clause == "S-12"
         return

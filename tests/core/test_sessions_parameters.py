@@ -141,7 +141,7 @@ def test_long_forced_text_ends_where_the_verdict_is_full(eight: str) -> None:
 @pytest.mark.parametrize(
     "asked, stop, code, words",
     [
-        (constrained(b"\x00" * 5), (0,), ErrorCode.GRAMMAR_INVALID, "state 0 begins with 0"),
+        (constrained(b"\x00" * 5), (0,), ErrorCode.GRAMMAR_INVALID, "state 0 has the invalid token mask 0"),
         (constrained(engine="llguidance/0"), (0,), ErrorCode.PARAMETERS_UNSUPPORTED, "has table/1"),
         (constrained(), (), ErrorCode.CONTRACT_INVALID, "no stop token"),
         (Parameters(bias_tokens=(512,), bias_values=(0,)), (0,), ErrorCode.CONTRACT_INVALID, "vocabulary has 512"),

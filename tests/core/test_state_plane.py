@@ -207,7 +207,7 @@ def test_more_than_was_granted_is_refused() -> None:
 
 
 def test_a_digest_for_each_name() -> None:
-    with pytest.raises(PeerError, match="1 digests for 2 names"):
+    with pytest.raises(PeerError, match="1 digests for 2 requested KV cache blocks"):
         portion().held(Held(digests=bytes(32)))
 
 

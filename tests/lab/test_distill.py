@@ -256,7 +256,7 @@ def test_turns_are_written_then_answered_or_dropped(target):
 
 
 def test_a_writer_refuses_what_does_not_fit(target):
-    with pytest.raises(ValueError, match="1 to 24 fit"):
+    with pytest.raises(ValueError, match="must have 1 to 24"):
         list(writer_of(target).write(iter([Job(0, [5] * 25)])))
     model = Llama(read_config(target), read_weights(target), 10, 36)
     with pytest.raises(ValueError, match="need 36 cache slots"):

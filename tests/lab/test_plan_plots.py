@@ -306,12 +306,12 @@ def test_command_refuses_what_makes_no_sense(tmp_path: Path, capsys: pytest.Capt
         ([sweep, "-o", "a.pdf", "--format", "png"], 2, "use only one"),
         ([sweep, "-o", "no/where"], 2, "there is no directory"),
         ([sweep, rows], 1, "cannot be plotted together"),
-        ([sweep, "--figure", "course"], 1, "no figures over time"),
+        ([sweep, "--figure", "course"], 1, "no time series; run it"),
         ([rows, "--figure", "over"], 1, "it needs a sweep"),
         ([rows, "--figure", "waste"], 1, "contain only latencies"),
         ([str(tmp_path / "none.json")], 1, "cannot be read"),
         (["lan-laptop"], 1, "did you mean 'lan-laptops'"),
-        (["lan-laptops", "--where", "a=b"], 2, "picks points of a sweep"),
+        (["lan-laptops", "--where", "a=b"], 2, "applies only to a sweep"),
     ):
         assert main(["sim", "plot", *argv]) == status, argv
         assert complaint in capsys.readouterr().err, argv

@@ -48,8 +48,11 @@ def test_the_same_requests(text: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        (azure("15:46.7", "15:49.2"), "line 2: TIMESTAMP is '15:46.7', which has lost its day; give the column"),
-        (azure("11/16/2023 18:15", "11/16/2023 18:15"), "line 2: .* which has lost its seconds"),
+        (
+            azure("15:46.7", "15:49.2"),
+            "line 2: TIMESTAMP is '15:46.7', which is a time without a date; give the column",
+        ),
+        (azure("11/16/2023 18:15", "11/16/2023 18:15"), "line 2: .* which is a time without seconds"),
         (azure("45246,7609", "45246,7610"), "line 2: TIMESTAMP counts days"),
         (azure("05/10/2024 10:00:00", "05/11/2024 10:00:00"), "line 3: .* day and month cannot be told apart"),
         (f"{OWN}500;700;50\n2.500;1200;7\n", "line 3: arrival_ms is '2.500', which may have a decimal or"),

@@ -241,7 +241,7 @@ def test_engines_of_one_name_cut_text_alike(tongue: Tongue, tmp_path: Path) -> N
 def test_a_tokenizer_without_bytes_offers_no_grammars(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "dsdp.models")
     assert grammar_engine(write_tokenizer(tmp_path, decoder=None)) is None
-    assert "no grammars: its tokenizer cannot encode every text" in caplog.text
+    assert "no grammars: the model's tokenizer cannot encode every text" in caplog.text
 
 
 @pytest.mark.model

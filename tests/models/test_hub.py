@@ -328,7 +328,7 @@ def test_the_shelf(hub: Hub, tmp_path: Path) -> None:
         shelf.remove(name)
     assert [model.name for model in shelf.stored()] == [hub_names[1]]
     assert own.is_file() and load_target(locate(hub_names[1]), cache_tokens=64)
-    with pytest.raises(ModelError, match="is yours: delete it yourself"):
+    with pytest.raises(ModelError, match="is not managed by dsdp: delete it yourself"):
         shelf.remove(str(own))
     with pytest.raises(ModelError, match="is not here; see `dsdp models`"):
         shelf.remove("acme/tiny")

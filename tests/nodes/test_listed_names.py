@@ -88,7 +88,7 @@ def test_each_spelling_names_the_same_files_in_each_command(typed, tmp_path, cap
         assert locate(name) == files
         assert main(["models", name, "--json"]) == 0 and json.loads(capsys.readouterr().out)["model"] == files.name
         assert main(["models", "--remove", name]) == int(untouched), capsys.readouterr()
-        assert ("is yours" in capsys.readouterr().err) == untouched
+        assert ("is not managed by dsdp" in capsys.readouterr().err) == untouched
         left = [served_name(each.name) for each in shelf.stored()]
         assert set(left) <= {files.name.removesuffix(Q4)} - {files.name}, f"{name} removes itself and its four-bit form"
         shutil.copytree(backup, tmp_path, dirs_exist_ok=True)

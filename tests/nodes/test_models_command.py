@@ -101,7 +101,7 @@ def test_a_model_of_the_hub_is_explained_without_its_weights(
 def test_wrong_use(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["models", "--remove"]) == 2
     assert main(["models", "--remove", str(tmp_path)]) == 1
-    assert "is yours: delete it yourself" in capsys.readouterr().err
+    assert "is not managed by dsdp: delete it yourself" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("empty")

@@ -207,7 +207,10 @@ class Computer:
         if seen != before or due:
             members = [replace(x, peers=tuple(p for p in x.peers if not p.limited), initial=()) for x in (seen, before)]
             if (actions := self._handle(seen)) and not due and members[0] == members[1]:
-                raise Violation("limited", f"{self.name} must ignore a limited node's report, but acted: {actions[0]}")
+                raise Violation(
+                    "limited",
+                    f"{self.name} must ignore the report of a node with a limited certificate, but acted: {actions[0]}",
+                )
         self._set_alarm()
 
     def _observe(self) -> e.Observed:

@@ -283,7 +283,10 @@ class PlacementScenario:
         living = self._living()
         able = sum(each.holds == WHOLE or (not each.fixed and (each.room or Room()).whole) for each in living)
         if len(living) >= 3 and able >= 2 and (needed := survival(living, LAYERS)):
-            raise Violation("second-copy", f"{able} machines can hold the model, yet it fails without {needed[0]}")
+            raise Violation(
+                "second-copy",
+                f"{able} machines can hold the model, yet losing {needed[0]} alone would make it unavailable",
+            )
         self._events, self._loading = 0, 0.0
         self._changes.clear()
         self.healed.lines.append((site.now, "at rest"))
@@ -300,7 +303,11 @@ class PlacementScenario:
             raise Violation("room", f"{name} was assigned layers that exceed its memory or override its owner's choice")
         self._changes[name] += 1
         if self._changes[name] > self._events:
-            raise Violation("flap", f"{name} changed layers {self._changes[name]} times for only {self._events} events")
+            raise Violation(
+                "flap",
+                "placement is unstable: "
+                f"{name} changed layers {self._changes[name]} times for only {self._events} events",
+            )
         before, self._changed[name] = self._changed.get(name, -inf), self.lan.now
         if max(self._struck, self._measured) < before - PEER_TIMEOUT_S - PROPAGATION_S:
             raise Violation("flap", f"{name} changed layers again, though nothing happened since its last change")
@@ -378,7 +385,9 @@ class PlacementScenario:
             return
         if self.lan.now > owed[0] + RECOVERY_TIMEOUT_S + self._loading:
             raise Violation(
-                "answers", f"no answer within {RECOVERY_TIMEOUT_S:g} s (+{self._loading:.0f} s to load) of {owed[1]}"
+                "answers",
+                f"the cluster served no answer within {RECOVERY_TIMEOUT_S:g} "
+                f"s (+{self._loading:.0f} s to load) of {owed[1]}",
             )
         if self._judged:
             self._ask(2, False, STEP)

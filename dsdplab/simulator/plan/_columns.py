@@ -83,7 +83,7 @@ def _time(cell: Any, unit: float, mark: str) -> float:
     """Parse one time. `mark` is the decimal separator; a comma implies day-first dates. Raises ValueError."""
     text = cell.strip() if isinstance(cell, str) else ""
     if CLOCK.fullmatch(text):
-        raise ValueError(f"is {text!r}, which has lost its day; {DATE_FORMAT_HINT}")
+        raise ValueError(f"is {text!r}, which is a time without a date; {DATE_FORMAT_HINT}")
     if not re.search(r"[^eE]-|[:/]", text):
         return _number(cell, mark) * unit
     try:
@@ -100,7 +100,7 @@ def _local_date(text: str, day_first: bool) -> float:
         raise wrong
     first, between, second, third, hour, minute, seconds, half = found.groups()
     if seconds is None:  # all requests in a minute would arrive at once
-        raise ValueError(f"is {text!r}, which has lost its seconds; {DATE_FORMAT_HINT}")
+        raise ValueError(f"is {text!r}, which is a time without seconds; {DATE_FORMAT_HINT}")
     if len(first) == 4:
         year, month, day = int(first), int(second), int(third)
     else:

@@ -45,7 +45,7 @@ def axis_of(text: str) -> Axis:
         values.extend(_range(key, part) or (part,))
     if len(set(values)) < len(values):
         twice = next(value for value in values if values.count(value) > 1)
-        raise ScenarioError("--over", f"{key} takes the value {twice} twice")
+        raise ScenarioError("--over", f"{key} takes the value {twice} twice; list each value once")
     return Axis(key, tuple(values))
 
 
@@ -81,7 +81,7 @@ def _range(key: str, part: str) -> tuple[str, ...] | None:
         raise ScenarioError("--over", f"{key}: {part} has no values; a range is first:last:step, upwards")
     count = int((last - first) / step) + 1
     if count > MOST:
-        raise ScenarioError("--over", f"{key}: {part} has {count} values, more than {MOST}")
+        raise ScenarioError("--over", f"{key}: {part} has {count} values, more than {MOST}, which is the limit")
     return tuple(format((first + number * step), "f") for number in range(count))
 
 
@@ -94,5 +94,7 @@ def grid(axes: Sequence[Axis]) -> list[dict[str, str]]:
         if keys.count(key) > 1:
             raise ScenarioError("--over", f"{key} is swept twice; give all its values at once")
     if (points := math.prod(len(axis.values) for axis in axes)) > MOST_POINTS:
-        raise ScenarioError("--over", f"{points:,} points are more than {MOST_POINTS:,}; use fewer values on an axis")
+        raise ScenarioError(
+            "--over", f"the sweep's {points:,} points are more than {MOST_POINTS:,}; use fewer values on an axis"
+        )
     return [dict(zip(keys, values)) for values in itertools.product(*(axis.values for axis in axes))]

@@ -47,7 +47,9 @@ def check(scenario: Scenario) -> None:
     _check_acceptance(scenario)
     _check_faults(scenario)
     if scenario.warmup >= scenario.duration + scenario.drain:
-        text = f"{scenario.warmup:g} s leave nothing of the {scenario.duration + scenario.drain:g} s to measure"
+        text = (
+            f"{scenario.warmup:g} s of warm-up leave nothing of the {scenario.duration + scenario.drain:g} s to measure"
+        )
         raise ScenarioError("warmup", text)
 
 
@@ -98,7 +100,7 @@ def _check_stay(group: Group) -> None:
     if group.leave and group.leave <= group.join:
         raise ScenarioError(f"{path}.leave", f"{group.leave:g} s must be later than the group's join time")
     if group.apart and not group.join and not group.leave:
-        raise ScenarioError(f"{path}.apart", "has no effect without join or leave")
+        raise ScenarioError(f"{path}.apart", "staggers joining and leaving, so it has no effect without join or leave")
 
 
 def is_live(scenario: Scenario) -> bool:
@@ -146,7 +148,9 @@ def _check_links(scenario: Scenario, names: list[str]) -> None:
                 raise ScenarioError(f"link.{index}.between", text)
         pair = frozenset(link.between)
         if pair in seen:
-            raise ScenarioError(f"link.{index}.between", f"a second link between {' and '.join(sorted(pair))}")
+            raise ScenarioError(
+                f"link.{index}.between", f"a second link between {' and '.join(sorted(pair))} is not allowed"
+            )
         seen.add(pair)
     roles = {group.name: group.roles for group in scenario.group}
 
@@ -174,7 +178,9 @@ def _check_faults(scenario: Scenario) -> None:
                 text = f"no node or group {name!r}; there are {', '.join(known)} and so on{nearest(name, known)}"
                 raise ScenarioError(f"fault.{index}.{key}", text)
         if fault.other and fault.kind not in ("cut", "one-way", "pair", "clog"):
-            raise ScenarioError(f"fault.{index}.other", f"a fault of kind {fault.kind!r} takes only a 'who'")
+            raise ScenarioError(
+                f"fault.{index}.other", f"a fault of kind {fault.kind!r} takes only a 'who'; remove 'other'"
+            )
 
 
 def _check_workload(scenario: Scenario) -> None:
@@ -182,14 +188,16 @@ def _check_workload(scenario: Scenario) -> None:
     lengths = {name: getattr(work, name) for name in ("prompt", "output") if hasattr(work, name)}
     for name, length in lengths.items():
         if isinstance(length, FromTrace) and isinstance(work, Poisson) and not length.file:
-            raise ScenarioError(f"workload.{name}.file", "is empty")
+            raise ScenarioError(f"workload.{name}.file", "is empty; name the trace file that has the lengths")
         if isinstance(length, FromPrompts) and (name != "prompt" or not is_live(scenario)):
             text = "kind 'prompts' is for live devices: modelled devices use no text"
             raise ScenarioError(f"workload.{name}", text)
         if isinstance(length, FromRecord) and not any(
             isinstance(each, Recorded) for each in scenario.acceptance.values()
         ):
-            raise ScenarioError(f"workload.{name}", "kind 'recorded' needs recorded acceptance")
+            raise ScenarioError(
+                f"workload.{name}", "kind 'recorded' needs recorded acceptance: add an [acceptance] entry of that kind"
+            )
 
 
 def _check_acceptance(scenario: Scenario) -> None:
@@ -198,13 +206,19 @@ def _check_acceptance(scenario: Scenario) -> None:
         if isinstance(model, Markov):
             rows = {"good": model.good, "bad": model.bad}
             if model.worsens + model.improves > 1.0:
-                text = f"worsens + improves = {model.worsens + model.improves:g}; at most 1 (else use 'iid')"
+                text = (
+                    f"the probabilities worsens + improves = {model.worsens + model.improves:g}; "
+                    "at most 1 is allowed (else use 'iid')"
+                )
                 raise ScenarioError(f"acceptance.{name}", text)
             if model.worsens + model.improves == 0.0:
-                raise ScenarioError(f"acceptance.{name}", "worsens and improves are both 0, so the state never changes")
+                raise ScenarioError(
+                    f"acceptance.{name}",
+                    "worsens and improves are both 0, so the acceptance state never changes; set one above 0",
+                )
         for key, rates in rows.items():
             if not rates:
                 raise ScenarioError(f"acceptance.{name}.{key}", "is empty; give at least the first choice's rate")
             if sum(rates) > 1.0 + 1e-9:
-                text = f"adds up to {sum(rates):g}; at most one choice is the target's token, so at most 1"
+                text = f"adds up to {sum(rates):g}, but these acceptance rates must total at most 1"
                 raise ScenarioError(f"acceptance.{name}.{key}", text)

@@ -181,7 +181,11 @@ def _stages(wishes: Wishes, choice: Choice) -> dict[str, Any]:
         devices[f"stage-{number}"] = device | {key: device[key] * share for key in times}
     trips = [_round_trip(wishes, one, other) for one, other in pairwise(names) if one != other]
     if inf in trips:
-        raise ScenarioError("link", f"{' and '.join(dict.fromkeys(names))} hold the target together, and need links")
+        raise ScenarioError(
+            "link",
+            f"{' and '.join(dict.fromkeys(names))} hold the target together, "
+            "and need links: add a [[link]] between them",
+        )
     parts: dict[str, Any] = {"kind": "stages", "stages": list(devices), "rtt": max(trips, default=0.0)}
     for key in ("price", "idle_watts", "busy_watts"):
         parts[key] = sum([device[key] for device in devices.values()])

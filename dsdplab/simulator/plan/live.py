@@ -58,7 +58,9 @@ class LiveModels:
     def draft(self, device: Live, target: Live, where: str) -> LoadedDraft:
         """Return the model for a device that drafts for ``target``. Raises like :meth:`target`."""
         if device.layers_times != 1:
-            raise ScenarioError(f"{where}.layers_times", "is for verifiers; a drafter runs its model unchanged")
+            raise ScenarioError(
+                f"{where}.layers_times", "is for verifiers only: remove it, since a drafter runs its model unchanged"
+            )
         key = (device.model, target.model)
         if key not in self._drafts:
             try:

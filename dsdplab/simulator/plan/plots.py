@@ -82,7 +82,7 @@ def over(
                 ring = {"marker": "o", "markersize": 11, "fillstyle": "none", "linestyle": "", "clip_on": False}
                 axis.plot(at[top], means[top], color=COLOURS[index], **ring)
         if not drawn:
-            raise ScenarioError("--show", f"{path}: no run has this figure")
+            raise ScenarioError("--show", f"{path}: no run has this figure, so there is nothing to plot")
         axis.set_ylabel(in_words(path))
         from_zero(axis)
         axis.set_xlabel(in_words(measured) if measured else key_name(key))

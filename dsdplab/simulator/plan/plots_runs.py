@@ -217,7 +217,7 @@ def courses(runs: Mapping[str, Figures], shown: Sequence[str] = PANELS, width: s
     few_lines(len(runs))
     for name, figures in runs.items():
         if not figures.get("series"):
-            raise ScenarioError("", f"{name} has no figures over time; run it with --set series=1 (seconds a window)")
+            raise ScenarioError("", f"{name} has no time series; run it with --set series=1 (the interval in seconds)")
     for name in shown:
         if name not in COURSES:
             raise ScenarioError("--show", f"{name} has no time series; there are {', '.join(COURSES)}")

@@ -99,7 +99,9 @@ class Results:
                 "", "is not the result of a sweep; write one with `dsdp sim sweep ... --out FILE.json`", file
             )
         if body.get("v") != VERSION:
-            raise ScenarioError("v", f"version {body.get('v')!r} is not known, only {VERSION}: sweep again", file)
+            raise ScenarioError(
+                "v", f"format version {body.get('v')!r} is not known, only {VERSION}: run the sweep again", file
+            )
         try:
             axes = tuple(Axis(axis["key"], tuple(axis["values"])) for axis in body["axes"])
             points = tuple(

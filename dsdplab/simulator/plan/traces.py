@@ -124,6 +124,8 @@ def _lines(rows: Sequence[Row], form: Format, separator: str, path: Path) -> Ite
     # Azure's times are dates. If serial days were read as seconds, a week would pass in seven seconds.
     if form.name == "Azure" and SPREADSHEET_DAYS[0] < min(at) < max(at) < min(SPREADSHEET_DAYS[1], min(at) + 8):
         raise ScenarioError(
-            f"line {rows[0][0]}", f"{time} counts days, as spreadsheets do; {DATE_FORMAT_HINT}", str(path)
+            f"line {rows[0][0]}",
+            f"{time} holds spreadsheet day numbers instead of dates; {DATE_FORMAT_HINT}",
+            str(path),
         )
     return map(TraceLine, at, column(prompt, counts), column(output, counts))

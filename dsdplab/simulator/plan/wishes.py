@@ -101,7 +101,7 @@ def _check(wishes: Wishes) -> None:
     names = [machine.name for machine in wishes.machine]
     for machine in wishes.machine:
         if names.count(machine.name) > 1:
-            raise ScenarioError(f"machine.{machine.name}", "two entries have this name")
+            raise ScenarioError(f"machine.{machine.name}", "two entries have this name; machine names must be unique")
         for key in ("target", "drafter"):
             device = getattr(machine, key)
             if device and not isinstance(wishes.device.get(device), Affine | Table):
@@ -114,4 +114,6 @@ def _check(wishes: Wishes) -> None:
     if not targets:
         raise ScenarioError("machine", "no machine can run the target: one entry needs a target device")
     if len(targets) > MOST_TARGETS:
-        raise ScenarioError("machine", f"{len(targets)} entries may hold the target, at most {MOST_TARGETS}")
+        raise ScenarioError(
+            "machine", f"{len(targets)} entries have a target device; at most {MOST_TARGETS} are supported"
+        )

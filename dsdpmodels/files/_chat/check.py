@@ -65,7 +65,7 @@ def check(render: Render, messages: Sequence[Message], tools: Sequence[Tool]) ->
     for found in TAG.finditer(prompt):
         positions.setdefault(found[0], []).append(found.start())
     if lost := next((label for tag, label in labels.items() if tag not in positions), None):
-        raise ContentLost(f"the template leaves out {lost}")
+        raise ContentLost(f"the template leaves out {lost} when it renders the conversation")
     end = -1
     for sequences in order[leading_system_count(messages) :]:
         start = end
@@ -73,6 +73,6 @@ def check(render: Render, messages: Sequence[Message], tools: Sequence[Tool]) ->
             previous = start
             for tag in tags:
                 if positions[tag][-1] < previous:
-                    raise ContentLost(f"the template moves {labels[tag]} ahead of what precedes it")
+                    raise ContentLost(f"the template moves {labels[tag]} ahead of earlier parts of the conversation")
                 previous = next(position for position in positions[tag] if position > previous)
             end = max(end, previous)

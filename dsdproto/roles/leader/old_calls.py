@@ -108,7 +108,7 @@ CHANGED: dict[ModuleType, tuple[Callable[..., Any], ...]] = {
 
 def _leader(peers: Mapping[int, LinkUp], config: LeaderConfig | None = None) -> LeaderState:
     def open_channel(link: int) -> int:
-        raise LocalError(f"link {link} belongs to no node")
+        raise LocalError(f"cannot open a channel on link {link}: this leader runs without a node")
 
     links = {link: Neighbour(up) for link, up in peers.items()}
     return LeaderState(config or LeaderConfig(), open_channel, links=links)

@@ -321,7 +321,7 @@ class Pipeline(Speaker):
         kept = self.run.kept.setdefault(seat.key, bytearray())
         kept += state
         if len(kept) > self.run.piece * (seat.last - seat.first) * self._sizes[1]:
-            raise _invalid(f"got {len(kept)} bytes of state, more than any ROWS can produce")
+            raise _invalid(f"a stage sent {len(kept)} bytes of KV cache, more than any ROWS can produce")
 
     def _passed(self, seat: StageSeat, piece: Piece, rows: bytes, now: float) -> None:
         run, places = self.run, piece.work.slots

@@ -81,7 +81,7 @@ def prefix_of(assign: Assign, max_context: int) -> PrefixChain:
         raise PeerError(
             ErrorCode.CONTRACT_INVALID,
             "V-9",
-            f"the stream has ended already ({finish.name}) with the {len(assign.committed)} committed tokens",
+            f"nothing to verify: the stream has ended already ({finish.name}) after {len(assign.committed)} tokens",
         )
     return chain
 
@@ -97,7 +97,10 @@ def audited_prefix(assign: Assign, start: int, max_context: int) -> PrefixChain:
         text = f"the audited sequence has {chain.position} tokens, this verifier's context holds {max_context}"
         raise PeerError(ErrorCode.CONTEXT_TOO_LONG, "S-7", text)
     if not prompt <= start < chain.position or not assign.follow:
-        text = f"invalid audit: `follow` is {assign.follow}, start is {start}, output is {prompt} to {chain.position}"
+        text = (
+            f"invalid audit: it needs `follow` (got {assign.follow}) and a start (got {start}) "
+            f"within the output, positions {prompt} to {chain.position}"
+        )
         raise PeerError(ErrorCode.CONTRACT_INVALID, "V-25", text)
     for position, token in enumerate(assign.committed[:-1], start=prompt + 1):
         finish = finish_at(contract, position, token, max_context)
@@ -151,5 +154,5 @@ def check_follow(follow: Follow, session: Asked, max_context: int) -> None:
     for position, token in enumerate(follow.tokens, start=follow.position + 1):
         finish = finish_at(session.contract, position, token, max_context)
         if finish is not None:
-            text = f"the stream ends ({finish.name}) at position {position}: there is nothing to follow"
+            text = f"FOLLOW must not reach the stream's end ({finish.name}) at position {position}"
             raise PeerError(ErrorCode.ADVANCE_INVALID, "V-14", text)

@@ -120,7 +120,7 @@ def _settle(verifier: VerifierState, now: float) -> None:
         welcome(verifier, session, now)
     kept = verifier.memory.reserved(verifier.config.cache_layout) if verifier.followers.all else 0
     for session in verifier.followers.in_the_way(verifier.queue.admission, kept) if verifier.followers.all else ():
-        text = "this follower was evicted to free capacity for active sessions"
+        text = "this follower (a standby copy of the session) was evicted to free capacity for active sessions"
         refuse(verifier, session.key, PeerError(ErrorCode.OVERLOADED, "V-9", text))
     _trim_prefix_cache(verifier, now)
     for session, error in verifier.queue.late(now):

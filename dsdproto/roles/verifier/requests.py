@@ -125,7 +125,9 @@ def _accept(verifier: VerifierState, session: Session, now: float) -> None:
 def take_verify(verifier: VerifierState, key: Key, verify: Verify, now: float) -> None:
     session = verifier.sessions.get(key)
     if session is None:
-        raise PeerError(ErrorCode.SESSION_UNKNOWN, "V-1", "VERIFY in a channel without ASSIGN")
+        raise PeerError(
+            ErrorCode.SESSION_UNKNOWN, "V-1", "VERIFY is not allowed before ASSIGN opens a session on the channel"
+        )
     if not session.assigned:
         raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "V-1", "VERIFY before ASSIGNED", scope=Scope.SESSION)
     if session.pending is not None or session.in_job:
@@ -160,7 +162,9 @@ def take_follow(verifier: VerifierState, key: Key, follow: Follow, now: float) -
     """Handle FOLLOW, which carries tokens that another verifier has verified (clause V-14)."""
     session = verifier.sessions.get(key)
     if session is None:
-        raise PeerError(ErrorCode.SESSION_UNKNOWN, "V-1", "FOLLOW in a channel without ASSIGN")
+        raise PeerError(
+            ErrorCode.SESSION_UNKNOWN, "V-1", "FOLLOW is not allowed before ASSIGN opens a session on the channel"
+        )
     if session.pending is not None or session.in_job or session.ended:
         text = "FOLLOW is not allowed while a VERIFY waits for its verdict, or after the end of the stream"
         raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "V-1", text, scope=Scope.SESSION)

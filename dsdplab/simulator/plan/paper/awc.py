@@ -81,7 +81,10 @@ def load_net(path: Path = WEIGHTS) -> ResidualNet:
     try:
         body = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
-        text = f"no weights: {error}; make them with python -m dsdplab.simulator.plan.paper.train_awc"
+        text = (
+            f"the window controller has no weights: {error}; "
+            "make them with python -m dsdplab.simulator.plan.paper.train_awc"
+        )
         raise ScenarioError("awc", text, str(path)) from None
     return net_of(body)
 

@@ -251,7 +251,11 @@ def main(argv: list[str] | None = None) -> int:
     labelled = []
     for number, each in enumerate(swept(args.settings, args.seconds), start=1):
         labelled.append(each)
-        print(f"{number} of {args.settings}: best window {each.best}, {len(each.states)} states", file=sys.stderr)
+        print(
+            f"simulated setting {number} of {args.settings}: "
+            f"best draft window {each.best}, {len(each.states)} training states",
+            file=sys.stderr,
+        )
     labelled = [each for each in labelled if each.states]
     held = labelled[::HELD_OUT]
     fit = [each for number, each in enumerate(labelled) if number % HELD_OUT]

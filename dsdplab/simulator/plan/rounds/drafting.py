@@ -157,7 +157,9 @@ class Drafter:
     def attach(self, draft: Draft) -> None:
         """Start drafting for a session."""
         if len(self.drafts) >= self.max_sessions:
-            raise Interferes(f"a drafter has {len(self.drafts)} sessions, which is its limit")
+            raise Interferes(
+                f"a drafter has {len(self.drafts)} sessions, which is its limit; that needs message-level simulation"
+            )
         draft.flush = FlushPolicy(self.now)
         self.drafts[draft.number] = draft
         self._sessions = tuple(self.drafts.values())

@@ -72,7 +72,9 @@ class Leader:
         """Open a session for a client's request."""
         request, now, config = question.request, self.world.now, self.config
         if self.sessions >= config.max_sessions:
-            raise Interferes(f"{self.name} has {self.sessions} sessions, which is its limit")
+            raise Interferes(
+                f"{self.name} has {self.sessions} sessions, which is its limit; that needs message-level simulation"
+            )
         self.sessions += 1
         end = request.prompt + request.output
         room = self.most_nodes + 1

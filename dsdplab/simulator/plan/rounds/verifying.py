@@ -51,7 +51,10 @@ class Verifier:
     def assign(self, session: Session) -> None:
         """Admit a new session."""
         if not self.admission.arrive(session):
-            raise Interferes(f"{len(self.admission.inside)} sessions fill {self.leader.name}, and others wait for room")
+            raise Interferes(
+                f"{len(self.admission.inside)} sessions fill {self.leader.name}, "
+                "and others wait for room, which needs message-level simulation"
+            )
         if session.missing:
             self._behind[session.key] = session
         self._start()
@@ -85,7 +88,9 @@ class Verifier:
             return
         positions = self.admission.positions
         if positions is not None and sum([each.size for each in self.admission.inside.values()]) > positions:
-            raise Interferes(f"the sessions of {self.leader.name} outgrow its memory")
+            raise Interferes(
+                f"the sessions of {self.leader.name} outgrow its memory, which needs message-level simulation"
+            )
         batch, prefill, piece = self._next()
         if not batch and prefill is None:
             return
