@@ -194,7 +194,7 @@ def test_the_matrix_is_part_of_a_report() -> None:
 
 
 def test_names_are_checked() -> None:
-    with pytest.raises(UnknownName, match="there is verifier-"):
+    with pytest.raises(UnknownName, match="similar names: verifier-"):
         select(["verifier-nonsense"])
     mutants, odd = select(["verifier-any-digest", "verifier-terse"])
     assert [mutants[0].name, odd[0].name] == ["verifier-any-digest", "verifier-terse"]

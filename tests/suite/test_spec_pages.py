@@ -83,7 +83,7 @@ def test_the_fields_of_an_extension_stand_in_the_table_of_their_message(tmp_path
     (tmp_path / "SPEC.md").write_text(f"#### OPENED (0x22){head}{rows}#### OPEN (0x20){head}{rows}{pointer}")
     assert re.findall(r"\| (\d+) \|", whole(tmp_path / "SPEC.md")) == ["1", "10", "1", "3", "10"]
     (tmp_path / "spec" / "votes.md").write_text(added.replace("OPEN", "SHUT"))
-    with pytest.raises(ValueError, match="no message or record SHUT"):
+    with pytest.raises(ValueError, match="no table for SHUT"):
         whole(tmp_path / "SPEC.md")
 
 
