@@ -42,14 +42,14 @@ def weight_files(directory: Path) -> dict[Path, list[str] | None]:
     if (directory / WHOLE) in found:
         return {directory / WHOLE: None}
     parts = [PART.fullmatch(path.name) for path in found]
-    if len(found) > 1 and not all(parts):
+    sets = {(part[1], int(part[3])) for part in parts if part}
+    if len(sets) > 1 or (len(found) > 1 and not all(parts)):
         names = ", ".join(path.name for path in found)
         raise UnsupportedModel(f"{directory}: which of {names} is the model? Move the others away")
-    if parts and parts[0] is not None:
-        sets = {(part[1], int(part[3])) for part in parts if part}
-        if len(sets) > 1 or len(found) != next(iter(sets))[1]:
+    for _, count in sets:
+        if len(found) != count:
             raise UnsupportedModel(
-                f"{directory}: found {len(found)} of {sets.pop()[1]} parts of the weights; download the rest"
+                f"{directory}: found {len(found)} of {count} parts of the weights; download the rest"
             )
     return dict.fromkeys(found)
 

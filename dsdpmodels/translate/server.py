@@ -57,9 +57,10 @@ class ServerWriter:
             self._connection = None
             self._silent_until = time.monotonic() + PAUSE
             return ""
-        choices = found.get("choices")
-        answer = choices[0].get("text") if choices else found.get("content", found.get("response"))
-        return answer if isinstance(answer, str) else ""
+        match found:
+            case {"choices": [{"text": str(answer)}, *_]} | {"content": str(answer)} | {"response": str(answer)}:
+                return answer
+        return ""
 
     def ask(self, body: dict[str, Any]) -> dict[str, Any]:
         """Send one request. Raises OSError, HTTPException, or ValueError unless it gets JSON with status 200."""

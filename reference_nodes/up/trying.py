@@ -45,7 +45,7 @@ from reference_nodes.trust import NodeIdentity, NoIdentity, load_identity
 from reference_nodes.up._local_models import is_portable_name
 from reference_nodes.up.cluster import Cluster, _from_load
 from reference_nodes.up.found import Found
-from reference_nodes.up.part import Costs, Part, decide, gains_of
+from reference_nodes.up.part import AS_ASKED, Costs, Part, decide, gains_of
 from reference_nodes.up.trial import TOKENS, forward_here, seconds_per_token, weigh
 
 LEADER_SECONDS = 20.0
@@ -109,10 +109,10 @@ async def explore(
             return Part((Role.VOTER,), None, None, why), None
         if not config.roles:  # Its certificate does not allow requesting a sample response.
             if draft_model is not None:
-                return Part((Role.DRAFTER,), name, draft_model, "as asked"), None
+                return Part((Role.DRAFTER,), name, draft_model, AS_ASKED), None
             likely = partial(first_draft, name, compute=compute, apart=True)
             draft, guess = await trio.to_thread.run_sync(likely, abandon_on_cancel=True)
-            return Part((Role.DRAFTER,), name, draft, "as asked"), guess
+            return Part((Role.DRAFTER,), name, draft, AS_ASKED), guess
         say(f"asking {served} for {TOKENS} tokens, to benchmark draft models on them")
         contract = make_contract(
             (vocabulary.size, vocabulary.digest),
@@ -137,7 +137,7 @@ async def explore(
     found = None if draft_model else Found.of(name, gains.items(), tried=True)
     if drafts_only:
         best = max(gains, key=lambda each: gains[each], default=None)
-        return Part((Role.DRAFTER,), name, best, "as asked"), found
+        return Part((Role.DRAFTER,), name, best, AS_ASKED), found
     return decide(name, costs), found
 
 

@@ -212,6 +212,11 @@ def test_parts(tmp_path: Path) -> None:
     second.rename(tmp_path / "away")
     with pytest.raises(UnsupportedModel, match="found 1 of 2 parts"):
         ours(path)
+    other = path / "model-00002-of-00003.safetensors"
+    other.write_bytes((tmp_path / "away").read_bytes())
+    with pytest.raises(UnsupportedModel, match="Move the others away"):
+        ours(path)
+    other.unlink()
     index.write_text(json.dumps(places))
     with pytest.raises(UnsupportedModel, match=r"model-00002-of-00002\.safetensors missing, but listed"):
         ours(path)

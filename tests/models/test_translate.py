@@ -104,7 +104,7 @@ def server(routes: dict[str, Any], key: str = "") -> Iterator[tuple[str, list[di
             """Quiet."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as running:
-        thread = threading.Thread(target=running.serve_forever, daemon=True)
+        thread = threading.Thread(target=running.serve_forever, args=(0.01,), daemon=True)
         thread.start()
         try:
             yield f"http://127.0.0.1:{running.server_port}", asked
@@ -131,6 +131,12 @@ def test_servers_go_on_writing(kind: str) -> None:
         (body,) = asked
         assert body["prompt"] == "and so" and (body[length] == 5 or body[length]["num_predict"] == 5)
         assert body.get("model") == (None if kind == "llama-server" else "m")
+
+
+@pytest.mark.parametrize("choices", [7, "text", {"text": "a"}, [None], ["a"], [{"text": 7}], []], ids=repr)
+def test_malformed_choices_give_no_draft(choices: object) -> None:
+    with server({"/v1/models": {"data": [{"id": "m"}]}, "/v1/completions": {"choices": choices}}) as (address, _):
+        assert connect(address).write("s", "and so", 5) == ""
 
 
 def test_a_server_gets_its_key_and_a_thinking_model_is_told_not_to_think(monkeypatch: pytest.MonkeyPatch) -> None:
