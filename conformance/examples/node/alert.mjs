@@ -1,6 +1,6 @@
-// A TLS 1.3 alert, written by hand. Node.js judges a peer's certificate after the handshake, and closes without a word;
-// T-8 wants the alert. The key comes from the traffic secret that Node.js tells ('keylog'); the acceptor has sent
-// nothing under it yet, so the record has sequence number 0 (RFC 8446, sections 5.2, 5.3, 7.3).
+// Builds a TLS 1.3 alert manually. Node.js checks a peer's certificate after the handshake and closes silently, but T-8
+// requires an alert. The key comes from the traffic secret in the 'keylog' event. The acceptor has not used it yet, so
+// the record has sequence number 0 (RFC 8446, sections 5.2, 5.3, 7.3).
 
 import crypto from 'node:crypto';
 

@@ -15,7 +15,7 @@ export class VerifySeat extends VerifyPlane {
     this.opening = fields;
   }
 
-  /** Sends ASSIGN; false if the verifier cannot be sent it. */
+  /** Sends ASSIGN. Returns false if that would exceed the verifier's limits. */
   open() {
     if (!this.link.openChannel('ASSIGN', this.opening, this)) return false;
     this.#watch();
@@ -36,12 +36,12 @@ export class VerifySeat extends VerifyPlane {
       this.link.later(() => this.session.verifier === this && this.session.verdict(path, added, fields.finish));
     }
     if (name === 'ERROR') {
-      const code = ERROR_NAMES.get(fields.code) ?? fields.code; // L-3: also one that has no name here
+      const code = ERROR_NAMES.get(fields.code) ?? fields.code; // L-3: pass on unknown codes too
       this.why = refuse(code, fields.clause, fields.text);
     }
   }
 
-  // L-5: the same model and profile as OPENED said.
+  // L-5: the model and profile must match those sent in OPENED.
   #checkSame({ model, profile }) {
     const said = this.session.model;
     if (!said) return;

@@ -1,5 +1,5 @@
-// CBOR in its one encoding (SPEC.md section 8): unsigned integers, byte strings, text, arrays, maps.
-// Decoded: number (BigInt beyond 2^53-1), Buffer, string, Array, Map with integer keys.
+// Canonical CBOR (SPEC.md section 8): unsigned integers, byte strings, text, arrays, maps. They decode to number
+// (BigInt beyond 2^53-1), Buffer, string, Array, and Map with integer keys.
 
 import { isUtf8 } from 'node:buffer';
 import { MAX_DEPTH } from './registry.mjs';
@@ -69,7 +69,7 @@ function item(data, start, depth) {
   return [map, at];
 }
 
-/** One item and nothing behind it (B-1 to B-7). */
+/** Decodes exactly one item, with no trailing bytes (B-1 to B-7). */
 export function decode(data) {
   const [value, end] = item(data, 0, 0);
   if (end !== data.length) throw malformed('B-6', end, `${data.length - end} bytes behind the item`);

@@ -1,5 +1,5 @@
-// A certificate in DER: as Node.js reads it, and its SubjectPublicKeyInfo as it stands there (T-6, N-1), which is what
-// is hashed: a key that is read and written again may have another encoding.
+// Parses a DER certificate with Node.js, and extracts the raw SubjectPublicKeyInfo (T-6, N-1). The raw bytes must be
+// hashed, because importing and exporting a key may change its encoding.
 
 import crypto from 'node:crypto';
 import { worthless } from './refusal.mjs';
@@ -23,7 +23,7 @@ export function spkiOf(der) {
   return der.subarray(at, element(der, at)[1]);
 }
 
-// The value of an extension, by the object identifier's DER; Node.js tells neither all of them nor whether one is there.
+// Returns an extension's value by its DER object identifier. Node.js exposes neither all values nor their presence.
 function extension(der, id) {
   const [, end] = element(der, element(der, 0)[0]); // tbsCertificate
   const spki = spkiOf(der);
@@ -47,7 +47,7 @@ const BASIC_CONSTRAINTS = Buffer.from('0603551d13', 'hex');
 const KEY_USAGE = Buffer.from('0603551d0f', 'hex');
 const SIDES = ['1.3.6.1.5.5.7.3.1', '1.3.6.1.5.5.7.3.2']; // server and client authentication
 
-/** Whether an X509Certificate is one of a node (T-4): TLS looks at this in part or not at all. */
+/** Whether an X509Certificate is a valid node certificate (T-4). TLS checks this only partly, if at all. */
 export function isOfNode(x509) {
   const usage = extension(x509.raw, KEY_USAGE);
   const signs = usage !== undefined && (usage[3] & 0x80) !== 0; // BIT STRING: tag, length, unused bits, bits

@@ -1,5 +1,5 @@
-// The role client (SPEC.md section 11): one session on every link whose peer has the role leader; under `quorum` it
-// goes on at another member of the group when it is interrupted (Q-53).
+// The client role (SPEC.md section 11): opens one session on every link whose peer is a leader. Under `quorum`, an
+// interrupted session resumes at another member of the group (Q-53).
 
 import crypto from 'node:crypto';
 import { membersOf } from './messages.mjs';
@@ -8,8 +8,8 @@ import { ERROR_NAMES } from './registry.mjs';
 import { refuse } from './refusal.mjs';
 import { offer } from './tm1.mjs';
 
-const RESUME_MS = 200; // until the same member is asked once more
-const SILENCE_MS = 4000; // Q-53: from a voter
+const RESUME_MS = 200; // delay before retrying the same member
+const SILENCE_MS = 4000; // Q-53: timeout for a silent voter
 const GIVE_UP_MS = 60000;
 
 class Channel extends SessionPlane {
@@ -27,7 +27,7 @@ class Channel extends SessionPlane {
     return undefined;
   }
 
-  // S-10: END has closed the channel, so a difference is told to the application alone.
+  // S-10: END has closed the channel, so a mismatch is reported only to the application.
   #atEnd(fields) {
     try {
       super.in('END', fields);
@@ -87,7 +87,7 @@ class Stream {
     clearTimeout(this.deadline);
   }
 
-  /** Failed, or interrupted. */
+  /** Handles a broken channel: fails the session, or resumes it at another member. */
   broken(channel, why) {
     if (channel !== this.channel || this.done) return;
     const asked = channel.opening === 'RESUME' && why === 'PREFIX_UNKNOWN' && !channel.answered;
@@ -101,7 +101,7 @@ class Stream {
     return undefined;
   }
 
-  // The member whose turn is next first (Q-41), the one that failed last.
+  // Orders the members by whose turn to lead is next (Q-41), with the one that just failed at the end.
   #members() {
     const n = this.group.length;
     const order = this.group.map((_, i) => this.group[(this.view + 1 + i) % n]);
@@ -130,7 +130,7 @@ class Stream {
     return this.previous.prefix;
   }
 
-  // Q-53: turns away from a voter that says nothing.
+  // Q-53: abandons a voter that stays silent.
   #listen(channel) {
     clearTimeout(this.timer);
     if (channel.opening !== 'RESUME') return;

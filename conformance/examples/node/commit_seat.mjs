@@ -5,7 +5,7 @@ import { ERROR_NAMES } from './registry.mjs';
 import { refuse } from './refusal.mjs';
 
 const PATIENCE_MS = 2000;
-const MAX_TOKENS = 262144; // of one PREPARE
+const MAX_TOKENS = 262144; // maximum per PREPARE
 
 export class CommitSeat extends CommitPlane {
   constructor(session, member, fields, link) {
@@ -59,7 +59,7 @@ export class CommitSeat extends CommitPlane {
   }
 }
 
-/** The same without frames in between. */
+/** A commit channel to this node's own voter, without framing. */
 export class LocalSeat {
   constructor(session, member, fields, voter) {
     Object.assign(this, { session, member, fields, role: voter });

@@ -1,4 +1,4 @@
-// The functions of verb `compute`: from JSON to the module that knows, and back.
+// The functions of the `compute` request: each converts its JSON arguments, calls a module, and converts the result.
 
 import * as coupled from './coupled.mjs';
 import { DraftChannel } from './drafting.mjs';

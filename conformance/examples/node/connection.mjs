@@ -1,6 +1,6 @@
-// One connection as the node at one end sees it (SPEC.md section 9): states, channels, who may say what. No network in
-// here. What a plane demands beyond that is the business of the plane's own object (planes.mjs), which `makePlane`
-// makes for each channel: {in(name, fields), out(name, fields), lost()}.
+// The state machine of one end of a connection (SPEC.md section 9): states, channels and legal messages, without I/O.
+// Rules specific to a plane (a type of channel) are in the object that `makePlane` creates for each channel
+// (planes.mjs): {in(name, fields), out(name, fields), lost()}.
 
 import * as cbor from './cbor.mjs';
 import { read } from './messages.mjs';
@@ -9,7 +9,7 @@ import { FEATURES, HANDSHAKE_PAYLOAD, ROLES } from './registry.mjs';
 import { Refusal, refuse, scopeOf } from './refusal.mjs';
 import { TYPES } from './tables.mjs';
 
-// Section 9.2: opening message to opener, answerer, answer, closing message.
+// Section 9.2: for each opening message, the roles at both ends and the messages that accept and close the channel.
 export const OPENINGS = {
   OPEN: { plane: 'session', opener: 'client', answerer: 'leader', answer: 'OPENED', closing: 'END' },
   RESUME: { plane: 'session', opener: 'client', answerer: 'voter', answer: 'OPENED', closing: 'END' },
@@ -28,7 +28,7 @@ const FEATURE_FIELDS = {
 const unexpected = (clause, text, scope) => refuse('MESSAGE_UNEXPECTED', clause, text, scope);
 
 export class Connection {
-  /** side: dialer or acceptor. own, peer: node ids, that of the peer as TLS proved it. */
+  /** side: dialer or acceptor. own, peer: node ids; the peer's is authenticated by TLS. */
   constructor(side, own, peer, makePlane) {
     this.side = side;
     this.own = own;
@@ -48,7 +48,7 @@ export class Connection {
     return this.ready.in && this.ready.out && !this.closed;
   }
 
-  /** F-2: how long a payload may be that comes in. */
+  /** F-2: the maximum size of an incoming payload. */
   get limit() {
     return this.ready.in ? this.hello.out.fields.limits.max_payload : HANDSHAKE_PAYLOAD;
   }
@@ -76,7 +76,7 @@ export class Connection {
     return channel ? channel.state === 'closed' : number <= this.highest[this.#opens(number)];
   }
 
-  /** The next free number for a channel of one's own (CH-1, CH-2). */
+  /** The next free number for a channel that this side opens (CH-1, CH-2). */
   nextChannel() {
     const first = this.side === 'dialer' ? 1 : 2;
     return this.highest.out ? this.highest.out + 2 : first;
@@ -86,7 +86,10 @@ export class Connection {
     return [...this.channels.values()].filter((channel) => channel.by === 'in' && channel.state !== 'closed').length;
   }
 
-  /** A frame that came in: {name, fields, fate, channel}; or a Refusal that knows its channel, and nothing is closed. */
+  /**
+   * Validates an incoming frame: returns {name, fields, fate, channel}, or throws a Refusal with its channel set. A
+   * refusal does not close anything by itself.
+   */
   receive({ type, channel: number, payload }) {
     try {
       return this.#judge(type, number, payload);
@@ -109,7 +112,7 @@ export class Connection {
       throw unexpected('C-4', `type 0x${type.toString(16)} before READY went both ways`, 'connection');
     }
     if (this.#isClosed(number) && !OPENING_TYPES.has(type)) {
-      cbor.decodeMap(payload); // CH-4: still one item
+      cbor.decodeMap(payload); // CH-4: the payload must still be valid CBOR
       return { name: null, fate: 'dropped' };
     }
     const { name, fields } = read(type, payload);
@@ -222,7 +225,7 @@ export class Connection {
     channel.plane.lost?.();
   }
 
-  /** What this side sends, which is in order: only followed. */
+  /** Updates the state for an outgoing message, which is assumed to be valid. */
   sent(name, number, fields, payload) {
     if (name === 'HELLO') {
       this.hello.out = { payload: Buffer.from(payload), fields };
@@ -245,7 +248,7 @@ export class Connection {
     return channel;
   }
 
-  /** Gone, with all its channels (C-13, CH-8). */
+  /** Closes the connection and all its channels (C-13, CH-8). */
   lose() {
     if (this.closed) return;
     this.closed = true;

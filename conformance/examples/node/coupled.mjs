@@ -1,4 +1,4 @@
-// The coupled choice (SPEC.md sections 17.2 to 17.6). A row is a list of [token, logit]; all others are taken out.
+// Coupled sampling (SPEC.md sections 17.2 to 17.6). A row is a list of [token, logit]; unlisted tokens are excluded.
 
 import { F, G, L, S, W, below } from './fixed.mjs';
 import { DOMAIN, wordOf } from './philox.mjs';
@@ -14,7 +14,7 @@ function ranked(row) {
   return left.sort((a, b) => (b[1] > a[1] ? 1 : b[1] < a[1] ? -1 : a[0] - b[0]));
 }
 
-/** S-PAR-6, S-SAMP-7: min-p, top-k, then top-p. Gives [token, x]. */
+/** S-PAR-6, S-SAMP-7: min-p, top-k, then top-p. Returns [token, x]. */
 function staying(rank, { temperature, top_k: topK, top_p: topP, min_p: minP }) {
   const best = F(rank[0][1]);
   const factor = S(temperature);
@@ -53,7 +53,7 @@ export function siblings(row, sampling, position, count) {
   return scored(row, sampling, position).slice(0, count).map(([token]) => token);
 }
 
-/** S-SAMP-15: the cost of a token, and the `count` that rank first with theirs. */
+/** S-SAMP-15: the cost of a token, and the top `count` tokens with their costs. */
 export function logprob(row, size, token, count) {
   const rank = ranked(row);
   const best = F(rank[0][1]);

@@ -1,4 +1,5 @@
-// The exec door (conformance/IMPLEMENTERS.md): one request a line on standard input, one answer a line on standard output.
+// The conformance adapter (conformance/IMPLEMENTERS.md): one request per line on stdin, one response per line on
+// stdout.
 
 import * as cbor from './cbor.mjs';
 import { FUNCTIONS } from './compute.mjs';

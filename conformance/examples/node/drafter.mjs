@@ -1,4 +1,4 @@
-// The role drafter on TM-1 (SPEC.md section 12): one chain ahead of the announced prefix, as far as the credit goes.
+// The drafter role on TM-1 (SPEC.md section 12): drafts one chain after the verified prefix while credit remains.
 
 import { siblings } from './coupled.mjs';
 import { DraftPlane } from './planes.mjs';
@@ -16,7 +16,7 @@ class Session extends DraftPlane {
     this.drafter = drafter;
     this.link = link;
     this.window = fields.window;
-    this.ahead = []; // own nodes below the announced prefix, a chain
+    this.ahead = []; // the chain drafted after the verified prefix
     this.fields = fields;
   }
 
@@ -32,7 +32,7 @@ class Session extends DraftPlane {
     }
   }
 
-  // D-16: what hangs below the new prefix stays.
+  // D-16: keep drafts that continue the new prefix.
   #moved(path) {
     this.context = contextOf(path, this.context);
     const stays = path.every((token, i) => this.ahead[i] === token);
@@ -83,19 +83,19 @@ export class Drafter {
     });
   }
 
-  // D-6, D-16, D-17. One PROPOSE at a time, so that an ADVANCE is heard in between.
+  // D-6, D-16, D-17. Sends one PROPOSE at a time, so that an ADVANCE can be handled in between.
   #draft(session) {
     const { channel, contract } = session;
     const room = session.credit - channel.outstanding;
     const base = channel.verified.position + session.ahead.length;
     const end = Math.min(contract.prompt.length + contract.max_tokens, this.maxContext);
     const tokens = [];
-    // Of a target's own rule nothing is known but that the likeliest token is a good guess (S-22).
+    // If the target uses its own, unknown sampling method, guess the most likely token (S-22).
     const sampling = contract.sampling.method === METHODS.OWN ? { ...contract.sampling, temperature: 0 } : contract.sampling;
     let context = contextOf(session.ahead, session.context);
     let last = session.ahead.length ? session.ahead.at(-1) : channel.verified.tokens.slice(contract.prompt.length).at(-1);
     while (tokens.length < Math.min(room, session.window) && base + tokens.length < end) {
-      if (contract.stop_tokens.includes(last)) break; // nothing below a stop token
+      if (contract.stop_tokens.includes(last)) break; // never draft past a stop token
       [last] = siblings(row(this.model, context), sampling, base + tokens.length, 1); // D-11
       tokens.push(last);
       context = step(context, last);

@@ -8,7 +8,7 @@ import { Tree } from './tree.mjs';
 const nameOf = (position, shortDigest) => `${position}:${shortDigest.toString('hex')}`;
 
 export class DraftChannel {
-  /** contract and committed of ATTACH. */
+  /** Takes the `contract` and `committed` fields of ATTACH. */
   constructor(contract, committed) {
     this.contract = contract;
     this.verified = Prefix.ofContract(contract, committed);
@@ -46,7 +46,7 @@ export class DraftChannel {
     });
   }
 
-  /** Tokens from the announced prefix down to a node; null if it does not hang below it. */
+  /** Tokens from the announced prefix down to a node; null if the node does not descend from it. */
   #pathTo(node) {
     const { position, digest } = this.verified;
     const tokens = [];
@@ -58,7 +58,7 @@ export class DraftChannel {
     return at && tokens.length && at.position === position && at.digest.equals(digest) ? tokens : null;
   }
 
-  /** The path of an ADVANCE, or a refusal; applies nothing (D-7). */
+  /** Returns the path of an ADVANCE or throws a refusal, without changing any state (D-7). */
   pathOf({ position, ref, tokens }) {
     const wrong = (text) => refuse('ADVANCE_INVALID', 'D-7', text);
     let path = [];
@@ -84,7 +84,7 @@ export class DraftChannel {
     return this.nodes.filter((node) => node && this.#pathTo(node)).length;
   }
 
-  /** The deepest node of this drafter on the way to a prefix of the trie, for `ref`; steps: names from the top down. */
+  /** Encodes a path for ADVANCE: `ref` is this drafter's deepest node on it, and `rest` the tokens after that. */
   refFor(path) {
     let digest = this.verified.digest;
     let { position } = this.verified;

@@ -1,5 +1,5 @@
-// Fixed-point functions (SPEC.md section 17.4). Everything fits the 53 bits of a double, but for the products that are
-// BigInt here.
+// Fixed-point functions (SPEC.md section 17.4). All values fit in the 53 bits of a double, except some products, which
+// use BigInt.
 
 import { createHash } from 'node:crypto';
 
@@ -47,7 +47,7 @@ export function G(w) {
   return 33 * TWO24 - L(z) - TAIL[j] - Math.floor(((TAIL[j + 1] - TAIL[j]) * r) / 2 ** 20);
 }
 
-/** Weight of a token that starts x (Q24) below the best, in Q40 (S-SAMP-5). */
+/** Weight of a token that is x (Q24) below the best before noise, in Q40 (S-SAMP-5). */
 export function W(x) {
   const j = Math.floor(x / 4096) % 4096;
   const r = x % 4096;
@@ -55,13 +55,13 @@ export function W(x) {
   return Math.floor(value / 2 ** Math.floor(x / TWO24));
 }
 
-/** A logit in Q24, cut to 2^28 either way; exact (S-SAMP-6). */
+/** A logit in Q24, clamped to +/-2^28; exact (S-SAMP-6). */
 export const F = (logit) => Math.floor(TWO24 * Math.min(Math.max(logit, -(2 ** 28)), 2 ** 28));
 
 /** The factor of a temperature (S-SAMP-6). */
 export const S = (temperature) => Number((6196328018n * 65536n) / BigInt(temperature));
 
-/** How many bits a token starts below the best one: D and S to x (S-SAMP-6). */
+/** How many bits a token is below the best one before noise: computes x from D and S (S-SAMP-6). */
 export function below(d, s) {
   const x = (BigInt(d) * BigInt(s)) >> 32n;
   return x > 2n ** 30n ? 2 ** 30 : Number(x);

@@ -11,7 +11,7 @@ export function frame(type, channel, payload) {
   return Buffer.concat([header, payload]);
 }
 
-/** A byte stream, cut anywhere (F-4); gives one frame at a time. */
+/** Reassembles frames from arbitrary chunks of a byte stream (F-4), one frame at a time. */
 export class Splitter {
   constructor() {
     this.parts = [];
@@ -46,7 +46,7 @@ export class Splitter {
     return { type, channel, payload: front.subarray(HEADER_BYTES, total) };
   }
 
-  /** The stream ends here (F-5). */
+  /** Handles the end of the stream (F-5). */
   end() {
     if (this.size) throw new Refusal('frame', 'FRAME_MALFORMED', 'F-5', `the stream ends ${this.size} bytes into a frame`);
   }

@@ -13,7 +13,7 @@ function checkOf(values) {
   return [sum >> 5, sum & 31];
 }
 
-/** Checked base32 (N-3). */
+/** Encodes base32 with a checksum (N-3). */
 export function checked(bytes) {
   const values = [];
   let [bits, held] = [0, 0];
@@ -30,7 +30,7 @@ export function checked(bytes) {
   return [...values, ...checkOf(values)].map((value) => ALPHABET[value]).join('');
 }
 
-/** Bytes of checked base32 (N-4); white space, hyphens and case are of no account. */
+/** Decodes base32 with a checksum (N-4), ignoring white space, hyphens and case. */
 export function readChecked(text) {
   const values = [...text.replace(/[-\s]/g, '')].map((c) => ALPHABET.indexOf(c >= 'A' && c <= 'Z' ? c.toLowerCase() : c));
   if (values.includes(-1)) throw worthless('N-4', 'a character that base32 does not have');
@@ -80,7 +80,7 @@ export function nodeId(spki) {
   return sha256(spki);
 }
 
-/** What is signed (N-6). */
+/** The bytes to sign (N-6). */
 export function statement(context, payload) {
   const name = Buffer.from(context, 'utf8');
   if (!name.length || name.length > 255 || name.some((byte) => byte > 127)) {
@@ -104,6 +104,6 @@ export function verifySignature(spki, message, signature) {
   try {
     return crypto.verify(key.asymmetricKeyType === 'ed25519' ? null : 'sha256', message, key, signature);
   } catch {
-    return false; // what is no signature at all is not valid
+    return false; // a malformed signature is invalid
   }
 }

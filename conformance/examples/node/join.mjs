@@ -1,4 +1,4 @@
-// Join tokens, and what authority and newcomer make of JOIN and JOINED (SPEC.md section 5).
+// Join tokens, and validation of JOIN and JOINED by the certificate authority and the joining node (SPEC.md section 5).
 
 import crypto from 'node:crypto';
 import net from 'node:net';
@@ -30,7 +30,7 @@ export function writeToken({ cluster, authority, secret_id: id, secret, expires,
   return PREFIX + checked(Buffer.concat(parts));
 }
 
-/** J-1: text to fields. White space and case are of no account. */
+/** J-1: text to fields, ignoring white space and case. */
 export function readToken(text) {
   const plain = text.replace(/\s/g, '').replace(/[A-Z]/g, (c) => c.toLowerCase());
   if (!plain.startsWith(PREFIX)) throw worthless('J-1', 'no join token of version 1');
@@ -52,7 +52,7 @@ export function readToken(text) {
 
 const same = (a, b) => a.length === b.length && crypto.timingSafeEqual(a, b); // J-4
 
-/** An authority with one open token judges a JOIN (J-4 to J-6); gives the newcomer's node id. */
+/** Validates a JOIN as an authority with one unused token (J-4 to J-6). Returns the joining node's id. */
 export function checkJoin(token, now, join) {
   const no = (clause, text) => refuse('JOIN_REFUSED', clause, text);
   const rightId = same(token.secret_id, join.secret_id);
@@ -70,7 +70,7 @@ export function checkJoin(token, now, join) {
   }
 }
 
-/** A newcomer judges the answer (J-7). */
+/** Validates the JOINED response as the joining node (J-7). */
 export function checkJoined({ cluster, authority, spki }, joined) {
   const no = (text) => worthless('J-7', text);
   const issuer = certificate(joined.authority);

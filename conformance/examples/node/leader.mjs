@@ -1,4 +1,4 @@
-// The role leader (SPEC.md section 15): which sessions there are, and whom they are given to.
+// The leader role (SPEC.md section 15): tracks sessions and finds the nodes that serve them.
 
 import { Session } from './leading.mjs';
 import { SessionPlane } from './planes.mjs';
@@ -34,7 +34,7 @@ export class Leader {
   constructor(node) {
     this.node = node;
     this.sessions = new Map(); // by id, in hexadecimal
-    this.seen = new Map(); // voters that had a link once (Q-4), the one lost last behind
+    this.seen = new Map(); // previously connected voters (Q-4), the most recently lost last
   }
 
   makePlane(channel, link) {
@@ -77,7 +77,7 @@ export class Leader {
     if (profile === 2) this.group();
   }
 
-  /** Q-1, Q-4: this node first, then voters that are connected, then such that were. */
+  /** Q-1, Q-4: this node first, then connected voters, then previously connected ones. */
   group() {
     const no = (clause, text) => refuse('QUORUM_UNAVAILABLE', clause, text);
     if (!this.node.roles.voter) throw no('Q-3', 'no voter on this node');
@@ -96,7 +96,7 @@ export class Leader {
     return [...this.node.links].find((link) => link.open && link.peer.equals(id) && link.connection.peerHas('voter'));
   }
 
-  /** A voter of this node suspects (Q-41): take that view up, if there is a verifier for it. */
+  /** This node's voter has lost the session's leader (Q-41): lead `view`, if a verifier is available. */
   takeOver(ledger, view, onGone) {
     const id = ledger.session.toString('hex');
     if (this.sessions.has(id)) return setImmediate(onGone);

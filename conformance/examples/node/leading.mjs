@@ -8,11 +8,11 @@ import { DETACH, FINISH } from './registry.mjs';
 import { Trie } from './trie.mjs';
 
 const PATIENCE_MS = 10000; // L-4
-const RETRY_MS = 100; // before a verifier that failed is asked again, when there is no other
-const DRAFT_WAIT_MS = 20; // L-6: for a first draft
+const RETRY_MS = 100; // delay before retrying a failed verifier if there is no other
+const DRAFT_WAIT_MS = 20; // L-6: wait for a round's first draft
 const MAX_SEATS = 16;
 const NUMBERS = 255; // S-18
-const BUDGET = 32; // nodes of one VERIFY
+const BUDGET = 32; // maximum draft nodes per VERIFY
 
 export class Session {
   constructor(leader, client) {
@@ -85,7 +85,7 @@ export class Session {
     }, RETRY_MS);
   }
 
-  /** ASSIGNED was taken. */
+  /** Handles a validated ASSIGNED. */
   assigned(seat, { model, profile, profile_text: text }) {
     clearTimeout(this.deadline);
     this.deadline = null;
@@ -106,7 +106,7 @@ export class Session {
 
   // --- rounds ---
 
-  /** The next VERIFY, once there is a draft or it has been waited for long enough. */
+  /** Sends the next VERIFY once a draft has arrived or the wait for one has timed out. */
   round() {
     const seat = this.verifier;
     if (this.over || !this.opened || !seat?.idle) return;
@@ -151,7 +151,7 @@ export class Session {
     return chain;
   }
 
-  /** A VERDICT that holds together. */
+  /** Applies a validated VERDICT. */
   verdict(path, tokens, finish) {
     this.rounds += 1;
     const { position } = this.prefix;
@@ -194,7 +194,7 @@ export class Session {
 
   // --- drafters ---
 
-  /** L-12: one node at most once, no more at one time than the client allows. */
+  /** L-12: attaches each node at most once, and no more at a time than the client allows. */
   attach(link) {
     if (this.over || this.seats.some((seat) => seat.source === link.peerName)) return;
     if (this.seats.length >= NUMBERS) return;
@@ -218,7 +218,7 @@ export class Session {
     if (!this.verifier && this.opened) this.assign();
   }
 
-  // --- the end ---
+  // --- shutdown ---
 
   toClient(name, fields) {
     if (this.client?.slot) this.client.link.send(name, this.client.slot, fields);

@@ -1,5 +1,5 @@
-// A voter (SPEC.md sections 16.5, 16.6): one ledger for each session. It knows channels by any name that its caller
-// gives them, sends nothing itself, and says what is to be sent: [{channel, type, fields}] or {channel, refusal}.
+// A voter (SPEC.md sections 16.5, 16.6), with one ledger per session. The caller chooses the channel names. It does no
+// I/O, and returns what to send: [{channel, type, fields}] or {channel, refusal}.
 
 import { encodeContract, membersOf } from './messages.mjs';
 import { Prefix } from './prefix.mjs';
@@ -14,7 +14,7 @@ export class Ledger {
     this.contract = contract;
     this.group = group;
     this.log = Prefix.ofContract(contract);
-    this.committed = this.log.position; // the prompt is there from the beginning
+    this.committed = this.log.position; // the prompt counts as committed from the start
     this.label = [0, 0]; // view and height of the log's last block
     this.finish = undefined;
     this.ended = false; // `finish` is committed
@@ -45,7 +45,7 @@ export class Ledger {
     };
   }
 
-  /** Q-21 to Q-25; gives the VOTE. */
+  /** Q-21 to Q-25; returns the VOTE. */
   prepare({ view, height, position, base, tokens, digest, finish }) {
     if (view !== this.promised) throw mismatch('Q-21', `view ${view}, promised is ${this.promised}`);
     const { log } = this;
@@ -111,12 +111,12 @@ export class Voter {
     this.forgotten.add(id);
   }
 
-  /** What one message brings about. from: the authenticated node id. */
+  /** Handles one message and returns the replies. from: the authenticated node id. */
   take(channel, from, type, fields) {
     try {
       if (type === 'ENLIST') return this.#enlist(channel, from, fields);
       const entry = this.channels.get(channel);
-      if (!entry) return []; // closed: it crossed the closing (CH-4)
+      if (!entry) return []; // it was in flight when the channel closed (CH-4)
       if (type === 'PREPARE') return [{ channel, type: 'VOTE', fields: entry.ledger.prepare(fields) }];
       if (type === 'COMMIT') entry.ledger.commit(fields);
       if (type === 'DISMISS') this.#dismiss(channel, entry.ledger, fields.reason);
@@ -128,7 +128,7 @@ export class Voter {
     }
   }
 
-  /** What refuses an ENLIST (Q-11 to Q-17, Q-63); gives the ledger, if there is one. */
+  /** Validates an ENLIST (Q-11 to Q-17, Q-63). Returns the session's ledger, if there is one. */
   check(from, fields) {
     const { session, group, view } = fields;
     const id = session.toString('hex');

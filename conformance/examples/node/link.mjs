@@ -1,4 +1,4 @@
-// One live link: a TLS connection, its frames, heartbeats, grease and refusals around the rules of connection.mjs.
+// One live link: wraps the state machine of connection.mjs with TLS, framing, heartbeats, GREASE and error replies.
 
 import crypto from 'node:crypto';
 import { Connection } from './connection.mjs';
@@ -64,14 +64,14 @@ export class Link {
     return this.connection.sent(name, number, fields, payload);
   }
 
-  /** Sends a message; on a channel that is closed nothing (CH-8). */
+  /** Sends a message, unless its channel is closed (CH-8). */
   send(name, channel, fields = {}) {
     const number = typeof channel === 'number' ? channel : channel.number;
     if (this.connection.closed || (typeof channel === 'object' && channel.state === 'closed')) return undefined;
     return this.#write(name, number, fields);
   }
 
-  /** Opens a channel, whose plane is given. */
+  /** Opens a channel that `plane` will handle. */
   openChannel(name, fields, plane) {
     const payload = cbor.encode(toMap(name, fields));
     if (payload.length > this.connection.hello.in.fields.limits.max_payload) return null; // L-11
@@ -89,7 +89,7 @@ export class Link {
     return cbor.encode(toMap(name, fields)).length <= this.connection.hello.in.fields.limits.max_payload;
   }
 
-  /** Says what was wrong, in the smallest scope (E-1 to E-3). */
+  /** Sends ERROR with the smallest possible scope (E-1 to E-3). */
   refuse(refusal, channel) {
     if (this.connection.closed) return;
     const { code, clause, text, type } = refusal;
@@ -100,7 +100,7 @@ export class Link {
     if (!channel) this.end();
   }
 
-  /** Runs when the frame at hand has been dealt with. */
+  /** Runs `action` after the current frame has been handled. */
   later(action) {
     this.after.push(action);
   }
@@ -127,7 +127,7 @@ export class Link {
     } catch (refusal) {
       this.after = [];
       if (!(refusal instanceof Refusal) || !refusal.channel) throw refusal;
-      this.#useless(); // C-11: its fault ends a session
+      this.#useless(); // C-11: a frame that causes a session error counts as useless
       this.refuse(refusal, refusal.channel);
       return;
     }
@@ -166,8 +166,8 @@ export class Link {
     if (this.tokens < 0) throw refuse('FLOODED', 'C-11', 'too many frames that are of no use');
   }
 
-  // H-1, H-3. What has already arrived is taken in first: this runs in a turn of its own.
-  // After a time in which this process stood still, the peer has not been asked yet: it gets PING and an interval.
+  // H-1, H-3. Runs in a later event loop turn, so that data that has already arrived is processed first. Even if this
+  // process was paused, the peer gets a PING and one interval to answer before it times out.
   #beat() {
     const silent = Date.now() - this.heard;
     if (silent < this.interval) return;
@@ -188,13 +188,13 @@ export class Link {
     this.refuse(refuse('HANDSHAKE_TIMEOUT', 'C-5', `not open after ${HANDSHAKE_MS} ms`), 0);
   }
 
-  /** In good order (C-13). */
+  /** Closes the connection gracefully (C-13). */
   leave() {
     if (this.connection.open) this.#write('GOODBYE', 0, { reason: 0 });
     this.end();
   }
 
-  // Gives what was written a chance to arrive (E-6).
+  // Lingers so that the last bytes can reach the peer (E-6).
   end() {
     this.ended = true;
     this.socket.end();

@@ -1,4 +1,4 @@
-// The verbs start, stop and reset: live nodes by name.
+// The `start`, `stop` and `reset` requests, which manage running nodes by name.
 
 import { Node } from './node.mjs';
 

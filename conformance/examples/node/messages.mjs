@@ -1,6 +1,6 @@
-// Messages: a frame's payload as named fields, and back. Judges what a message says by itself (B-9, R-1, R-4 to R-9,
-// S-12, C-7, Q-1); what depends on connection or session is judged elsewhere.
-// Fields in memory: number (BigInt beyond 2^53-1), Buffer, string, array of tokens, record as object.
+// Converts between frame payloads and named fields. Applies the stateless checks (B-9, R-1, R-4 to R-9, S-12, C-7,
+// Q-1); checks that depend on the connection or session are elsewhere. Fields in memory: number (BigInt beyond 2^53-1),
+// Buffer, string, array of tokens, record as object.
 
 import * as cbor from './cbor.mjs';
 import { frame } from './frames.mjs';
@@ -108,7 +108,7 @@ function checkTree(fields) {
   });
 }
 
-/** Q-1: an odd number of different ids. */
+/** Q-1: an odd number of distinct ids. */
 function checkGroup(group) {
   if (group.length % 64 !== 32) throw bad('Q-1', `a group of ${group.length} bytes is no odd number of ids`);
   const ids = membersOf(group).map((id) => id.toString('hex'));

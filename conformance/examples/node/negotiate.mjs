@@ -1,4 +1,4 @@
-// What two HELLO messages agree on (C-6 to C-8, R-1).
+// Negotiates a connection's parameters from its two HELLO messages (C-6 to C-8, R-1).
 
 import * as cbor from './cbor.mjs';
 import { readMap } from './messages.mjs';
@@ -9,7 +9,7 @@ import { refuse } from './refusal.mjs';
 const KNOWN_FEATURES = new Set(Object.values(FEATURES));
 const KNOWN_ROLES = new Set(Object.values(ROLES));
 
-/** Is this HELLO one that a node of this version can go on with? (R-1) */
+/** Checks that a node of this version can accept the HELLO (R-1). */
 export function checkKnown(hello) {
   for (const feature of hello.features) {
     if (feature % 2 === 0 && !KNOWN_FEATURES.has(feature)) throw refuse('VERSION_UNSUPPORTED', 'R-1', `feature ${feature}`);
@@ -37,7 +37,7 @@ export function agree(acceptor, dialer) {
   };
 }
 
-/** From payloads alone, as either side would (function `negotiate`). */
+/** Negotiates from the payloads alone, as either side would (the suite's `negotiate` function). */
 export function negotiate(acceptorPayload, dialerPayload) {
   const [acceptor, dialer] = [acceptorPayload, dialerPayload].map((payload) => {
     const fields = readMap('HELLO', cbor.decodeMap(payload));

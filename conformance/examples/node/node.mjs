@@ -30,7 +30,7 @@ export class Node {
     this.config = config;
     this.links = new Set();
     this.timers = new Set();
-    this.answered = new Map(); // who answered last, by address
+    this.answered = new Map(); // the last peer seen at each address
     const target = model(config.target ?? 'tm-1:v=4096,s=7');
     const draft = model(config.draft ?? `${target.name},a=52429,d=1`);
     const maxContext = config.max_context ?? 16384;
@@ -67,7 +67,7 @@ export class Node {
     return JSON.stringify({ roles: this.roleNames, peers });
   }
 
-  // C-14: of two links between the same two nodes one stays.
+  // C-14: keep only one of two links between the same nodes.
   opened(link) {
     const { instance } = link.connection.hello.in.fields;
     for (const other of this.links) {
@@ -128,7 +128,7 @@ export class Node {
     return this.server ? `127.0.0.1:${this.server.address().port}` : undefined;
   }
 
-  /** Open sessions of a client may take `waitMs` longer. */
+  /** Shuts down, waiting up to `waitMs` for the client's open sessions. */
   async stop(waitMs = 0) {
     const end = Date.now() + waitMs;
     while (this.roles.client?.busy && Date.now() < end) await sleep(10);

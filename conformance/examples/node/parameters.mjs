@@ -1,5 +1,5 @@
-// Grammars, bias, penalties and min-p (SPEC.md sections 11.7 and 17.8). The live node has not the feature PARAMETERS:
-// these are its rules alone, for whoever wants to add it. A row is a list of [token, logit].
+// Grammars, bias, penalties and min-p (SPEC.md sections 11.7 and 17.8). The live node does not offer the PARAMETERS
+// feature; these are only its rules, as a starting point for adding it. A row is a list of [token, logit].
 
 import * as cbor from './cbor.mjs';
 import { choose } from './coupled.mjs';
@@ -10,7 +10,7 @@ import { contextOf, model, row as rowOf } from './tm1.mjs';
 
 const invalid = (text, clause = 'S-PAR-1') => refuse('CONTRACT_INVALID', clause, text);
 
-/** The map in a contract, as whoever applies it reads it (S-PAR-1). */
+/** Parses a contract's parameter map, as a node that applies it must (S-PAR-1). */
 export function read(data, { stop_tokens: stops, vocabulary_size: size }) {
   const table = fieldsOf('Parameters');
   let asked;
@@ -56,7 +56,7 @@ export function adjusted(row, asked, prompt, stream) {
   });
 }
 
-/** Refuses what is no table of states (S-PAR-7). */
+/** Refuses a grammar that is not a valid state table (S-PAR-7). */
 function checkTable(table) {
   const wrong = (text) => refuse('GRAMMAR_INVALID', 'S-PAR-8', text);
   const count = table.length / 5;
@@ -77,13 +77,13 @@ export function legal(table, size, stops, stream) {
   return Array.from({ length: size }, (_, token) => token).filter(may);
 }
 
-/** The row that a grammar leaves of one (S-PAR-4). */
+/** Filters a row to the tokens that the grammar allows (S-PAR-4). */
 function constrained(row, allowed) {
   const kept = row.filter(([token, logit]) => logit !== -Infinity && allowed.includes(token));
   return kept.length ? kept : allowed.map((token) => [token, 0]);
 }
 
-/** The stream of a contract on its TM-1 target, to its end by stop token or length (S-PAR-2). */
+/** Generates a contract's stream on its TM-1 target, up to a stop token or the length limit (S-PAR-2). */
 export function streamOf(contract, asked) {
   const { prompt, stop_tokens: stops, max_tokens: most } = contract;
   const target = model(contract.model);

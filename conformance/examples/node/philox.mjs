@@ -1,6 +1,6 @@
 // Randomness (SPEC.md section 17.1): Philox4x32-10 with random access.
 
-// Upper 32 bits of a product of two 32-bit words, without leaving the integers of a double.
+// Upper 32 bits of the product of two 32-bit words, computed within the exact integer range of a double.
 function high(a, b) {
   const [a0, a1, b0, b1] = [a & 0xffff, a >>> 16, b & 0xffff, b >>> 16];
   const middle = a1 * b0 + Math.floor((a0 * b0) / 0x10000); // at most 2^32 + 2^16: exact

@@ -1,5 +1,5 @@
-// The planes as the node at one end of a channel follows them: what it holds, and what it refuses of what comes `in`.
-// `out` is what it sends itself. Used for live channels and for recorded ones.
+// Per-channel state for each plane (type of channel). `in` validates and applies an incoming message, and `out` applies
+// an outgoing one. Used for both live and recorded channels.
 
 import { DraftChannel } from './drafting.mjs';
 import { Prefix } from './prefix.mjs';
@@ -10,16 +10,16 @@ import { checkPropose, checkVerdict, checkVerify } from './verifying.mjs';
 
 const nothing = () => {};
 
-/** Session plane, either end: the prefix that the client holds by what passed here (S-7 to S-10, S-14). */
+/** Session plane, either end: tracks the prefix that the client has received (S-7 to S-10, S-14). */
 export class SessionPlane {
-  /** contract: of the session, where this node knows it (RESUME does not say it). */
+  /** contract: the session's contract, if this node knows it (RESUME does not carry it). */
   constructor(opening, fields, contract) {
     this.contract = fields.contract ?? contract;
     this.quorum = opening === 'RESUME' || fields.contract.commit_profile === 2;
     this.prefix = opening === 'RESUME' ? new Prefix(fields.digest, fields.position) : Prefix.ofContract(fields.contract);
     this.start = this.prefix.position;
     this.finish = undefined;
-    this.ended = false; // by a token that ends the stream
+    this.ended = false; // whether a token has ended the stream
   }
 
   get tokens() {
@@ -84,7 +84,7 @@ export class DraftPlane {
     if (name === 'PROPOSE') {
       const features = { trees: this.connection.has('TREES'), scores: this.connection.has('SCORES') };
       checkPropose(fields, this.contract, features);
-      this.channel.propose(fields); // D-4: every node counts, also those that are too many
+      this.channel.propose(fields); // D-4: number every node, even beyond the credit
       const count = this.channel.outstanding;
       if (count > this.greatest) throw refuse('CREDIT_EXCEEDED', 'D-6', `${count} of ${this.greatest} nodes`);
     }
@@ -116,8 +116,8 @@ export class VerifyPlane {
     this.connection = connection;
     this.prefix = Prefix.ofContract(contract, committed);
     this.assigned = null;
-    this.round = 1; // that is due
-    this.verify = null; // that has no VERDICT yet
+    this.round = 1; // the next expected round
+    this.verify = null; // the VERIFY that awaits its VERDICT
     this.verdicts = 0;
     this.ended = false;
   }
@@ -174,7 +174,7 @@ export class VerifyPlane {
   }
 }
 
-/** Commit plane, either end; what a voter judges is the business of its ledger (judge). */
+/** Commit plane, either end. A voter's checks are delegated to its ledger through `judge`. */
 export class CommitPlane {
   constructor({ view }, judge = nothing) {
     this.view = view;

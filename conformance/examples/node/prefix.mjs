@@ -1,4 +1,4 @@
-// Prefix names (SPEC.md section 10): a chain of digests over contract and tokens.
+// Prefix digests (SPEC.md section 10): a hash chain over the contract and the tokens.
 
 import { createHash } from 'node:crypto';
 import { encodeContract } from './messages.mjs';
@@ -49,7 +49,7 @@ export class Prefix {
     }
   }
 
-  /** Forgets what is behind `position`. */
+  /** Drops the tokens after `position`. */
   cut(position) {
     this.tokens.length = position - this.from;
     this.digests.length = position - this.from + 1;

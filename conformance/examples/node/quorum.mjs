@@ -1,4 +1,4 @@
-// Arithmetic of the commit plane, and the leader that takes a view up (SPEC.md sections 16.5, 16.7, 16.8).
+// Commit plane arithmetic, and log adoption by the leader of a new view (SPEC.md sections 16.5, 16.7, 16.8).
 
 import { Prefix } from './prefix.mjs';
 import { refuse } from './refusal.mjs';
@@ -31,7 +31,7 @@ export function firstPrepare(view, chain, committed) {
   };
 }
 
-/** reports are [{member, enlisted}]; null if the leader may not go on yet. */
+/** adopts the best log. reports: [{member, enlisted}]. Returns null if more reports are needed. */
 export function adopt({ contract, committed, n, own, reports }) {
   const counted = reports.filter(({ enlisted }) => enlisted.committed <= enlisted.position);
   if (counted.length < majorityOf(n) || !counted.some(({ member }) => member === own)) return null;

@@ -15,7 +15,7 @@ const AGAIN_MS = 2000; // Q-44
 const AHEAD = 16; // Q-36
 
 export class QuorumSession extends Session {
-  /** client: {fields, link} or null at a takeover, where open holds session, contract, max_drafters. */
+  /** client: {fields, link}, or null for a takeover, in which case `open` holds session, contract and max_drafters. */
   constructor(leader, client, { open, group, view = 0, known, onGone } = {}) {
     super(leader, client ?? { fields: { ...open, origins: 0 } });
     if (!client) this.client = null;
@@ -55,13 +55,13 @@ export class QuorumSession extends Session {
     return undefined;
   }
 
-  /** Q-45: a takeover keeps the contract's profile, and from ENLIST on each view its own (L-5). */
+  /** Q-45: a takeover keeps the contract's numeric profile, and a view's profile is fixed from ENLIST on (L-5). */
   candidates() {
     const profile = this.bound ? this.model.claimed && this.model.profile : !this.client && this.contract.profile;
     return super.candidates().filter(({ model }) => !profile || model.profile?.equals(profile));
   }
 
-  /** Not before the prefix is known (Q-30), and not behind the end of the stream. */
+  /** Attaches a drafter only once the prefix is known (Q-30), and not after the stream has ended. */
   attach(link) {
     if (this.chain ? this.chain.finish === undefined : this.client) super.attach(link);
   }
@@ -98,7 +98,7 @@ export class QuorumSession extends Session {
       const own = new LocalSeat(this, this.own, this.#enlisting(), this.leader.node.roles.voter);
       this.seats5.set(this.own, own);
       own.open();
-      return; // it answers at once, and comes through here itself
+      return; // the local voter replies at once, which calls this method again
     }
     this.#watch();
     if (this.chain) return this.#catchUp(seat);
@@ -140,7 +140,7 @@ export class QuorumSession extends Session {
     }
   }
 
-  // OPENED waits for promises and verifier both (Q-30).
+  // OPENED waits for both the promises and the verifier (Q-30).
   assigned(seat, fields) {
     clearTimeout(this.deadline);
     this.deadline = null;
@@ -264,7 +264,7 @@ export class QuorumSession extends Session {
     if (!this.closing && this.chain?.finish === undefined) super.assign();
   }
 
-  // --- losses ---
+  // --- failures ---
 
   seatGone(seat, refusal) {
     if (this.seats5.get(seat.member) !== seat) return;
@@ -272,7 +272,7 @@ export class QuorumSession extends Session {
     if (this.over) return;
     if (refusal?.code === 'VIEW_STALE') return this.resign('VIEW_STALE');
     if (seat.member === this.own) return this.resign('QUORUM_LOST');
-    // Q-44: once per patience, counted from the ENLIST before.
+    // Q-44: retry at most once per AGAIN_MS, measured from the previous ENLIST.
     const wait = refusal ? Math.max(seat.since + AGAIN_MS - Date.now(), 0) : 0;
     this.notBefore.set(seat.member, Date.now() + wait);
     if (refusal?.code !== 'SESSION_UNKNOWN') this.#later(() => this.#enlist(seat.member), wait);
@@ -286,7 +286,7 @@ export class QuorumSession extends Session {
     this.timers.push(timer);
   }
 
-  // Q-43: a majority of voters enlisted.
+  // Q-43: resign if fewer than a majority of voters are enlisted for RESIGN_MS.
   #watch() {
     const enlisted = [...this.seats5.values()].filter((seat) => seat.reported).length;
     if (enlisted >= this.majority) {
@@ -318,7 +318,7 @@ export class QuorumSession extends Session {
   }
 
   clientLost() {
-    this.client = null; // L-14: the session goes on to its end
+    this.client = null; // L-14: the session runs to completion
   }
 
   linkUp(link) {

@@ -35,7 +35,7 @@ export class Reader extends SessionPlane {
     return [...this.link.connection.channels.values()].find((one) => one.plane === this);
   }
 
-  /** Sends what is committed, and END behind the last of it. */
+  /** Sends the committed tokens, and END after the stream's last one. */
   serve(ledger) {
     const { channel } = this;
     if (!channel || channel.state === 'closed') return;

@@ -1,9 +1,9 @@
-// A refusal by the rules of the protocol (E-1): which code, which clause, and why in words.
+// A protocol error (E-1): its code, the violated clause and a description.
 
 import { ERRORS } from './registry.mjs';
 
 export class Refusal extends Error {
-  /** layer: frame, cbor, message, session, value. scope: 'connection' where a clause says so in spite of E-2. */
+  /** layer: frame, cbor, message, session, value. scope: 'connection' if a clause overrides E-2. */
   constructor(layer, code, clause, text, scope) {
     super(`${code ?? layer} (${clause}): ${text}`);
     this.layer = layer;
@@ -18,7 +18,7 @@ export const bad = (clause, text) => new Refusal('message', 'MESSAGE_INVALID', c
 export const refuse = (code, clause, text, scope) => new Refusal('session', code, clause, text, scope);
 export const worthless = (clause, text) => new Refusal('value', undefined, clause, text);
 
-// E-2: codes below 0x0100 are of connection scope, except those two on the channel of a session.
+// E-2: codes below 0x0100 have connection scope, except for these two on a session's channel.
 export function scopeOf(refusal, channel) {
   if (refusal.scope) return refusal.scope;
   if (refusal.layer === 'frame' || refusal.layer === 'cbor') return 'connection';

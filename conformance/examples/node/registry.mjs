@@ -3,9 +3,9 @@
 export const VERSION = 1;
 export const HEADER_BYTES = 8;
 export const MAX_PAYLOAD = 1048576;
-export const HANDSHAKE_PAYLOAD = 65536; // F-2: until READY came from the peer
+export const HANDSHAKE_PAYLOAD = 65536; // F-2: the limit until the peer's READY arrives
 export const MAX_DEPTH = 4;
-export const NO_PROFILE = Buffer.alloc(32); // S-16: none claimed
+export const NO_PROFILE = Buffer.alloc(32); // S-16: no numeric profile is claimed
 
 export const ROLES = { client: 1, leader: 2, drafter: 3, verifier: 4, voter: 5 };
 export const FEATURES = { TREES: 1, SCORES: 3, ORIGINS: 5 };

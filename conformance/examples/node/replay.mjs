@@ -1,5 +1,5 @@
-// A passive reader of recorded connections (IMPLEMENTERS.md, "replay"): follows everything, and judges what comes in by
-// the rules that the recorder would judge it by.
+// Passively replays recorded connections (IMPLEMENTERS.md, "replay"). It tracks both directions, and validates incoming
+// frames as the recording node would.
 
 import { Connection } from './connection.mjs';
 import { Splitter } from './frames.mjs';
@@ -20,7 +20,7 @@ class Reader {
     this.voter = new Voter(this.recorder);
     this.leads = new Set(); // sessions in which the recorder sent an ENLIST
     this.contracts = new Map();
-    this.tries = new Map(); // by session: the books of what the recorder leads
+    this.tries = new Map(); // draft tries of the sessions that the recording node leads
     this.frames = [];
     this.channels = [];
     this.links = connections.map(({ side, peer }, index) => {
@@ -100,12 +100,12 @@ class Reader {
     if (this.leads.has(id)) return;
     const ledger = this.voter.ledgers.get(id);
     if (!ledger) throw refuse('SESSION_UNKNOWN', 'Q-50', 'a session that is not known here');
-    if (position > ledger.committed) return; // Q-51: it waits
+    if (position > ledger.committed) return; // Q-51: the client waits for the commit
     const fits = position >= ledger.prompt && ledger.log.digestAt(position).equals(digest);
     if (!fits) throw refuse('PREFIX_UNKNOWN', 'Q-52', `another prefix at ${position}`);
   }
 
-  /** One step; gives the violation, if it brings one. */
+  /** Replays one step. Returns the violation that it causes, if any. */
   step([index, direction, data]) {
     const link = this.links[index];
     const { connection } = link;

@@ -8,7 +8,7 @@ const CREDIT = 48;
 const WINDOW = 8;
 const WIDTH = 4;
 const USELESS = 64; // D-19: PROPOSE messages between two ADVANCE that bring no new node
-const FAIR_CHANCE = 64; // D-19: rounds
+const FAIR_CHANCE = 64; // D-19: rounds without an accepted draft
 
 const openingFor = (session, link) => ({
   session: session.open.session,
@@ -29,7 +29,7 @@ export class DraftSeat extends DraftPlane {
     this.silent = 0;
   }
 
-  /** Is a draft to be expected of it? */
+  /** Whether this drafter is likely to propose soon. */
   get hopeful() {
     return !this.gone && this.model !== undefined && this.silent < 3;
   }

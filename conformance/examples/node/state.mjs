@@ -1,4 +1,4 @@
-// State that verifiers pass on: names, the blocks of TM-1, what a taker accepts (sections 14.4 to 14.6).
+// KV state transfer between verifiers: block names, TM-1's blocks, and the receiver's checks (sections 14.4 to 14.6).
 
 import { sha256 } from './prefix.mjs';
 import { refuse } from './refusal.mjs';
@@ -8,7 +8,7 @@ const BLOCK = 64;
 const DIGEST = 32;
 const invalid = (clause, text) => refuse('STATE_INVALID', clause, text);
 
-// ST-14: the names of the full blocks, from the front.
+// ST-14: the names (hashes) of the full blocks, in order.
 export function namesOf(profile, layout, scope, tokens) {
   let name = sha256(Buffer.concat([Buffer.from('dsdp-state-1'), profile, sha256(Buffer.from(layout)), scope]));
   const names = [];
@@ -41,7 +41,7 @@ export function digestsOf(tokens) {
   return digests;
 }
 
-// S-TM1-6: for each token the row that enters a layer; 16: that leaves the last one.
+// S-TM1-6: each token's input activation for a layer; layer 16 means the output of the last layer.
 export function layerRows(tokens, layer) {
   let context = START;
   return tokens.map((token) => {
@@ -53,7 +53,7 @@ export function layerRows(tokens, layer) {
   });
 }
 
-// ST-4, ST-7: the blocks of one FETCH; 1 is the first name.
+// ST-4, ST-7: the blocks of one FETCH, numbered from 1 in the order requested.
 export class Taker {
   constructor({ size, names, until }) {
     Object.assign(this, { size, names, until, due: [], received: 0, block: Buffer.alloc(0) });

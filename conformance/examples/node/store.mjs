@@ -1,5 +1,5 @@
-// What a voter keeps (SPEC.md section 16.10): the messages that it took, one a line behind a checksum, synced before
-// anything is sent because of them. A ledger is a function of them, so they are applied once more after a restart.
+// A voter's write-ahead log (SPEC.md section 16.10): one accepted message per line, preceded by a checksum and synced
+// before any reply. The messages determine the ledgers, so they are replayed after a restart.
 
 import fs from 'node:fs';
 import os from 'node:os';
@@ -15,11 +15,11 @@ export class Store {
     fs.mkdirSync(place, { recursive: true });
     this.path = path.join(place, 'ledgers');
     this.file = fs.openSync(this.path, 'a+');
-    // How long the file was at its last sync: that tells a write that was cut short from one that was lost (Q-61).
+    // The file's length at its last sync, to distinguish a torn write from lost data (Q-61).
     this.note = fs.openSync(path.join(place, 'confirmed'), fs.constants.O_RDWR | fs.constants.O_CREAT);
   }
 
-  /** Everything that was confirmed, in its order (Q-61). A line that was cut short at the end was not. */
+  /** Returns all confirmed records in order (Q-61). A truncated last line was never confirmed. */
   load() {
     const text = fs.readFileSync(this.path, 'utf8');
     const whole = text.slice(0, text.lastIndexOf('\n') + 1);
@@ -35,7 +35,7 @@ export class Store {
     });
   }
 
-  /** Q-60; what is only known to be committed need not be synced. */
+  /** Appends and syncs a record (Q-60). A COMMIT need not be synced. */
   append({ type, session, from, fields }) {
     const body = JSON.stringify(toJson({ type, session, from, fields }));
     fs.writeSync(this.file, `${sum(body)} ${body}\n`);

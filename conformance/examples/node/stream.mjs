@@ -1,4 +1,4 @@
-// When a stream ends (S-9), for everybody who has to know it.
+// The rule for when a stream ends (S-9), shared by all roles.
 
 import { FINISH } from './registry.mjs';
 

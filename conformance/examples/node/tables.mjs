@@ -1,5 +1,5 @@
-// What every message and record holds: the field tables of SPEC.md sections 5, 9, 11, 12, 14 and 16, written down
-// in the notation of section 2.3. messages.mjs reads these strings; nothing else knows which field has which key.
+// The fields of every message and record: the tables of SPEC.md sections 5, 9, 11, 12, 14 and 16, in the notation of
+// section 2.3. messages.mjs parses these strings; no other module maps fields to keys.
 
 // Registry "message types" (20.3): number, plane, who sends it, whether it opens a channel.
 export const TYPES = {

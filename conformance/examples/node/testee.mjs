@@ -1,5 +1,5 @@
 #!/usr/bin/env node
-// Starts the door (door.mjs) in a process of its own, with the TLS settings that Node.js takes on its command line only.
+// Starts the adapter (door.mjs) in a child process, because Node.js accepts some TLS settings only on its command line.
 
 import { spawn } from 'node:child_process';
 import { fileURLToPath } from 'node:url';

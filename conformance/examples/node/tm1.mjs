@@ -1,4 +1,4 @@
-// TM-1, the test model (SPEC.md section 18), and what a node that has it offers (S-11, S-16).
+// TM-1, the test model (SPEC.md section 18), and its model offer (S-11, S-16).
 
 import { createHash } from 'node:crypto';
 import { choose } from './coupled.mjs';
@@ -53,7 +53,7 @@ export function row(m, context) {
   return rowOf(m, philox(m.s, DOMAIN.TARGET, context, 0));
 }
 
-/** The model alone: the next `count` tokens. */
+/** Generates the next `count` tokens without drafts. */
 export function stream(m, prompt, sampling, count) {
   let context = contextOf(prompt);
   const tokens = [];
@@ -65,7 +65,7 @@ export function stream(m, prompt, sampling, count) {
   return tokens;
 }
 
-/** S-11: the digest over all entries, each behind its length. */
+/** S-11: the digest of all vocabulary entries, each prefixed with its length. */
 export function vocabularyDigest(entries) {
   const hash = createHash('sha256');
   const length = Buffer.alloc(4);
@@ -84,7 +84,7 @@ export function vocabulary(v) {
   return vocabularies.get(v);
 }
 
-/** What a node offers of this model (S-16). */
+/** The model offer that a node sends for this model (S-16). */
 export function offer(m) {
   const text = `weights=none\ndtype=integers\nkernels=tm-1 ${m.name}\nthreads=any\n`;
   return { vocabulary_size: m.v, vocabulary_digest: vocabulary(m.v), profile_text: text, profile: sha256(text) };

@@ -11,7 +11,7 @@ const ALPN = 'dsdp/1';
 const HANDSHAKE_MS = 10000;
 const WHY = { CERT_HAS_EXPIRED: ALERT.CERTIFICATE_EXPIRED, CERT_NOT_YET_VALID: ALERT.BAD_CERTIFICATE };
 
-/** A TCP socket as a stream under TLS, so that an alert can be written past it. */
+/** Wraps a TCP socket as the stream under TLS, so that an alert can be written directly to the socket. */
 function under(socket) {
   const stream = new Duplex({
     read: () => socket.resume(),
@@ -29,7 +29,7 @@ function under(socket) {
   return stream;
 }
 
-// T-1 to T-5: one authority, its own certificates only, TLS 1.3 only.
+// T-1 to T-5: trust only the cluster's certificate authority, and allow only TLS 1.3.
 const options = ({ certificate, key, authority }) => ({
   cert: certificate,
   key,
@@ -37,7 +37,7 @@ const options = ({ certificate, key, authority }) => ({
   minVersion: 'TLSv1.3',
   maxVersion: 'TLSv1.3',
   ALPNProtocols: [ALPN],
-  checkServerIdentity: () => undefined, // T-6: names play no part
+  checkServerIdentity: () => undefined, // T-6: host names are not checked
 });
 
 /** The peer's node id by its certificate (T-6). */
@@ -54,7 +54,7 @@ function refuseWith(secure, socket, secret, description) {
   setTimeout(() => socket.destroy(), 1000).unref();
 }
 
-/** Takes a TCP connection over; calls done(secure socket, peer's node id) if TLS says that it is one. */
+/** Accepts a TCP connection. Calls done(secure socket, peer's node id) if TLS authenticates the peer as a node. */
 export function accept(socket, identity, done) {
   socket.setNoDelay(true);
   const context = tls.createSecureContext({ ...options(identity), sessionIdContext: ALPN });

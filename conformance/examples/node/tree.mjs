@@ -1,13 +1,13 @@
 // Trees of draft tokens with parent numbers (SPEC.md section 2.1): 0 is the base, j the j-th node.
 
 export class Tree {
-  /** Without parents a chain. */
+  /** Without `parents`, the tree is a chain. */
   constructor(tokens, parents) {
     this.tokens = tokens;
     this.parents = parents ? [...parents] : tokens.map((_, i) => i);
     this.depths = [0];
     this.children = new Map(); // "parent:token" to node number
-    this.twice = null; // a token that stands twice below one node (D-3)
+    this.twice = null; // a token that occurs twice under one parent (D-3)
     tokens.forEach((token, i) => {
       const key = `${this.parents[i]}:${token}`;
       if (this.children.has(key)) this.twice ??= token;

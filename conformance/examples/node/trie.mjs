@@ -1,4 +1,4 @@
-// The leader's draft trie (SPEC.md section 13) and its books (TRIE-9).
+// The leader's draft trie (SPEC.md section 13) and its token counters (TRIE-9).
 
 import { Prefix, extend, short } from './prefix.mjs';
 import { WASTE } from './registry.mjs';
@@ -14,7 +14,7 @@ export class Trie {
     this.history = new Prefix(digest, position);
     this.root = { position, digest, token: null, parent: null, children: new Map(), path: 0, seq: 0 };
     this.bounds = { maxNodes, maxAhead, maxParked };
-    this.nodes = new Map([[key(digest), this.root]]); // by short digest, the root among them
+    this.nodes = new Map([[key(digest), this.root]]); // by short digest, including the root
     this.parked = [];
     this.books = new Map();
     this.waste = WASTE.map(() => 0);
@@ -82,7 +82,7 @@ export class Trie {
     }
     const there = parent.children.get(token);
     if (there) {
-      this.#spoil(source, 'duplicate'); // TRIE-12: the first one is the origin
+      this.#spoil(source, 'duplicate'); // TRIE-12: the first drafter to propose it remains its origin
       there.cost = Math.min(there.cost, cost); // TRIE-6
       return there;
     }
@@ -134,7 +134,7 @@ export class Trie {
     }
   }
 
-  // TRIE-4: a base that has appeared, or was passed by.
+  // TRIE-4: retries parked proposals whose base has appeared, or which the root has passed.
   #retryParked() {
     for (;;) {
       const at = this.parked.findIndex(
@@ -163,7 +163,7 @@ export class Trie {
     return tokens;
   }
 
-  /** The verified prefix moves (TRIE-8); the verdict took the first `accepted` tokens from its tree. Gives the origins. */
+  /** Advances the root (TRIE-8). The first `accepted` tokens were drafts in the VERIFY. Returns the origins. */
   advance(tokens, accepted) {
     const origins = tokens.map((token, i) => {
       const next = this.root.children.get(token);

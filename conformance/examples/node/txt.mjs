@@ -14,12 +14,12 @@ function pairs(strings) {
     const at = string.indexOf(0x3d);
     if (at <= 0) continue;
     const key = string.subarray(0, at).toString('latin1').toLowerCase();
-    if (!found.has(key)) found.set(key, string.subarray(at + 1)); // the first counts
+    if (!found.has(key)) found.set(key, string.subarray(at + 1)); // the first occurrence wins
   }
   return found;
 }
 
-/** What a TXT record says; one that is to be ignored is refused (DI-4 to DI-9). */
+/** Parses a TXT record. Throws a refusal if the record must be ignored (DI-4 to DI-9). */
 export function readTxt(strings) {
   const ignore = (clause, text) => worthless(clause, text);
   if (strings.reduce((total, string) => total + 1 + string.length, 0) > 1300) throw ignore('DI-8', 'longer than 1300 bytes');

@@ -1,8 +1,8 @@
-// Values of the exec door: bytes as hexadecimal, integers beyond 2^53-1 as decimal strings (IMPLEMENTERS.md).
+// JSON values for the adapter: bytes as hexadecimal, integers beyond 2^53-1 as decimal strings (IMPLEMENTERS.md).
 
 import { FIELDS, fieldsOf } from './messages.mjs';
 
-/** Any value in memory, as JSON can hold it. */
+/** Converts any value to its JSON form. */
 export function toJson(value) {
   if (typeof value === 'bigint') return value <= BigInt(Number.MAX_SAFE_INTEGER) ? Number(value) : value.toString();
   if (Buffer.isBuffer(value)) return value.toString('hex');
@@ -41,7 +41,7 @@ function fromTable(table, json) {
 export const fieldsFromJson = (name, json) => fromTable(FIELDS[name], json);
 export const recordFromJson = (record, json) => fromTable(fieldsOf(record), json);
 
-/** A CBOR item as the door shows it. */
+/** A CBOR item in the adapter's JSON form. */
 export function itemToJson(value) {
   if (typeof value === 'string') return { text: value };
   if (Buffer.isBuffer(value)) return { bytes: value.toString('hex') };

@@ -1,4 +1,4 @@
-// The role verifier on TM-1 (SPEC.md section 14).
+// The verifier role on TM-1 (SPEC.md section 14).
 
 import { VerifyPlane } from './planes.mjs';
 import { refuse } from './refusal.mjs';
@@ -10,7 +10,7 @@ import { walk } from './verifying.mjs';
 const MAX_SESSIONS = 64; // V-9
 const ROUND_SESSIONS = 32; // in one "forward pass" (V-7)
 
-/** What drafters and verifiers refuse alike (S-3, S-4). */
+/** Contract checks that drafters and verifiers share (S-3, S-4). */
 export function checkContract(contract, m, methods = [METHODS.COUPLED]) {
   const { method } = contract.sampling;
   if (!methods.includes(method)) throw refuse('METHOD_UNSUPPORTED', 'S-4', `method ${method}`);

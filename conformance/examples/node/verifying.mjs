@@ -1,4 +1,4 @@
-// The rules of the verify plane (SPEC.md section 14), for both of its ends. No state and no network in here.
+// The rules of the verify plane (SPEC.md section 14), for both ends. This module has no state and no I/O.
 
 import { choose } from './coupled.mjs';
 import { digestAfter, extend, short } from './prefix.mjs';
@@ -32,7 +32,7 @@ export function walk(model, contract, base, maxContext, verify) {
   }
 }
 
-/** What a verifier refuses of a VERIFY (C-10, V-2, V-4, V-5). due: {round, position, digest}. */
+/** Validates a VERIFY on the verifier's side (C-10, V-2, V-4, V-5). due: the expected {round, position, digest}. */
 export function checkVerify(verify, due, { contract, maxNodes, maxContext, trees }) {
   if (verify.parents && !trees) throw refuse('MESSAGE_INVALID', 'C-10', 'parents without the feature TREES');
   if (verify.round !== due.round) throw refuse('MESSAGE_INVALID', 'V-2', `round ${verify.round}, due is ${due.round}`);
@@ -47,7 +47,7 @@ export function checkVerify(verify, due, { contract, maxNodes, maxContext, trees
   if (verify.position + tree.depth > maxContext) throw wrong(`a path beyond position ${maxContext}`);
 }
 
-/** What a leader takes of a VERDICT, or refuses (V-2, V-6). base: {position, digest}. */
+/** Validates a VERDICT on the leader's side (V-2, V-6). base: {position, digest}. */
 export function checkVerdict(verdict, verify, base, contract, maxContext) {
   const wrong = (clause, text) => refuse('VERDICT_INVALID', clause, text);
   if (verdict.round !== verify.round) throw wrong('V-2', `round ${verdict.round}, asked was ${verify.round}`);
@@ -68,7 +68,7 @@ export function checkVerdict(verdict, verify, base, contract, maxContext) {
   return { path, tokens, digest, finish: last };
 }
 
-/** What a leader refuses of a PROPOSE, wherever its base is (C-10, D-3, D-4). */
+/** Validates a PROPOSE on the leader's side, independently of its base (C-10, D-3, D-4). */
 export function checkPropose(propose, contract, { trees, scores }) {
   if (propose.parents && !trees) throw refuse('MESSAGE_INVALID', 'C-10', 'parents without the feature TREES');
   if (propose.scores && !scores) throw refuse('MESSAGE_INVALID', 'C-10', 'scores without the feature SCORES');

@@ -1,4 +1,4 @@
-// The role voter (SPEC.md sections 16.3 to 16.10): ledgers on disk, suspicion, and readers that resume.
+// The voter role (SPEC.md sections 16.3 to 16.10): persistent ledgers, leader failure detection, and resuming clients.
 
 import { Voter } from './ledger.mjs';
 import { membersOf } from './messages.mjs';
@@ -8,8 +8,8 @@ import { Reader } from './reader.mjs';
 import { refuse } from './refusal.mjs';
 import { Store } from './store.mjs';
 
-const SUSPICION_MS = 300; // Q-41, times d
-const BACKOFF_MS = 5000; // the bound, times d
+const SUSPICION_MS = 300; // multiplied by this node's distance in the takeover order
+const BACKOFF_MS = 5000; // maximum backoff, multiplied by the same distance
 const RETENTION_MS = 600000;
 const MAX_LEDGERS = 1024;
 
@@ -36,7 +36,7 @@ export class VoterRole {
   constructor(node, folder) {
     this.node = node;
     this.voter = new Voter(node.id);
-    this.channels = new Map(); // by name: what answers there
+    this.channels = new Map(); // channel handlers by name
     this.readers = new Set();
     this.suspicions = new Map(); // by session: {timer, tries}
     this.count = 0;
@@ -50,7 +50,7 @@ export class VoterRole {
     for (const session of this.voter.ledgers.keys()) this.#suspect(session);
   }
 
-  // what was stored, in its order.
+  // replays a stored record. Records must be applied in order.
   #again({ type, session, from, fields }) {
     if (type === 'FORGET') {
       const ledger = this.voter.ledgers.get(session);
@@ -72,7 +72,7 @@ export class VoterRole {
     return plane;
   }
 
-  /** One message of a leader, of this node or another: answers on the channel, or throws the refusal. */
+  /** Handles a message from a local or remote leader: replies on the channel, or throws the refusal. */
   judge(channel, type, fields) {
     const { name, from, session } = channel;
     if (type === 'ERROR') return;
@@ -116,7 +116,7 @@ export class VoterRole {
     this.#suspect(channel.session);
   }
 
-  /** Something new may be known to be committed. */
+  /** Serves newly committed tokens to resumed clients, and restarts the retention timer. */
   changed(session) {
     const ledger = this.voter.ledgers.get(session);
     for (const reader of this.readers) if (reader.session === session) reader.serve(ledger);
@@ -134,7 +134,7 @@ export class VoterRole {
     return undefined;
   }
 
-  // --- suspicion (Q-40 to Q-42) ---
+  // --- leader failure detection (Q-40 to Q-42) ---
 
   #calm(session, accepted) {
     const entry = this.suspicions.get(session);
@@ -158,7 +158,7 @@ export class VoterRole {
     entry.timer = setTimeout(() => {
       entry.timer = null;
       if (ledger.channel !== null || ledger.ended || !this.voter.ledgers.has(session)) return;
-      const asked = view + entry.tries * members.length; // the next later view of this node
+      const asked = view + entry.tries * members.length; // each retry uses this node's next view
       entry.tries += 1;
       leader.takeOver(ledger, asked, () => this.#suspect(session));
     }, wait);

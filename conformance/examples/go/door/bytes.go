@@ -19,7 +19,7 @@ type frameAnswer struct {
 	Payload []byte
 }
 
-// decode is the verb of that name: bytes at a layer.
+// decode handles the "decode" request: it parses bytes at the given layer.
 func decode(r *bytesRequest) (any, error) {
 	switch r.Layer {
 	case "cbor":
@@ -99,7 +99,7 @@ type encodeRequest struct {
 	Fields  any
 }
 
-// encode is the verb of that name: a message to its one encoding.
+// encode handles the "encode" request: it returns a message's canonical encoding.
 func encode(r *encodeRequest) (any, error) {
 	message, err := readMessage(r.Type, r.Fields)
 	if err != nil {
@@ -108,7 +108,7 @@ func encode(r *encodeRequest) (any, error) {
 	return struct{ Bytes []byte }{wire.Encode(r.Channel, message).Append(nil)}, nil
 }
 
-// layerOf gives the layer of a refusal by its code.
+// layerOf returns the protocol layer that a refusal's error code belongs to.
 func layerOf(code wire.Code, otherwise string) string {
 	switch name := code.String(); {
 	case strings.HasPrefix(name, "FRAME_"):

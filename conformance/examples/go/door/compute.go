@@ -25,7 +25,7 @@ func compute(r *computeRequest) (any, error) {
 	return function(input)
 }
 
-// refused makes an error of a refusal, and nil of none.
+// refused converts a refusal to an error; nil stays nil.
 func refused(refusal *wire.Refusal) error {
 	if refusal == nil {
 		return nil
@@ -33,7 +33,7 @@ func refused(refusal *wire.Refusal) error {
 	return refusal
 }
 
-// readMessage makes a message of its fields in JSON.
+// readMessage builds a message from its JSON fields.
 func readMessage(name string, fields any) (wire.Message, error) {
 	for _, info := range wire.Messages {
 		if info.Name == name {
@@ -44,7 +44,7 @@ func readMessage(name string, fields any) (wire.Message, error) {
 	return nil, fmt.Errorf("no message %s", name)
 }
 
-// functions has every function of compute.
+// functions lists the functions that a "compute" request can call.
 var functions map[string]verb
 
 func init() {
@@ -212,7 +212,7 @@ type statement struct {
 	Context                          string
 }
 
-// features turns names into numbers.
+// features converts feature names to numbers.
 func features(names []string) protocol.Features {
 	numbers := protocol.Features{}
 	for _, name := range names {

@@ -1,5 +1,5 @@
-// Package door answers the conformance suite: one request a line, one answer a
-// line (conformance/IMPLEMENTERS.md).
+// Package door is the adapter for the conformance suite: it reads one request per line and writes
+// one response per line (conformance/IMPLEMENTERS.md).
 package door
 
 import (
@@ -15,15 +15,15 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// unsupported is what is not offered.
+// unsupported marks a request that this adapter does not implement.
 type unsupported string
 
 func (u unsupported) Error() string { return string(u) }
 
-// verb answers a request, of which it reads what it needs.
+// verb handles one type of request, reading only the fields that it needs.
 type verb func(request map[string]any) (any, error)
 
-// handle makes a verb of a function of the request's fields.
+// handle wraps a function of the request's fields as a verb.
 func handle[In any](function func(*In) (any, error)) verb {
 	return func(request map[string]any) (any, error) {
 		in := new(In)
@@ -34,7 +34,7 @@ func handle[In any](function func(*In) (any, error)) verb {
 	}
 }
 
-// Serve answers until the input ends.
+// Serve handles requests until the input ends.
 func Serve(input io.Reader, output io.Writer) error {
 	nodes := newNodes()
 	defer nodes.reset()

@@ -14,14 +14,14 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// The door's JSON has the names of SPEC.md, byte strings in hexadecimal, and
-// integers above 2^53 as text. What is absent is left out. Go structs, those of
-// messages among them, are turned into it and back field by field.
+// The adapter's JSON uses the field names of SPEC.md, hexadecimal for byte strings, and strings for
+// integers above 2^53. Absent fields are omitted. Go structs, including messages, are converted to
+// and from it field by field.
 
-// maxExact is the largest integer that is a JSON number at the door.
+// maxExact is the largest integer that the adapter writes as a JSON number.
 const maxExact = 1<<53 - 1
 
-// snake gives the name of a field in SPEC.md: VocabularySize is vocabulary_size.
+// snake returns a field's name in SPEC.md: VocabularySize becomes vocabulary_size.
 func snake(name string) string {
 	name = strings.ReplaceAll(name, "ID", "Id")
 	var out strings.Builder
@@ -34,7 +34,7 @@ func snake(name string) string {
 	return out.String()
 }
 
-// plain makes what encoding/json writes as the door's JSON.
+// plain converts a value so that encoding/json writes it in the adapter's format.
 func plain(value reflect.Value) any {
 	switch known := value.Interface().(type) {
 	case []byte:
@@ -93,7 +93,7 @@ func list(value reflect.Value) []any {
 	return items
 }
 
-// fill reads a value of a request, as encoding/json gives it with UseNumber.
+// fill sets a Go value from request JSON that encoding/json decoded with UseNumber.
 func fill(target reflect.Value, from any) error {
 	wrong := fmt.Errorf("%v where %s is expected", from, target.Type())
 	if _, isAny := target.Interface().(*any); isAny || target.Kind() == reflect.Interface {
@@ -209,7 +209,7 @@ func fillList(target reflect.Value, items []any) error {
 	return nil
 }
 
-// Item forms of the verb decode: {"uint": 7} and the like.
+// Responses to "decode" represent CBOR items as {"uint": 7} and so on.
 func plainItem(item wire.Item) any {
 	switch value := item.(type) {
 	case uint64:

@@ -8,7 +8,7 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// nodes are those that start has running.
+// nodes holds the running nodes that "start" requests created.
 type nodes struct {
 	running map[string]*node.Node
 	count   int

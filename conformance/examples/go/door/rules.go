@@ -90,7 +90,7 @@ func trie(in *struct {
 	}{results, t.Books}, nil
 }
 
-// paths gives the tokens from the root to each node of a tree.
+// paths returns the tokens from the root to each node of a tree.
 func paths(tokens wire.Tokens, parents []byte) []wire.Tokens {
 	all := []wire.Tokens{}
 	for i, token := range tokens {

@@ -9,7 +9,7 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// tm1State gives the digests of the full blocks of TM-1's state (ST-15).
+// tm1State returns the digests of the full blocks of TM-1's KV state (ST-15).
 func tm1State(tokens wire.Tokens) []protocol.Digest {
 	digests, context, block := []protocol.Digest{}, sampling.EmptyContext, []byte{}
 	for i, token := range tokens {
@@ -29,7 +29,8 @@ func tm1State(tokens wire.Tokens) []protocol.Digest {
 	return digests
 }
 
-// tm1Layers gives for each token the row that enters a layer; 16: that leaves the last one (S-TM1-6).
+// tm1Layers returns each token's input activation for a layer; layer 16 means the output of the
+// last layer (S-TM1-6).
 func tm1Layers(tokens wire.Tokens, layer uint32) [][]byte {
 	rows, context := [][]byte{}, sampling.EmptyContext
 	for _, token := range tokens {

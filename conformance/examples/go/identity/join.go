@@ -48,7 +48,7 @@ func checkAddress(address string) error {
 	return nil
 }
 
-// Text is what people carry over.
+// Text returns the token in the form that users copy between machines.
 func (t *Token) Text() (string, error) {
 	if len(t.Addresses) == 0 || len(t.Addresses) > 255 {
 		return "", fmt.Errorf("a token with %d addresses (J-1)", len(t.Addresses))
@@ -64,7 +64,7 @@ func (t *Token) Text() (string, error) {
 	return tokenPrefix + Checked(data), nil
 }
 
-// ReadToken reads the text of a token.
+// ReadToken parses the text form of a token.
 func ReadToken(text string) (*Token, error) {
 	text = strings.ToLower(strings.Join(strings.Fields(text), ""))
 	if !strings.HasPrefix(text, tokenPrefix) {
@@ -99,8 +99,8 @@ func ReadToken(text string) (*Token, error) {
 
 var nodeName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,47}$`)
 
-// CheckJoin is what an authority with one unused token makes of a JOIN; it gives
-// the newcomer's node id (J-4 to J-6, J-11).
+// CheckJoin validates a JOIN as a certificate authority with one unused token, and returns the
+// joining node's id (J-4 to J-6, J-11).
 func CheckJoin(m *wire.Join, secretID, secret []byte, expires, now uint64) ([]byte, *wire.Refusal) {
 	refuse := func(clause, text string) ([]byte, *wire.Refusal) {
 		return nil, wire.Refuse(wire.JoinRefused, clause, text)
@@ -130,13 +130,13 @@ func proves(m *wire.Join, key, proof []byte) bool {
 	return err == nil && valid
 }
 
-// ClusterID follows from the authority's key (T-3).
+// ClusterID derives the cluster id from the certificate authority's key (T-3).
 func ClusterID(authority *x509.Certificate) []byte {
 	digest := sha256.Sum256(authority.RawSubjectPublicKeyInfo)
 	return digest[:16]
 }
 
-// CheckJoined is what a newcomer makes of the answer (J-7).
+// CheckJoined validates the JOINED response as the joining node (J-7).
 func CheckJoined(m *wire.Joined, cluster, authorityDigest, spki []byte) error {
 	authority, err := x509.ParseCertificate(m.Authority)
 	if err != nil {
@@ -165,7 +165,7 @@ func checkIssuer(node, authority *x509.Certificate) error {
 	return nil
 }
 
-// CheckCertificate judges a peer's certificate, but for its dates (T-3, T-4).
+// CheckCertificate validates a peer's certificate, except for its dates (T-3, T-4).
 func CheckCertificate(node, authority *x509.Certificate) error {
 	if err := checkIssuer(node, authority); err != nil {
 		return err

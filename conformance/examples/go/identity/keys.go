@@ -31,7 +31,7 @@ func PublicKey(spki []byte) (crypto.PublicKey, error) {
 	return key, nil
 }
 
-// NodeID is the id that belongs to a public key (N-1).
+// NodeID derives the node id from a public key (N-1).
 func NodeID(spki []byte) ([]byte, error) {
 	if _, err := PublicKey(spki); err != nil {
 		return nil, err
@@ -40,7 +40,7 @@ func NodeID(spki []byte) ([]byte, error) {
 	return id[:], nil
 }
 
-// PrivateKey makes the P-256 key with that scalar.
+// PrivateKey builds a P-256 key from its private scalar.
 func PrivateKey(scalar []byte) *ecdsa.PrivateKey {
 	key := &ecdsa.PrivateKey{D: new(big.Int).SetBytes(scalar)}
 	key.Curve = elliptic.P256()
@@ -48,7 +48,7 @@ func PrivateKey(scalar []byte) *ecdsa.PrivateKey {
 	return key
 }
 
-// Statement is what is signed for a purpose (N-6).
+// Statement returns the bytes to sign for the given purpose (N-6).
 func Statement(context string, payload []byte) ([]byte, error) {
 	if len(context) == 0 || len(context) > 255 {
 		return nil, fmt.Errorf("a context of %d bytes (N-6)", len(context))
@@ -72,7 +72,7 @@ func Sign(key *ecdsa.PrivateKey, context string, payload []byte) ([]byte, error)
 	return ecdsa.SignASN1(rand.Reader, key, digest[:])
 }
 
-// Verify tells whether a signature is by that key over that statement (N-7).
+// Verify reports whether a signature is valid for the key and statement (N-7).
 func Verify(spki []byte, context string, payload, signature []byte) (bool, error) {
 	key, err := PublicKey(spki)
 	if err != nil {

@@ -1,5 +1,5 @@
-// Package identity has who a node is (section 4.2), how it joins (section 5) and
-// how it is announced (section 6).
+// Package identity implements node identities (section 4.2), joining a cluster (section 5) and
+// discovery announcements (section 6).
 package identity
 
 import (
@@ -13,7 +13,7 @@ const alphabet = "abcdefghijklmnopqrstuvwxyz234567"
 
 var encoding = base32.NewEncoding(alphabet).WithPadding(base32.NoPadding)
 
-// checkModulus is that of the check value (N-3).
+// checkModulus is the modulus of the checksum (N-3).
 const checkModulus = 1021
 
 func checkCharacters(text string) string {
@@ -24,13 +24,13 @@ func checkCharacters(text string) string {
 	return string([]byte{alphabet[sum>>5], alphabet[sum&31]})
 }
 
-// Checked is the checked base32 of some bytes (N-3).
+// Checked encodes bytes as base32 with a checksum (N-3).
 func Checked(data []byte) string {
 	text := encoding.EncodeToString(data)
 	return text + checkCharacters(text)
 }
 
-// ReadChecked reads checked base32 (N-4).
+// ReadChecked decodes base32 with a checksum (N-4).
 func ReadChecked(text string) ([]byte, error) {
 	text = strings.ReplaceAll(strings.ToLower(strings.Join(strings.Fields(text), "")), "-", "")
 	if len(text) < 2 {

@@ -15,15 +15,15 @@ import (
 // maxTXT is the longest record that a receiver reads (DI-8).
 const maxTXT = 1300
 
-// Announcement is what a TXT record says (section 6). It proves nothing (DI-10).
+// Announcement is the content of a TXT record (section 6). It is unauthenticated (DI-10).
 type Announcement struct {
 	Versions []uint64
 	NodeID   []byte
 	Instance []byte
 	Cluster  []byte
-	Roles    []uint64 // those that are known
+	Roles    []uint64 // unknown values are omitted
 	Models   []string
-	More     bool // there are more models than these
+	More     bool // the list of models is incomplete
 }
 
 var (

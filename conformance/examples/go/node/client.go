@@ -7,7 +7,7 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// Request is what a client asks for; the target is that of Config.
+// Request holds a client's session parameters. The target model comes from Config.
 type Request struct {
 	Prompt        wire.Tokens
 	Temperature   uint64
@@ -16,12 +16,12 @@ type Request struct {
 	Seed          uint64
 	MaxTokens     uint64
 	StopTokens    wire.Tokens
-	CommitProfile *uint64 // absent: quorum where the leader votes, too
+	CommitProfile *uint64 // default: quorum if the leader is also a voter
 	MaxDrafters   *uint64
 	Origins       uint64
 }
 
-// Outcome is how a session went. It is complete only with a Finish (E-4).
+// Outcome is a session's result. The stream is complete only if Finish is set (E-4).
 type Outcome struct {
 	Session []byte
 	Tokens  wire.Tokens
@@ -29,32 +29,32 @@ type Outcome struct {
 	Error   *string
 }
 
-// client opens a session on every link whose peer leads.
+// client opens a session on every link whose peer has the leader role.
 type client struct {
 	node     *Node
 	sessions []*streaming
 	waiting  func()
 }
 
-// times of a client that lost its leader.
+// Timeouts for a client that has lost its leader.
 const (
 	resumePause    = 100 * time.Millisecond
 	resumeSilence  = 5 * time.Second
 	resumePatience = 60 * time.Second
 )
 
-// streaming is one session as its client sees it.
+// streaming is the client's state for one session.
 type streaming struct {
 	client  *client
 	outcome Outcome
 	held    *protocol.Held
 	port    *port
 	group   [][]byte
-	next    int // member that is asked next
+	next    int // index of the group member to try next
 	resumed bool
-	asking  bool // RESUME has no OPENED yet
+	asking  bool // RESUME was sent and OPENED has not arrived
 	over    bool
-	since   time.Time // of the interruption
+	since   time.Time // start of the interruption
 	silence *timer
 }
 
@@ -123,7 +123,7 @@ func (s *streaming) take(message wire.Message) *wire.Refusal {
 	return nil
 }
 
-// lost is a failure, or an interruption if there is a group to go on with.
+// lost fails the session, or resumes it if there is a voter group to try.
 func (s *streaming) lost(why *wire.Refusal) {
 	reason := "CONNECTION_LOST"
 	if why != nil {
@@ -142,7 +142,7 @@ func (s *streaming) lost(why *wire.Refusal) {
 	s.client.node.after(resumePause, s.resume)
 }
 
-// resume asks the next member of the group that there is a link to.
+// resume sends RESUME to the next connected member of the group.
 func (s *streaming) resume() {
 	n := s.client.node
 	for range s.group {
@@ -163,7 +163,7 @@ func (s *streaming) resume() {
 	s.lost(nil)
 }
 
-// listen turns away from a resumed channel that says nothing.
+// listen restarts the timer that abandons a resumed channel if it stays silent.
 func (s *streaming) listen() {
 	s.silence.stop()
 	if !s.resumed {
@@ -189,8 +189,8 @@ func (s *streaming) done() {
 	}
 }
 
-// finish gives the outcomes as soon as no session is open, at the latest after the
-// patience.
+// finish passes the outcomes to tell once no session is open, or when the timeout (patience)
+// expires.
 func (c *client) finish(patience time.Duration, tell func([]Outcome)) {
 	told := false
 	report := func() {

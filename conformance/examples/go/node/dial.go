@@ -24,7 +24,7 @@ func (n *Node) accept() {
 	}
 }
 
-// dial keeps a link to an address, waiting longer after each failure (SEC-2).
+// dial keeps reconnecting to an address, with exponential backoff (SEC-2).
 func (n *Node) dial(address string) {
 	pause := firstPause
 	var answered []byte
@@ -49,7 +49,7 @@ func (n *Node) dial(address string) {
 	}
 }
 
-// reaches tells whether there is a link to that node, whoever dialed it (C-14).
+// reaches reports whether a link to the node exists, whichever side dialed (C-14).
 func (n *Node) reaches(id []byte) bool {
 	found := make(chan bool, 1)
 	n.do(func() {
@@ -69,8 +69,8 @@ func (n *Node) reaches(id []byte) bool {
 	}
 }
 
-// run carries a connection from TLS to its end. It gives the node that answered,
-// and whether the link came up.
+// run serves a connection from the TLS handshake until it closes. It returns the peer's node id and
+// whether the link came up.
 func (n *Node) run(connection *tls.Conn, dialer bool) (peer []byte, up bool) {
 	defer connection.Close()
 	limit, cancel := context.WithTimeout(context.Background(), handshakeTime)

@@ -8,7 +8,7 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// drafter is this node's work for one session of a leader (section 12).
+// drafter is this node's drafting state for one session (section 12).
 type drafter struct {
 	port     *port
 	model    *sampling.Model
@@ -17,14 +17,14 @@ type drafter struct {
 	drafts   *protocol.Drafts
 	credit   uint64
 	window   uint64
-	end      uint64           // position behind which nothing is proposed (D-16)
-	root     sampling.Context // of the verified prefix
+	end      uint64           // nothing is proposed beyond this position (D-16)
+	root     sampling.Context // model context after the verified prefix
 	ahead    *protocol.Prefix // the verified prefix and the chain drafted below it
-	context  sampling.Context // of ahead
+	context  sampling.Context // model context after ahead
 	stopped  bool             // ahead ends with a stop token
 }
 
-// checkVocabulary judges what every role that computes judges (S-3).
+// checkVocabulary is the check that drafters and verifiers share (S-3).
 func checkVocabulary(c *wire.Contract, model *sampling.Model) *wire.Refusal {
 	if c.VocabularySize != model.Vocabulary || !bytes.Equal(c.VocabularyDigest, model.VocabularyDigest()) {
 		return wire.Refuse(wire.VocabularyMismatch, "S-3", "a vocabulary of %d entries (%x), here are %d (%x)",
@@ -33,7 +33,7 @@ func checkVocabulary(c *wire.Contract, model *sampling.Model) *wire.Refusal {
 	return nil
 }
 
-// attach takes a session as its drafter, or refuses it (D-2).
+// attach accepts or refuses a session as its drafter (D-2).
 func (n *Node) attach(p *port, m *wire.Attach) *wire.Refusal {
 	if refusal := checkVocabulary(&m.Contract, n.draft); refusal != nil {
 		return refusal
@@ -42,7 +42,7 @@ func (n *Node) attach(p *port, m *wire.Attach) *wire.Refusal {
 	switch rule.Method {
 	case wire.MethodCoupled:
 	case wire.MethodOwn:
-		// Nothing is known of the target's rule but that the likeliest token is a good guess (S-22).
+		// The target's sampling method is unknown, so guess the most likely token (S-22).
 		rule.Temperature = 0
 	default:
 		return wire.Refuse(wire.MethodUnsupported, "S-4", "method %d", rule.Method)
@@ -78,21 +78,21 @@ func (n *Node) attach(p *port, m *wire.Attach) *wire.Refusal {
 	return nil
 }
 
-// busy refuses one more session (E-8).
+// busy returns the OVERLOADED refusal for a new session (E-8).
 func busy(clause string) *wire.Refusal {
 	refusal := wire.Refuse(wire.Overloaded, clause, "no room for one more session")
 	refusal.RetryMs = uint64(1000 + draw(1000))
 	return refusal
 }
 
-// restart drafts anew from the verified prefix.
+// restart discards the drafted chain and starts again from the verified prefix.
 func (d *drafter) restart() {
 	verified := d.drafts.Verified
 	d.ahead = protocol.NewPrefix(verified.Digest())
 	d.context, d.stopped = d.root, false
 }
 
-// advance follows the verified prefix. What hangs below it stays (D-7, D-16).
+// advance extends the verified prefix and keeps drafts that continue it (D-7, D-16).
 func (d *drafter) advance(m *wire.Advance) *wire.Refusal {
 	before := d.drafts.Verified.Position()
 	if refusal := d.drafts.Advance(m); refusal != nil {
@@ -111,8 +111,8 @@ func (d *drafter) advance(m *wire.Advance) *wire.Refusal {
 	return nil
 }
 
-// draft proposes chains of the window's length as far as the credit goes; shorter
-// ones if the leader has nothing left (D-6, D-17).
+// draft proposes chains of window tokens while credit remains. If no drafts are outstanding, a
+// shorter chain is allowed (D-6, D-17).
 func (d *drafter) draft() {
 	for !d.port.closed && !d.stopped {
 		free := int64(d.credit) - int64(d.drafts.Outstanding())

@@ -8,7 +8,7 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// What a leader grants a drafter, and how long it bears with one (D-6, D-17, D-19).
+// A drafter's flow-control allowance, and limits for useless drafters (D-6, D-17, D-19).
 const (
 	draftCredit  = 48
 	draftWindow  = 8
@@ -17,13 +17,13 @@ const (
 	maxDrafters  = 8
 )
 
-// drafters is a session's side of its draft channels.
+// drafters is the leader's state for one session's draft channels.
 type drafters struct {
-	max   uint64 // that the client allows (ROLE-1)
+	max   uint64 // number of drafters that the client allows (ROLE-1)
 	seats []*seat
-	known []wire.DrafterEntry // by number, from 1 on; they keep it for the session
-	shown int                 // that the client was told of
-	left  map[*link]bool      // links over which a drafter left, or was put aside (D-13)
+	known []wire.DrafterEntry // numbered from 1; a number is stable for the session
+	shown int                 // number of entries already sent to the client
+	left  map[*link]bool      // links whose drafter left or was detached (D-13)
 }
 
 // seat is one attached drafter.
@@ -36,7 +36,7 @@ type seat struct {
 	useless int
 }
 
-// attach brings in drafters up to the bound (L-12).
+// attach adds drafters up to the limit (L-12).
 func (s *session) attach() {
 	if s.over || s.finish != nil {
 		return
@@ -78,13 +78,13 @@ func (s *session) seat(b *neighbour) {
 	}
 	d.port = b.open(m, func(message wire.Message) *wire.Refusal { return s.hearDrafter(d, message) }, func(*wire.Refusal) { s.unseat(d) })
 	if d.port == nil {
-		s.left[b.link] = true // its frames are too short for this session (L-11)
+		s.left[b.link] = true // ATTACH exceeds its frame size limit (L-11)
 		return
 	}
 	s.seats = append(s.seats, d)
 }
 
-// unseat drops a drafter; what it proposed stays (D-13).
+// unseat removes a drafter but keeps its proposals (D-13).
 func (s *session) unseat(gone *seat) {
 	for i, d := range s.seats {
 		if d == gone {
@@ -109,7 +109,7 @@ func (s *session) hearDrafter(d *seat, message wire.Message) *wire.Refusal {
 	return nil
 }
 
-// propose takes drafts into the trie (section 13).
+// propose adds drafts to the trie (section 13).
 func (s *session) propose(d *seat, m *wire.Propose) *wire.Refusal {
 	if refusal := protocol.CheckPropose(m, s.contract.VocabularySize, d.port.peer.features); refusal != nil {
 		return refusal
@@ -129,7 +129,7 @@ func (s *session) propose(d *seat, m *wire.Propose) *wire.Refusal {
 	return nil
 }
 
-// hopeful tells whether a drafter will soon have something for the next round.
+// hopeful reports whether a drafter is likely to propose soon for the next round.
 func (s *session) hopeful() bool {
 	for _, d := range s.seats {
 		if d.ready && d.useless < 2 && d.drafts.Outstanding() == 0 {
@@ -139,8 +139,8 @@ func (s *session) hopeful() bool {
 	return false
 }
 
-// advance tells the drafters how the verified prefix moved (D-7, D-18), and lets go
-// of those that bring nothing (D-19).
+// advance sends the newly verified tokens to the drafters (D-7, D-18), and detaches those whose
+// drafts are never accepted (D-19).
 func (s *session) advance(tokens wire.Tokens, sources []string) {
 	for _, d := range append([]*seat(nil), s.seats...) {
 		ref, rest := d.drafts.Reference(tokens)
@@ -167,7 +167,7 @@ func (s *session) numberOf(source string) byte {
 	return byte(number)
 }
 
-// introduce gives the entries of drafters that a block is the first to name (S-18).
+// introduce returns the drafter entries that a block is the first to refer to (S-18).
 func (s *session) introduce(origins []byte) []wire.DrafterEntry {
 	before := s.shown
 	for _, number := range origins {

@@ -13,7 +13,7 @@ import (
 
 const alpn = "dsdp/1"
 
-// Identity is a node's certificate and key, and the authority of its cluster.
+// Identity is a node's certificate and key, and its cluster's certificate authority.
 type Identity struct {
 	NodeID    []byte
 	Cluster   []byte
@@ -53,8 +53,8 @@ func ReadIdentity(certificate, key, authority []byte) (*Identity, error) {
 	return i, nil
 }
 
-// check is what TLS does not judge by itself (T-2, T-3, T-4, N-2). Its error goes
-// out as an alert (T-8).
+// check performs the checks that TLS does not (T-2, T-3, T-4, N-2). An error is sent as a TLS alert
+// (T-8).
 func (i *Identity) check(state tls.ConnectionState) error {
 	if state.NegotiatedProtocol != alpn {
 		return fmt.Errorf("the protocol %q was chosen (T-2)", state.NegotiatedProtocol)
@@ -62,7 +62,7 @@ func (i *Identity) check(state tls.ConnectionState) error {
 	return identity.CheckCertificate(state.PeerCertificates[0], i.authority)
 }
 
-// peerOf gives the node id that a finished handshake proves (T-6).
+// peerOf returns the peer's node id, as authenticated by the handshake (T-6).
 func peerOf(connection *tls.Conn) []byte {
 	id := sha256.Sum256(connection.ConnectionState().PeerCertificates[0].RawSubjectPublicKeyInfo)
 	return id[:]

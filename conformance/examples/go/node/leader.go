@@ -9,38 +9,38 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// leader has the sessions that this node leads (section 15).
+// leader holds the sessions that this node leads (section 15).
 type leader struct {
 	node     *Node
 	sessions map[string]*session
-	secret   []byte // so that nobody else can name a client's domain (V-20)
+	secret   []byte // makes a client's default cache domain unguessable (V-20)
 }
 
-// session is one of them. Parts of it stand in files of their own: its verifier,
-// its drafters, and the voters of its group.
+// session is the leader's state for one session. The code for its verifier, drafters and voters is
+// in verifying.go, drafters.go and quorum.go.
 type session struct {
 	node     *Node
 	id       []byte
 	contract *wire.Contract
-	client   *port // nil: it went, or the session was taken over
+	client   *port // nil if the client left or the session was taken over
 	origins  bool
 	domain   []byte
-	// followers is what the client allows (ROLE-1). This leader has none; a later one may.
+	// followers is the client's limit (ROLE-1). This leader uses none, but its successor may.
 	followers *uint64
 	begun     time.Time
 	opened    bool // OPENED was sent, or the session was taken over
 	over      bool
 
-	model   string // the target that tokens come from (L-5); empty: not named yet
+	model   string // the session's target model (L-5); empty until chosen
 	profile []byte
 	text    string
 
 	verified *protocol.Prefix
-	finish   *uint64 // why the verified prefix ends the stream
+	finish   *uint64 // finish reason, once the verified prefix ends the stream
 	trie     *protocol.Trie
 	rounds   uint64
 	asked    uint64  // draft nodes sent in VERIFY
-	cached   *uint64 // positions of the prompt that the verifier had (V-26)
+	cached   *uint64 // prompt positions that the verifier had cached (V-26)
 
 	undelivered []said // verified, but not sent to the client yet
 	delivered   uint64
@@ -50,7 +50,7 @@ type session struct {
 	quorum *quorum // nil under solo
 }
 
-// said is a verified token and the number of its drafter; 0: the target's own.
+// said is a verified token and its drafter's number; 0 if the target produced it.
 type said struct {
 	token  uint32
 	origin byte
@@ -71,7 +71,7 @@ func (l *leader) linked() {
 	}
 }
 
-// link looks for those that the session lacks.
+// link recruits the voters, verifier and drafters that the session still needs.
 func (s *session) link() {
 	if s.quorum != nil {
 		s.quorum.enlist()
@@ -82,7 +82,7 @@ func (s *session) link() {
 	}
 }
 
-// open takes a session, or refuses it (S-1, S-4, K-1, L-2, L-3).
+// open accepts or refuses a session (S-1, S-4, K-1, L-2, L-3).
 func (l *leader) open(p *port, m *wire.Open) *wire.Refusal {
 	c := &m.Contract
 	if l.sessions[string(m.Session)] != nil {
@@ -130,7 +130,7 @@ func (l *leader) session(id []byte, c *wire.Contract, verified *protocol.Prefix)
 	return s
 }
 
-// plant begins the trie at the verified prefix.
+// plant creates an empty trie rooted at the verified prefix.
 func (s *session) plant() {
 	s.trie = protocol.NewTrie(s.verified.Position(), s.verified.Digest())
 	s.trie.MaxNodes, s.trie.MaxAhead, s.trie.MaxParked = maxTrieNodes, maxTrieAhead, maxParked
@@ -144,8 +144,7 @@ func (s *session) name(model string, profile []byte, text string) {
 	s.model, s.profile, s.text = model, profile, text
 }
 
-// ready is called when a verifier has the session, or the voters have: OPENED waits
-// for both.
+// ready is called when the verifier or the voters have accepted the session. OPENED waits for both.
 func (s *session) ready() {
 	if s.over || s.assigned == nil || s.quorum != nil && !s.quorum.adopted {
 		return
@@ -163,8 +162,8 @@ func (s *session) ready() {
 	s.round()
 }
 
-// say commits the tokens of a verdict (K-2, Q-32). Under solo the store is this
-// process's memory, which holds them by now.
+// say commits the tokens of a verdict (K-2, Q-32). Under the solo profile, holding them in this
+// process's memory already counts as committed.
 func (s *session) say(tokens wire.Tokens, sources []string) {
 	for i, token := range tokens {
 		one := said{token: token}
@@ -208,8 +207,8 @@ func (s *session) deliver(end uint64) {
 	}
 }
 
-// end tells the client that the stream is complete, and lets go of all others
-// (S-10, S-19, L-13).
+// end tells the client that the stream is complete, and releases the other roles (S-10, S-19,
+// L-13).
 func (s *session) end(finish uint64) {
 	s.trie.End()
 	book := s.trie.Total()
@@ -237,7 +236,7 @@ func (s *session) close(wire.Message) *wire.Refusal {
 	return nil
 }
 
-// clientLost ends a session under solo; under quorum it goes on (L-14).
+// clientLost ends a solo session; a quorum session continues (L-14).
 func (s *session) clientLost(*wire.Refusal) {
 	s.client = nil
 	if s.quorum == nil || !s.opened {
@@ -248,7 +247,7 @@ func (s *session) clientLost(*wire.Refusal) {
 	}
 }
 
-// fail ends a session with ERROR: never as the end of its stream (E-4).
+// fail ends a session with ERROR, so that it cannot be mistaken for a complete stream (E-4).
 func (s *session) fail(refusal *wire.Refusal) {
 	if s.over {
 		return
@@ -260,7 +259,7 @@ func (s *session) fail(refusal *wire.Refusal) {
 	}
 }
 
-// release lets go of verifier and drafters, and forgets the session (L-13).
+// release releases the verifier and drafters, and deletes the session (L-13).
 func (s *session) release() {
 	if s.over {
 		return
@@ -282,7 +281,7 @@ func (s *session) release() {
 	delete(s.node.leader.sessions, string(s.id))
 }
 
-// takeOver leads a session of the node's own voter on.
+// takeOver becomes the leader of a session stored by this node's voter.
 func (l *leader) takeOver(ledger *protocol.Ledger, view uint64) {
 	if l.sessions[string(ledger.Session)] != nil || len(l.sessions) >= maxSessions {
 		return
@@ -293,7 +292,7 @@ func (l *leader) takeOver(ledger *protocol.Ledger, view uint64) {
 	s.name(ledger.Model, ledger.Profile, ledger.Text)
 	best := s.best()
 	if best == nil && ledger.Contract.Profile == nil {
-		// Another profile may go on where the contract names none; another model may not.
+		// The numeric profile may change if the contract names none. The model may not.
 		s.profile = noProfile
 		best = s.best()
 	}
@@ -309,7 +308,7 @@ func (l *leader) takeOver(ledger *protocol.Ledger, view uint64) {
 	s.link()
 }
 
-// group names the voters of a new session.
+// group chooses the voters of a new session.
 func (n *Node) group() ([]byte, *wire.Refusal) {
 	if n.voter == nil {
 		return nil, wire.Refuse(wire.QuorumUnavailable, "Q-3", "this node has no voter")

@@ -11,7 +11,7 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// What a peer may send that is of no use: at once, and each second (C-11).
+// Rate limit for useless frames from a peer: burst size, and frames per second (C-11).
 const (
 	uselessAtOnce = 128
 	uselessRate   = 16
@@ -28,7 +28,7 @@ type link struct {
 	heard   time.Time
 	pings   uint64
 	pinged  time.Time
-	leaving bool // the peer's verifier takes no more sessions (C-15)
+	leaving bool // the peer's verifier is draining (C-15)
 	useless float64
 	counted time.Time
 }
@@ -40,7 +40,7 @@ func newLink(n *Node, connection *tls.Conn, dialer bool) *link {
 	return l
 }
 
-// begin is the first event of a link. The acceptor speaks first (C-3).
+// begin starts the handshake. The acceptor sends HELLO first (C-3).
 func (l *link) begin() {
 	if !l.Dialer {
 		l.greet()
@@ -52,7 +52,7 @@ func (l *link) begin() {
 	})
 }
 
-// greet sends HELLO, with a feature and a key that mean nothing.
+// greet sends HELLO with a GREASE feature and key, which the peer must ignore.
 func (l *link) greet() {
 	hello := l.node.hello
 	hello.Nonce = random(16)
@@ -68,7 +68,7 @@ func (l *link) greet() {
 	l.write(frame, &hello)
 }
 
-// write sends a frame and follows it.
+// write sends a frame and updates the connection state.
 func (l *link) write(frame wire.Frame, message wire.Message) *protocol.Channel {
 	if l.over {
 		return nil
@@ -87,7 +87,7 @@ func (l *link) send(number uint32, message wire.Message) {
 	l.write(wire.Encode(number, message), message)
 }
 
-// received takes the next bytes of the peer.
+// received processes bytes from the peer.
 func (l *link) received(data []byte) {
 	l.heard = time.Now()
 	l.in.Add(data)
@@ -128,7 +128,7 @@ func (l *link) take(frame wire.Frame) {
 	}
 }
 
-// refuse answers a frame with ERROR, of the scope that its fault has (E-1, E-2).
+// refuse answers a frame with ERROR, for its channel or the whole connection (E-1, E-2).
 func (l *link) refuse(frame wire.Frame, refusal *wire.Refusal) {
 	report := errorOf(refusal)
 	report.MessageType = wire.Some(uint64(frame.Type))
@@ -147,7 +147,7 @@ func (l *link) refuse(frame wire.Frame, refusal *wire.Refusal) {
 	}
 }
 
-// errorOf makes the message that tells of a refusal.
+// errorOf builds the ERROR message for a refusal.
 func errorOf(refusal *wire.Refusal) *wire.Error {
 	text := refusal.Text
 	if len(text) > 512 {
@@ -163,7 +163,7 @@ func errorOf(refusal *wire.Refusal) *wire.Error {
 	return report
 }
 
-// fail ends the connection and says why.
+// fail closes the connection with ERROR.
 func (l *link) fail(refusal *wire.Refusal) {
 	l.end(errorOf(refusal))
 }
@@ -177,12 +177,12 @@ func (l *link) end(last wire.Message) {
 	l.lost()
 }
 
-// leave ends the connection in good order (C-13).
+// leave closes the connection gracefully (C-13).
 func (l *link) leave() {
 	l.end(&wire.Goodbye{})
 }
 
-// count bounds the frames that make the node work for nothing (C-11).
+// count charges one useless frame against the rate limit (C-11).
 func (l *link) count() {
 	now := time.Now()
 	l.useless -= uselessRate * now.Sub(l.counted).Seconds()
@@ -226,7 +226,7 @@ func (l *link) here(message wire.Message) {
 	}
 }
 
-// opened is when READY went both ways.
+// opened is called once both sides have sent READY.
 func (l *link) opened() {
 	l.wasOpen = true
 	payload := wire.AppendItem(nil, wire.Map{{Key: uint64(draw(64)), Value: random(draw(16))}})
@@ -236,7 +236,7 @@ func (l *link) opened() {
 	l.node.linked(l)
 }
 
-// beat keeps watch over a silent peer (H-1, H-3).
+// beat pings a silent peer and eventually times it out (H-1, H-3).
 func (l *link) beat() {
 	interval := time.Duration(l.HeartbeatMs) * time.Millisecond
 	silent := time.Since(l.heard)
@@ -244,12 +244,12 @@ func (l *link) beat() {
 	case l.over:
 		return
 	case silent >= interval && !l.Pinged():
-		// Also after a time in which this process stood still: the peer is asked before it is given up.
+		// Always ping before timing out, even if this process itself was paused.
 		l.pings++
 		l.pinged = time.Now()
 		l.send(0, &wire.Ping{Sequence: l.pings % (1 << 32)})
 	case silent >= 4*interval && time.Since(l.pinged) >= interval:
-		// What has arrived already is taken in before silence is judged.
+		// Process data that has already arrived before declaring a timeout.
 		heard := l.heard
 		l.node.after(interval/8, func() {
 			if l.heard == heard {
@@ -263,7 +263,7 @@ func (l *link) beat() {
 	l.node.after(interval/4, l.beat)
 }
 
-// lost ends the link for the node, whichever way it ended.
+// lost cleans up after a link, however it ended.
 func (l *link) lost() {
 	if l.over {
 		return

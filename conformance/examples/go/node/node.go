@@ -1,6 +1,5 @@
-// Package node runs a DSDP node: links over TLS, and the roles behind them. All
-// that a node knows belongs to one goroutine, its loop; readers, writers, timers
-// and the store hand it functions to run.
+// Package node runs a DSDP node: its TLS links and its roles. One goroutine, the event loop, owns
+// all state. Readers, writers, timers and the store pass it functions to run.
 package node
 
 import (
@@ -15,19 +14,19 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// Config is how a node is set up. What is zero takes its default.
+// Config configures a node. Zero values select the defaults.
 type Config struct {
 	Roles       []wire.Role
 	Identity    *Identity
 	Listen      bool     // on a free port of 127.0.0.1
 	Peers       []string // addresses to dial, and to dial again when a link is lost
-	Target      string   // TM-1 model of a verifier, and what a client asks for
+	Target      string   // TM-1 model that a verifier serves and a client requests
 	Draft       string   // TM-1 model of a drafter
 	MaxContext  uint64
 	MaxNodes    uint64
 	HeartbeatMs uint64
 	GroupSize   int
-	Store       string // directory of a voter; empty: it keeps its ledgers in memory
+	Store       string // a voter's data directory; if empty, ledgers stay in memory
 	Session     Request
 }
 
@@ -42,13 +41,13 @@ type Node struct {
 	stopped  chan struct{}
 	end      sync.Once
 	listener net.Listener
-	links    []*link // open ones, in the order in which they came up
-	met      []known // voters that this node had a link to
+	links    []*link // open links, oldest first
+	met      []known // previously connected voters
 	leader   *leader
 	voter    *voter
 	client   *client
-	drafting int // sessions of the role drafter
-	judging  int // sessions of the role verifier
+	drafting int // number of sessions as drafter
+	judging  int // number of sessions as verifier
 }
 
 // maxSessions bounds the sessions of a leader, drafter or verifier (L-2, D-2, V-9).
@@ -97,7 +96,7 @@ func Start(c Config) (*Node, error) {
 	return n, nil
 }
 
-// greet makes what HELLO says on every link.
+// greet builds the HELLO that every link uses.
 func (n *Node) greet() {
 	n.hello = wire.Hello{VersionMin: protocol.Version, VersionMax: protocol.Version,
 		NodeID: n.Identity.NodeID, Instance: random(8), Cluster: n.Identity.Cluster,
@@ -140,12 +139,12 @@ func random(bytes int) []byte {
 	return data
 }
 
-// draw gives a random number below a bound.
+// draw returns a random number below a bound.
 func draw(below int) int {
 	return int(binary.BigEndian.Uint32(random(4)) % uint32(below))
 }
 
-// Address is where the node listens; empty: nowhere.
+// Address returns the listening address, or "" if the node does not listen.
 func (n *Node) Address() string {
 	if n.listener == nil {
 		return ""
@@ -169,7 +168,7 @@ func (n *Node) loop() {
 	}
 }
 
-// do has the loop run something, for every other goroutine.
+// do runs a function on the event loop. Call it only from other goroutines.
 func (n *Node) do(event func()) {
 	select {
 	case n.events <- event:
@@ -177,12 +176,12 @@ func (n *Node) do(event func()) {
 	}
 }
 
-// soon runs something when the present event is over, for the loop itself.
+// soon runs a function after the current event. Call it only from the event loop.
 func (n *Node) soon(event func()) {
 	n.next = append(n.next, event)
 }
 
-// timer runs something later, unless it is stopped before.
+// timer runs a function later, unless it is stopped first.
 type timer struct{ stopped bool }
 
 func (t *timer) stop() {
@@ -203,8 +202,8 @@ func (n *Node) after(wait time.Duration, event func()) *timer {
 	return t
 }
 
-// Stop ends the node in good order. A client's open sessions may take that much
-// longer; what became of them is returned.
+// Stop shuts the node down gracefully. It waits up to patience for the client's open sessions, and
+// returns their outcomes.
 func (n *Node) Stop(patience time.Duration) []Outcome {
 	done := make(chan []Outcome, 1)
 	n.do(func() { n.client.finish(patience, func(outcomes []Outcome) { done <- outcomes }) })

@@ -6,18 +6,18 @@ import (
 	"time"
 )
 
-// maxQueued bounds the bytes that wait for a slow peer.
+// maxQueued limits the bytes queued for a slow peer.
 const maxQueued = 64 << 20
 
-// outbox has the frames that wait to be written. What keeps a connection alive
-// passes the rest, so bulk delays it by one frame at most (H-4).
+// outbox is the queue of outgoing frames. Heartbeats and other control frames have priority, so
+// bulk data delays them by at most one frame (H-4).
 type outbox struct {
 	mutex  sync.Mutex
 	wake   *sync.Cond
 	urgent [][]byte
 	rest   [][]byte
 	bytes  int
-	last   bool // nothing follows
+	last   bool // no more frames are accepted
 	closed bool
 }
 
@@ -27,7 +27,7 @@ func newOutbox() *outbox {
 	return o
 }
 
-// add queues a frame. It tells whether there was room.
+// add queues a frame and reports whether the queue is within its limit.
 func (o *outbox) add(frame []byte, urgent bool) bool {
 	o.mutex.Lock()
 	defer o.mutex.Unlock()
@@ -44,7 +44,7 @@ func (o *outbox) add(frame []byte, urgent bool) bool {
 	return o.bytes <= maxQueued
 }
 
-// finish ends the connection when all is written.
+// finish closes the connection once the queue is flushed.
 func (o *outbox) finish() {
 	o.mutex.Lock()
 	defer o.mutex.Unlock()
@@ -59,7 +59,7 @@ func (o *outbox) close() {
 	o.wake.Signal()
 }
 
-// take waits for what is to be written next; nil: it is over.
+// take blocks until there is data to write. It returns nil when the outbox is finished.
 func (o *outbox) take() []byte {
 	o.mutex.Lock()
 	defer o.mutex.Unlock()
@@ -73,7 +73,7 @@ func (o *outbox) take() []byte {
 	if len(o.urgent) == 0 {
 		from = &o.rest
 	}
-	// Small frames that wait together leave together.
+	// Coalesce small frames into one write.
 	data := (*from)[0]
 	*from = (*from)[1:]
 	for len(*from) > 0 && len(data)+len((*from)[0]) < 1<<14 {
@@ -84,7 +84,7 @@ func (o *outbox) take() []byte {
 	return data
 }
 
-// lingering is how long the last bytes have to arrive (E-6).
+// lingering is how long to stay open so that the last bytes reach the peer (E-6).
 const lingering = 2 * time.Second
 
 func (o *outbox) write(connection *tls.Conn) {

@@ -7,7 +7,7 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// neighbour is a node that roles of this one work with: a peer, or the node itself.
+// neighbour is a node that this node's roles talk to: a peer, or the node itself.
 type neighbour struct {
 	node     *Node
 	link     *link // nil: the node itself
@@ -19,7 +19,7 @@ func (l *link) neighbour() *neighbour {
 	return &neighbour{node: l.node, link: l, hello: l.PeerHello(), features: l.Features}
 }
 
-// neighbours gives those with a role, the node itself first.
+// neighbours returns the nodes that have a role, starting with this node.
 func (n *Node) neighbours(role wire.Role) []*neighbour {
 	var found []*neighbour
 	if n.has(role) {
@@ -35,7 +35,7 @@ func (n *Node) neighbours(role wire.Role) []*neighbour {
 	return found
 }
 
-// neighbour gives the one with that id; nil: there is no link to it.
+// neighbour returns the node with the given id, or nil if it is not connected.
 func (n *Node) neighbour(id []byte, role wire.Role) *neighbour {
 	var found *neighbour
 	for _, b := range n.neighbours(role) {
@@ -46,12 +46,12 @@ func (n *Node) neighbour(id []byte, role wire.Role) *neighbour {
 	return found
 }
 
-// leaves tells whether its verifier said that it will leave (C-15).
+// leaves reports whether the node's verifier has announced that it is draining (C-15).
 func (b *neighbour) leaves() bool {
 	return b.link != nil && b.link.leaving
 }
 
-// port is one end of a channel. Within the node its messages go without frames.
+// port is one end of a channel. Channels within a node pass messages without framing.
 type port struct {
 	node    *Node
 	peer    *neighbour
@@ -59,15 +59,15 @@ type port struct {
 	channel *protocol.Channel
 	other   *port
 	closed  bool
-	// take handles a message. Its refusal ends the channel.
+	// take handles a message. Returning a refusal closes the channel.
 	take func(wire.Message) *wire.Refusal
-	// lost is told once that the channel ended other than by a closing message; why
-	// is nil where the link was lost.
+	// lost is called once if the channel ends without a normal closing message. why is nil if the link
+	// was lost.
 	lost func(why *wire.Refusal)
 }
 
-// open begins a channel. It gives nil where the peer takes no such frame, or no
-// more channels (L-11, CH-5).
+// open opens a channel. It returns nil if that would exceed the peer's frame size or channel limit
+// (L-11, CH-5).
 func (b *neighbour) open(opening wire.Message, take func(wire.Message) *wire.Refusal, lost func(*wire.Refusal)) *port {
 	p := &port{node: b.node, peer: b, link: b.link, take: take, lost: lost}
 	if b.link == nil {
@@ -94,8 +94,8 @@ func (b *neighbour) open(opening wire.Message, take func(wire.Message) *wire.Ref
 	return p
 }
 
-// send sends a message. One that is longer than the peer takes ends the channel
-// instead (F-2).
+// send sends a message. If it exceeds the peer's frame size limit, send closes the channel instead
+// (F-2).
 func (p *port) send(message wire.Message) {
 	if p.closed {
 		return
@@ -137,7 +137,7 @@ func (p *port) refuse(refusal *wire.Refusal) {
 	}
 }
 
-// receive hands a message to whoever works here.
+// receive passes a message to the channel's handler.
 func (p *port) receive(message wire.Message) {
 	if p.closed {
 		return
@@ -148,7 +148,7 @@ func (p *port) receive(message wire.Message) {
 		return
 	}
 	if closes(message) {
-		// It is closed before it is handled: nothing is answered here (CH-8).
+		// Close before calling the handler, so that it cannot send a reply (CH-8).
 		p.closed = true
 		p.forget()
 	}
@@ -174,7 +174,7 @@ func (p *port) forget() {
 	}
 }
 
-// close tells whoever works here that the channel is gone.
+// close notifies the channel's handler that the channel is gone.
 func (p *port) close(why *wire.Refusal) {
 	if p.closed {
 		return

@@ -7,32 +7,32 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// Times and bounds of a leader with its voters (section 16.8, Q-36).
+// Timeouts and limits for a leader's commit channels (section 16.8, Q-36).
 const (
 	votePatience    = 2 * time.Second
 	resignationTime = 2 * time.Second
 	watchTime       = 250 * time.Millisecond
 	maxUncommitted  = 16
-	maxPrepared     = 1 << 18 // tokens of one PREPARE
+	maxPrepared     = 1 << 18 // maximum tokens in one PREPARE
 )
 
-// quorum is a leader's side of one view of a session (sections 16.5 to 16.8).
+// quorum is the leader's state for one view (leadership term) of a session (sections 16.5 to 16.8).
 type quorum struct {
 	*session
 	view      uint64
 	group     []byte
 	members   []*member
 	own       int
-	known     uint64 // committed, as ENLIST says
+	known     uint64 // position known to be committed, sent in ENLIST
 	adopted   bool
-	height    uint64  // of the last block
-	blocks    []block // of this view, not committed yet
-	committed uint64  // height
+	height    uint64  // height (sequence number) of the last block
+	blocks    []block // proposed in this view, not committed yet
+	committed uint64  // height of the last committed block
 	majority  time.Time
 	timer     *timer
 }
 
-// block is what was proposed: everything up to a position.
+// block is a proposed log entry. It covers all tokens up to a position.
 type block struct {
 	height uint64
 	end    uint64
@@ -44,12 +44,12 @@ type member struct {
 	id       []byte
 	port     *port
 	report   *wire.Enlisted
-	asked    time.Time // when it was sent the last ENLIST
-	due      time.Time // since when an answer is due; zero: none is
-	prepared uint64    // position up to which this channel has PREPARE messages
+	asked    time.Time // when the last ENLIST was sent
+	due      time.Time // start of the wait for a reply; zero if not waiting
+	prepared uint64    // end position of the last PREPARE on this channel
 	sent     map[uint64]protocol.Digest
-	vote     uint64 // highest height in this view; it stays when the channel is lost
-	gone     bool   // it does not know the session any more
+	vote     uint64 // highest height voted for in this view; survives channel loss
+	gone     bool   // the voter has forgotten the session
 }
 
 func newQuorum(s *session, group []byte, view uint64) *quorum {
@@ -62,12 +62,12 @@ func newQuorum(s *session, group []byte, view uint64) *quorum {
 	return q
 }
 
-// founds tells whether the session begins with this view: its prefix is known.
+// founds reports whether this is the session's first view, whose prefix is already known.
 func (q *quorum) founds() bool {
 	return q.view == 0
 }
 
-// enlist asks the members that there is a link to, the own voter last.
+// enlist sends ENLIST to the connected members, and to this node's voter last.
 func (q *quorum) enlist() {
 	if q.over {
 		return
@@ -108,8 +108,8 @@ func (q *quorum) hear(m *member, message wire.Message) *wire.Refusal {
 	return nil
 }
 
-// enlisted takes a report. With those of a majority, the own one among them, the
-// leader goes on from the best log.
+// enlisted records a voter's log report. Once a majority that includes this node's voter has
+// reported, the leader continues from the best log.
 func (q *quorum) enlisted(m *member, report *wire.Enlisted) *wire.Refusal {
 	if refusal := protocol.CheckReport(report); refusal != nil {
 		return refusal
@@ -144,7 +144,7 @@ func (q *quorum) enlisted(m *member, report *wire.Enlisted) *wire.Refusal {
 	return nil
 }
 
-// adopt goes on from the best log. What is new in it becomes one block.
+// adopt continues from the best log, and proposes its new tokens again as one block.
 func (q *quorum) adopt(adopted *protocol.Adopted) {
 	q.adopted, q.height = true, adopted.Height
 	if adopted.Anew {
@@ -158,7 +158,7 @@ func (q *quorum) adopt(adopted *protocol.Adopted) {
 	q.ready()
 }
 
-// propose makes a block of everything up to the end of the verified prefix.
+// propose creates a block of everything up to the end of the verified prefix.
 func (q *quorum) propose(finish *uint64) {
 	q.height++
 	q.blocks = append(q.blocks, block{q.height, q.verified.Position(), finish})
@@ -167,8 +167,8 @@ func (q *quorum) propose(finish *uint64) {
 	}
 }
 
-// catchUp sends an enlisted voter what it lacks. No block of this view: there
-// is nothing to send yet.
+// catchUp sends an enlisted voter the tokens that it lacks. It sends nothing until this view
+// has a block.
 func (q *quorum) catchUp(m *member) {
 	if m.port == nil || m.report == nil || len(q.blocks) == 0 && q.committed == 0 {
 		return
@@ -261,12 +261,12 @@ func (q *quorum) reach(height uint64) {
 	q.end(*last.finish)
 }
 
-// behind tells whether too much waits for votes.
+// behind reports whether too many blocks are waiting for votes.
 func (q *quorum) behind() bool {
 	return len(q.blocks) >= maxUncommitted
 }
 
-// close ends the stream behind what was proposed.
+// close ends the stream after the tokens already proposed.
 func (q *quorum) close() {
 	if q.finish == nil {
 		q.finish = wire.Some[uint64](wire.FinishClosed)
@@ -278,7 +278,7 @@ func (q *quorum) close() {
 	}
 }
 
-// lost is for a voter whose channel ended.
+// lost handles the end of a voter's channel.
 func (q *quorum) lost(m *member, b *neighbour, why *wire.Refusal) {
 	m.port, m.report, m.due = nil, nil, time.Time{}
 	switch {
@@ -294,8 +294,8 @@ func (q *quorum) lost(m *member, b *neighbour, why *wire.Refusal) {
 	}
 }
 
-// watch ends channels that are silent, asks members anew, and resigns without a
-// majority.
+// watch closes silent channels, enlists members again, and resigns if there is no majority (Q-43,
+//
 func (q *quorum) watch() {
 	if q.over {
 		return
@@ -330,7 +330,7 @@ func (q *quorum) dismiss(reason uint64) {
 	}
 }
 
-// resign gives the view up.
+// resign stops leading this view.
 func (q *quorum) resign(why *wire.Refusal) {
 	if q.over {
 		return

@@ -5,19 +5,19 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// maxBlock is the most tokens of one BLOCK.
+// maxBlock is the maximum number of tokens in one BLOCK.
 const maxBlock = 256
 
-// reading is a client that reads on at this voter (section 16.9).
+// reading is a client that has resumed its stream at this voter (section 16.9).
 type reading struct {
 	port     *port
 	position uint64
 	digest   []byte
-	profile  []byte // as OPENED said; nil: it was not sent yet
+	profile  []byte // as sent in OPENED; nil until then
 	model    string
 }
 
-// resume takes a client that comes back.
+// resume accepts a reconnecting client.
 func (v *voter) resume(p *port, m *wire.Resume) *wire.Refusal {
 	l, refusal := v.CheckResume(m)
 	if refusal != nil {

@@ -6,13 +6,13 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// known is a voter that this node had a link to.
+// known is a previously connected voter.
 type known struct {
 	id    []byte
 	leads bool
 }
 
-// linked is told of each link that comes up.
+// linked is called for each link that comes up.
 func (n *Node) linked(l *link) {
 	if n.twin(l) {
 		return
@@ -22,8 +22,8 @@ func (n *Node) linked(l *link) {
 	n.client.linked(l.neighbour())
 }
 
-// twin leaves one of two links between the same two nodes (C-14). It tells whether
-// that is the older one.
+// twin closes one of two duplicate links between the same nodes (C-14). It reports whether the
+// older link was kept.
 func (n *Node) twin(l *link) bool {
 	for _, other := range n.links {
 		hello := other.PeerHello()
@@ -51,7 +51,7 @@ func (n *Node) unlinked(l *link) {
 	}
 }
 
-// remember notes a voter that was lost, the latest first.
+// remember records a disconnected voter, most recent first.
 func (n *Node) remember(hello *wire.Hello) {
 	k := known{id: hello.NodeID}
 	votes := false
@@ -71,7 +71,7 @@ func (n *Node) remember(hello *wire.Hello) {
 	n.met = kept
 }
 
-// engage gives a new channel to the role that it is for.
+// engage dispatches a new channel to the role that handles it.
 func (n *Node) engage(p *port, opening wire.Message) *wire.Refusal {
 	switch m := opening.(type) {
 	case *wire.Open:

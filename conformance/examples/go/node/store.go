@@ -15,13 +15,12 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// store keeps the ledgers of a voter. Each session has a journal: the
-// frames of the ENLIST, PREPARE and COMMIT messages that changed its ledger, each
-// behind its checksum. Beside it stands how many of its bytes were ever confirmed:
-// what is cut short behind them was not acted upon, anything else that is damaged
-// may have been.
+// store persists a voter's ledgers. Each session has a journal of the ENLIST, PREPARE and
+// COMMIT frames that changed its ledger, each preceded by a checksum. A second file records how
+// many journal bytes were synced. A torn write beyond that length was never acted on, but any other
+// damaged data may have been.
 type store struct {
-	directory string // empty: nothing outlives the process
+	directory string // if empty, nothing is persisted
 	node      *Node
 	mutex     sync.Mutex
 	wake      *sync.Cond
@@ -31,7 +30,7 @@ type store struct {
 	over      bool
 }
 
-// job appends to a session's journal, or drops it, and then has the loop go on.
+// job appends to or deletes a session's journal, then runs a callback on the event loop.
 type job struct {
 	session string
 	data    []byte
@@ -55,7 +54,7 @@ func openStore(n *Node, directory string) *store {
 	return s
 }
 
-// append has messages stored, and then the loop go on; in this order for all jobs.
+// append stores messages, then runs the callback on the event loop. Jobs complete in order.
 func (s *store) append(session []byte, messages []wire.Message, then func()) {
 	var data []byte
 	for _, message := range messages {
@@ -65,7 +64,7 @@ func (s *store) append(session []byte, messages []wire.Message, then func()) {
 	s.add(job{session: hex.EncodeToString(session), data: data, then: then})
 }
 
-// forget drops a journal and keeps the session's name.
+// forget deletes a journal but keeps the session id as a tombstone.
 func (s *store) forget(session []byte) {
 	s.add(job{session: hex.EncodeToString(session), drop: true})
 }
@@ -85,7 +84,7 @@ func (s *store) close() {
 	<-s.ended
 }
 
-// run writes what waits, syncs once for all of it, and lets the loop go on.
+// run writes the queued jobs, syncs once for the batch, and schedules their callbacks.
 func (s *store) run() {
 	defer close(s.ended)
 	for {
@@ -103,7 +102,7 @@ func (s *store) run() {
 			return
 		}
 		if err := s.write(jobs); err != nil {
-			// More is in memory than on disk: this voter says nothing more.
+			// Memory is now ahead of the disk, so this voter must stop answering.
 			fmt.Fprintln(os.Stderr, "dsdp: the voter's store failed:", err)
 			s.node.do(s.node.voter.fail)
 			continue
@@ -210,7 +209,7 @@ func syncDirectory(path string) error {
 	return directory.Sync()
 }
 
-// load gives a voter what the directory holds.
+// load restores a voter's state from the directory.
 func (s *store) load(v *protocol.Voter) error {
 	if s.directory == "" {
 		return nil
@@ -256,7 +255,7 @@ func (s *store) load(v *protocol.Voter) error {
 	return nil
 }
 
-// read applies a journal. It gives the length of what is whole.
+// read replays a journal. It also returns the length of the intact records.
 func read(path string) (*protocol.Ledger, uint64, error) {
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -288,7 +287,7 @@ func read(path string) (*protocol.Ledger, uint64, error) {
 	return ledger, length, nil
 }
 
-// record reads the first record; nil if it is not whole.
+// record parses the first record, or returns nil if it is truncated or corrupt.
 func record(data []byte) (*wire.Frame, uint64) {
 	if len(data) < 4+wire.HeaderBytes {
 		return nil, 0

@@ -8,7 +8,7 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// assign takes a session as its verifier, or refuses it (section 14).
+// assign accepts or refuses a session as its verifier (section 14).
 func (n *Node) assign(p *port, m *wire.Assign) *wire.Refusal {
 	c := &m.Contract
 	if refusal := checkVocabulary(c, n.target); refusal != nil {
@@ -43,7 +43,7 @@ func (n *Node) assign(p *port, m *wire.Assign) *wire.Refusal {
 	rounds := &protocol.Rounds{Contract: c, Prefix: prefix, MaxNodes: n.MaxNodes, MaxContext: n.MaxContext}
 	context := sampling.EmptyContext.After(c.Prompt...).After(m.Committed...)
 	p.lost = func(*wire.Refusal) { over() }
-	// All that a follower is given is computed at once (V-15).
+	// As a follower (standby verifier), compute all tokens immediately (V-15).
 	followed := func() { p.send(&wire.Followed{Position: prefix.Position()}) }
 	p.take = func(message wire.Message) *wire.Refusal {
 		switch m := message.(type) {
@@ -71,7 +71,7 @@ func (n *Node) assign(p *port, m *wire.Assign) *wire.Refusal {
 	return nil
 }
 
-// judge answers the VERIFY that waits (V-10, V-13).
+// judge answers the pending VERIFY (V-10, V-13).
 func (n *Node) judge(p *port, rounds *protocol.Rounds, context *sampling.Context) *wire.Refusal {
 	began, nodes := time.Now(), len(rounds.Waiting.Tokens)
 	verdict, err := rounds.Walk(n.target, context)
@@ -85,7 +85,7 @@ func (n *Node) judge(p *port, rounds *protocol.Rounds, context *sampling.Context
 	return nil
 }
 
-// checkMethod refuses what a target here cannot do (S-4).
+// checkMethod refuses sampling methods that this node does not implement (S-4).
 func checkMethod(c *wire.Contract) *wire.Refusal {
 	if c.Sampling.Method != wire.MethodCoupled {
 		return wire.Refuse(wire.MethodUnsupported, "S-4", "method %d, this node has 0", c.Sampling.Method)

@@ -8,7 +8,7 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// Times of a leader with its verifier (L-4, L-8).
+// Timeouts for a leader's verify channel (L-4, L-8).
 const (
 	verifierPatience = 10 * time.Second
 	answerTime       = 60 * time.Second
@@ -17,29 +17,29 @@ const (
 	draftPause       = 4 * time.Millisecond
 )
 
-// maxTree is the largest tree that a leader asks for.
+// maxTree is the maximum number of draft nodes that a leader sends in one VERIFY.
 const maxTree = 32
 
-// verifying is a session's side of its verify channel.
+// verifying is the leader's state for one session's verify channel.
 type verifying struct {
 	verifier *port
 	assigned *wire.Assigned
 	judged   *protocol.Rounds
-	limit    *timer         // of the answer that is due
-	patience *timer         // without a verifier
-	pause    *timer         // for drafts, before a round
+	limit    *timer         // deadline for the verifier's next reply
+	patience *timer         // deadline for finding a verifier
+	pause    *timer         // short wait for drafts before a round
 	failed   map[*link]bool // verifiers that failed this session, or refused it (L-9)
-	why      *wire.Refusal  // the last of them
+	why      *wire.Refusal  // the most recent failure
 }
 
-// candidate is a verifier with an offer that fits.
+// candidate is a verifier that offers a matching model.
 type candidate struct {
 	*neighbour
 	offer *wire.ModelOffer
 	worth int
 }
 
-// candidates gives the verifiers that fit (L-1, L-5).
+// candidates returns the verifiers that match the session (L-1, L-5).
 func (s *session) candidates() []candidate {
 	var found []candidate
 	for _, b := range s.node.neighbours(wire.RoleVerifier) {
@@ -85,7 +85,7 @@ func (l *leader) load(at *link) int {
 	return count
 }
 
-// best gives the verifier to ask next; nil: none is left that did not fail.
+// best returns the verifier to try next, or nil if all have failed.
 func (s *session) best() *candidate {
 	var best *candidate
 	for _, c := range s.candidates() {
@@ -97,7 +97,7 @@ func (s *session) best() *candidate {
 	return best
 }
 
-// checkVerifiers refuses a session that nobody here can verify (L-3, S-3).
+// checkVerifiers refuses a session that no available verifier can serve (L-3, S-3).
 func (s *session) checkVerifiers() *wire.Refusal {
 	if len(s.candidates()) > 0 {
 		return nil
@@ -118,7 +118,7 @@ func (s *session) checkVerifiers() *wire.Refusal {
 	return wire.Refuse(wire.ModelUnavailable, "L-3", "no verifier has the model %q; there are %q", s.contract.Model, names)
 }
 
-// assign gives the session to a verifier, if it has none (L-1, L-4).
+// assign assigns the session to a verifier, if it has none (L-1, L-4).
 func (s *session) assign() {
 	if s.over || s.verifier != nil || s.finish != nil {
 		return
@@ -145,7 +145,7 @@ func (s *session) assign() {
 	s.expect()
 }
 
-// expect bounds the time of the answer that is due (L-8).
+// expect restarts the timeout for the verifier's next reply (L-8).
 func (s *session) expect() {
 	wait, asked := answerTime, s.verifier
 	if !asked.peer.features.Has(wire.FeatureProgress) {
@@ -167,7 +167,7 @@ func (s *session) verifierLost(at *link, why *wire.Refusal) {
 	s.assign()
 }
 
-// withoutVerifier refuses a session that was not opened, and has another one wait.
+// withoutVerifier refuses a session that is not open yet. An open session waits and retries.
 func (s *session) withoutVerifier() {
 	if !s.opened {
 		why := s.why
@@ -224,8 +224,8 @@ func (s *session) hearVerifier(message wire.Message) *wire.Refusal {
 	return nil
 }
 
-// round asks for the next verdict, unless one is due or the voters are behind
-// (L-10, Q-36). With drafters that may have something soon it waits a little (L-6).
+// round requests the next verdict, unless one is pending or the voters are lagging (L-10, Q-36). It
+// waits briefly if a drafter is likely to propose soon (L-6).
 func (s *session) round() {
 	if s.over || s.assigned == nil || s.judged.Waiting != nil || s.finish != nil || s.quorum != nil && s.quorum.behind() {
 		return
@@ -262,7 +262,7 @@ func (s *session) ask() {
 	s.verifier.send(m)
 }
 
-// verdict takes the tokens of a round in (V-6, TRIE-8, D-18).
+// verdict applies the result of a round (V-6, TRIE-8, D-18).
 func (s *session) verdict(m *wire.Verdict) *wire.Refusal {
 	tokens, accepted, refusal := s.judged.Verdict(m)
 	if refusal != nil {
@@ -286,7 +286,7 @@ func (s *session) verdict(m *wire.Verdict) *wire.Refusal {
 	return nil
 }
 
-// move takes the session to another verifier if its own is to leave (L-17).
+// move migrates the session to another verifier if the current one is draining (L-17).
 func (s *session) move() {
 	if s.over || s.finish != nil || s.verifier == nil || !s.verifier.peer.leaves() {
 		return

@@ -8,15 +8,15 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// Times of a voter (section 16.8).
+// Timeouts for a voter (section 16.8).
 const (
 	suspicionTime  = 300 * time.Millisecond
 	longestBackOff = 5 * time.Second
 	retention      = 600 * time.Second
 )
 
-// voter keeps the ledgers of this node, serves clients that resume, and has the
-// node's own leader take over where a leader is missing.
+// voter keeps this node's ledgers, serves resuming clients, and makes this node's leader take over
+// sessions that have lost theirs.
 type voter struct {
 	*protocol.Voter
 	node    *Node
@@ -25,15 +25,15 @@ type voter struct {
 	watches map[*protocol.Ledger]*watch
 }
 
-// maxLedgers bounds the sessions of a voter, which keeps them for long.
+// maxLedgers limits a voter's sessions, which it retains for a long time.
 const maxLedgers = 1024
 
-// watch is what a voter does about a session beside voting.
+// watch holds a session's resumed clients, takeover timer and expiry timer.
 type watch struct {
 	ledger  *protocol.Ledger
 	readers []*reading
 	timer   *timer
-	tries   int // to take over, since a block was accepted
+	tries   int // takeover attempts since a block was last accepted
 	expiry  *timer
 }
 
@@ -63,7 +63,7 @@ func (v *voter) watch(l *protocol.Ledger) *watch {
 	return v.watches[l]
 }
 
-// fail is for a store that reported an error: the voter stops as if it had crashed.
+// fail handles a storage error: the voter stops as if it had crashed.
 func (v *voter) fail() {
 	v.failed = true
 	for _, l := range v.Ledgers {
@@ -73,7 +73,7 @@ func (v *voter) fail() {
 	}
 }
 
-// enlist takes a commit channel.
+// enlist accepts a commit channel.
 func (v *voter) enlist(p *port, m *wire.Enlist) *wire.Refusal {
 	if v.failed || v.Ledgers[string(m.Session)] == nil && len(v.Ledgers) >= maxLedgers {
 		return busy("Q-63")
@@ -83,7 +83,7 @@ func (v *voter) enlist(p *port, m *wire.Enlist) *wire.Refusal {
 	return v.hear(p, m)
 }
 
-// hear gives a message to the ledger, stores what has changed, and then answers.
+// hear applies a message to the ledger, persists the changes, and only then replies.
 func (v *voter) hear(p *port, message wire.Message) *wire.Refusal {
 	l := v.Voter.Ledger(p)
 	var changed []wire.Message
@@ -132,7 +132,7 @@ func (v *voter) hear(p *port, message wire.Message) *wire.Refusal {
 	return own
 }
 
-// gone is for a commit channel that ended without DISMISS.
+// gone handles a commit channel that ended without DISMISS.
 func (v *voter) gone(p *port) {
 	l := v.Voter.Ledger(p)
 	v.Lost(p)
@@ -141,7 +141,7 @@ func (v *voter) gone(p *port) {
 	}
 }
 
-// suspect waits for the node's turn and then has its leader take over.
+// suspect waits for this node's turn, then makes its leader take over.
 func (v *voter) suspect(w *watch) {
 	l := w.ledger
 	w.timer.stop()
@@ -164,7 +164,7 @@ func (v *voter) suspect(w *watch) {
 	})
 }
 
-// keep forgets a session after the retention time.
+// keep restarts the retention timer, after which the session is forgotten.
 func (v *voter) keep(w *watch) {
 	w.expiry.stop()
 	w.expiry = v.node.after(retention, func() {

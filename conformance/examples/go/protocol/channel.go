@@ -12,16 +12,16 @@ const (
 	Closed
 )
 
-// Channel is one attachment of two roles to one session.
+// Channel connects two roles for one session.
 type Channel struct {
 	Number   uint32
 	Plane    string
-	Mine     bool         // the own end opened it
+	Mine     bool         // this side opened it
 	Opener   wire.Message // the message that opened it
 	State    State
 	opener   wire.Role
 	answerer wire.Role
-	// Seat is for whoever works on the channel.
+	// Seat holds the caller's per-channel state.
 	Seat any
 }
 
@@ -29,7 +29,7 @@ func newChannel(info *wire.Info, number uint32, mine bool, opening wire.Message)
 	return &Channel{Number: number, Plane: info.Plane, Mine: mine, Opener: opening, opener: info.Senders[0], answerer: info.Receivers[0]}
 }
 
-// Role gives the role that the own end has here.
+// Role returns this side's role on the channel.
 func (c *Channel) Role() wire.Role {
 	if c.Mine {
 		return c.opener
@@ -37,16 +37,16 @@ func (c *Channel) Role() wire.Role {
 	return c.answerer
 }
 
-// answers and closes have the messages that answer and close a channel, by plane.
+// answers and closes list the messages of each plane that accept and close a channel.
 var (
 	answers = map[string]bool{"OPENED": true, "ATTACHED": true, "ASSIGNED": true, "ENLISTED": true}
 	closes  = map[string]bool{"END": true, "DETACH": true, "RELEASE": true, "DISMISS": true, "ERROR": true}
 	news    = map[string]bool{"PROGRESS": true, "WAIT": true}
-	// patient has the messages of openers that have to wait for the answer.
+	// patient lists the messages that the opener may send only after the channel is accepted.
 	patient = map[string]bool{"VERIFY": true, "FOLLOW": true, "PREPARE": true, "COMMIT": true}
 )
 
-// closed tells whether a channel was opened, or passed over, and is closed (CH-2).
+// closed reports whether a channel has been closed or its number was skipped (CH-2).
 func (c *Connection) closed(number uint32) bool {
 	if number == 0 {
 		return false
@@ -60,7 +60,7 @@ func (c *Connection) closed(number uint32) bool {
 	return number <= c.peer.highest
 }
 
-// checkNumber judges the number of a channel that the peer opens (CH-1, CH-2).
+// checkNumber validates the number of a channel that the peer opens (CH-1, CH-2).
 func (c *Connection) checkNumber(number uint32) *wire.Refusal {
 	if (number%2 == 1) == c.Dialer {
 		return wire.Refuse(wire.ChannelMisused, "CH-1", "channel %d has the wrong parity", number)
@@ -71,7 +71,7 @@ func (c *Connection) checkNumber(number uint32) *wire.Refusal {
 	return nil
 }
 
-// opened judges an opening message of the peer (CH-1, CH-2, C-9, CH-5).
+// opened validates an opening message from the peer (CH-1, CH-2, C-9, CH-5).
 func (c *Connection) opened(info *wire.Info, number uint32, message wire.Message) (*Channel, *wire.Refusal) {
 	if refusal := c.checkNumber(number); refusal != nil {
 		return nil, refusal
@@ -106,8 +106,8 @@ func hasRole(hello *wire.Hello, role wire.Role) bool {
 	return false
 }
 
-// take judges whether a message of the peer is legal on a channel (CH-6, CH-7 and
-// the tables of legal messages).
+// take checks that a message from the peer is legal on the channel (CH-6, CH-7 and the tables of
+// legal messages).
 func (c *Channel) take(info *wire.Info) *wire.Refusal {
 	if info.Name == "ERROR" {
 		return nil
@@ -134,7 +134,7 @@ func (c *Channel) take(info *wire.Info) *wire.Refusal {
 	return nil
 }
 
-// Follow moves the channel's state by a message of either end.
+// Follow updates the channel's state for a message from either side.
 func (c *Channel) Follow(message wire.Message) {
 	name := wire.InfoOf(message).Name
 	if answers[name] && c.State == Opening {
@@ -145,8 +145,8 @@ func (c *Channel) Follow(message wire.Message) {
 	}
 }
 
-// checkFeatures refuses fields whose feature was not negotiated (C-10). Those of
-// PROPOSE and VERIFY are judged with the rest of them.
+// checkFeatures refuses fields whose feature was not negotiated (C-10). For PROPOSE and VERIFY,
+// this is part of their own validation.
 func checkFeatures(message wire.Message, features Features) *wire.Refusal {
 	switch m := message.(type) {
 	case *wire.Block:

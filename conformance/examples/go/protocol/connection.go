@@ -6,17 +6,17 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// Fate is what becomes of a frame that is not refused.
+// Fate says how a frame that was not refused is handled.
 type Fate int
 
-// Fates of a frame.
+// Values of Fate.
 const (
 	Taken   Fate = iota
 	Ignored      // its type is unknown and odd (R-1, C-17)
-	Dropped      // it crossed the closing of its channel (CH-4)
+	Dropped      // it was in flight when its channel closed (CH-4)
 )
 
-// stream is what one side has said of itself so far (C-1).
+// stream is the state of one direction of a connection (C-1).
 type stream struct {
 	hello   *wire.Hello
 	payload []byte
@@ -25,13 +25,13 @@ type stream struct {
 	highest uint32 // channel opened last (CH-2)
 }
 
-// Connection judges one connection as one of its ends sees it (section 9). What
-// the own end sends is followed, what the peer sends is judged.
+// Connection is the state machine of one end of a connection (section 9). It tracks outgoing frames
+// and validates incoming ones.
 type Connection struct {
-	Dialer bool   // the own end dialed
+	Dialer bool   // this side dialed
 	Own    []byte // node id
-	Peer   []byte // node id, as TLS proved it (T-6)
-	// Cluster is that of the own end; a dialer knows it before it says HELLO.
+	Peer   []byte // node id, as authenticated by TLS (T-6)
+	// Cluster is this side's cluster id. A dialer knows it before it sends HELLO.
 	Cluster []byte
 	Agreement
 	Channels map[uint32]*Channel
@@ -41,37 +41,37 @@ type Connection struct {
 	requests int      // STATUS_REQUEST not answered yet
 }
 
-// NewConnection begins before the first HELLO.
+// NewConnection returns a connection in its state before the first HELLO.
 func NewConnection(dialer bool, own, peer []byte) *Connection {
 	return &Connection{Dialer: dialer, Own: own, Peer: peer, Channels: map[uint32]*Channel{}}
 }
 
-// Open tells whether READY went both ways.
+// Open reports whether both sides have sent READY and neither has closed.
 func (c *Connection) Open() bool {
 	return c.own.ready && c.peer.ready && !c.Done()
 }
 
-// Done tells whether either side has ended the connection.
+// Done reports whether either side has ended the connection.
 func (c *Connection) Done() bool {
 	return c.own.done || c.peer.done
 }
 
-// PeerHello is nil until it came.
+// PeerHello returns the peer's HELLO, or nil if it has not arrived.
 func (c *Connection) PeerHello() *wire.Hello {
 	return c.peer.hello
 }
 
-// Agreed tells whether both HELLO messages have passed.
+// Agreed reports whether both sides have sent HELLO.
 func (c *Connection) Agreed() bool {
 	return c.own.hello != nil && c.peer.hello != nil
 }
 
-// Pinged tells whether a PING has no PONG yet (H-1).
+// Pinged reports whether a PING has no PONG yet (H-1).
 func (c *Connection) Pinged() bool {
 	return len(c.pings) > 0
 }
 
-// Limit is the longest payload that the own end takes (F-2).
+// Limit returns the maximum payload size that this side accepts (F-2).
 func (c *Connection) Limit() int {
 	if !c.peer.ready || c.own.hello == nil {
 		return wire.MaxHandshakePayload
@@ -91,15 +91,15 @@ func unexpected(clause, format string, values ...any) *wire.Refusal {
 	return wire.Refuse(wire.MessageUnexpected, clause, format, values...)
 }
 
-// everywhere gives a refusal connection scope (E-2).
+// everywhere makes a refusal apply to the whole connection (E-2).
 func everywhere(refusal *wire.Refusal) *wire.Refusal {
 	refusal.Connection = true
 	return refusal
 }
 
-// Receive judges a frame of the peer. Where it is taken it gives the message, and
-// its channel unless that is 0; whoever takes the message in has the channel Follow
-// it. The order of the checks is that of replay.
+// Receive validates a frame from the peer. For an accepted frame it returns the message and, except
+// on channel 0, the channel. The caller must then pass the message to the channel's Follow. Checks
+// run in the order that replay requires.
 func (c *Connection) Receive(f wire.Frame) (wire.Message, *Channel, Fate, *wire.Refusal) {
 	info := wire.Messages[f.Type]
 	refuse := func(refusal *wire.Refusal) (wire.Message, *Channel, Fate, *wire.Refusal) {
@@ -158,7 +158,7 @@ func (c *Connection) Receive(f wire.Frame) (wire.Message, *Channel, Fate, *wire.
 	return message, channel, Taken, checkFeatures(message, c.Features)
 }
 
-// withoutFeature tells whether a message counts as an unknown type here (C-17).
+// withoutFeature reports whether a message counts as an unknown type here (C-17).
 func (c *Connection) withoutFeature(info *wire.Info) bool {
 	if info == nil {
 		return false
@@ -167,7 +167,7 @@ func (c *Connection) withoutFeature(info *wire.Info) bool {
 	case "PROGRESS", "WAIT":
 		return !c.Features.Has(wire.FeatureProgress)
 	case "FETCH", "HELD", "PART", "GRANT", "DONE":
-		return true // they have connections of their own (ST-13)
+		return true // these use separate connections (ST-13)
 	case "FOLLOW", "FOLLOWED":
 		return !c.Features.Has(wire.FeatureFollowers)
 	case "RENEW", "RENEWED":
@@ -176,7 +176,7 @@ func (c *Connection) withoutFeature(info *wire.Info) bool {
 	return false
 }
 
-// order judges HELLO, READY and what comes behind the end (C-1, C-2).
+// order validates the order of HELLO, READY and later messages (C-1, C-2).
 func (s *stream) order(info *wire.Info, channel uint32) *wire.Refusal {
 	switch {
 	case info.Name == "HELLO" && s.hello != nil || info.Name == "READY" && (s.hello == nil || s.ready):
@@ -187,7 +187,7 @@ func (s *stream) order(info *wire.Info, channel uint32) *wire.Refusal {
 	return nil
 }
 
-// receiveHere judges what belongs to channel 0, or is there (CH-3).
+// receiveHere validates messages that belong on channel 0 or arrived on it (CH-3).
 func (c *Connection) receiveHere(info *wire.Info, f wire.Frame, message wire.Message) *wire.Refusal {
 	if info.Plane == "join" {
 		return everywhere(unexpected("J-2", "%s is for joining connections", info.Name))
@@ -219,7 +219,7 @@ func (c *Connection) receiveHere(info *wire.Info, f wire.Frame, message wire.Mes
 	return nil
 }
 
-// greeted judges a HELLO (C-5, C-7, R-1) and agrees on what follows.
+// greeted validates a HELLO (C-5, C-7, R-1) and negotiates the connection's parameters.
 func (c *Connection) greeted(hello *wire.Hello, payload []byte) *wire.Refusal {
 	if !bytes.Equal(hello.NodeID, c.Peer) {
 		return wire.Refuse(wire.IdentityMismatch, "C-5", "HELLO names another node than the certificate")
@@ -248,7 +248,7 @@ func (c *Connection) agree() {
 	}
 }
 
-// Sent follows a frame of the own end. It gives the channel that it is about.
+// Sent updates the state for an outgoing frame, and returns its channel.
 func (c *Connection) Sent(f wire.Frame, message wire.Message) *Channel {
 	info := wire.InfoOf(message)
 	switch m := message.(type) {
@@ -283,7 +283,7 @@ func (c *Connection) Sent(f wire.Frame, message wire.Message) *Channel {
 	return channel
 }
 
-// NextChannel gives the number of the next channel that the own end opens (CH-1).
+// NextChannel returns the number of the next channel that this side opens (CH-1).
 func (c *Connection) NextChannel() uint32 {
 	if c.own.highest > 0 {
 		return c.own.highest + 2

@@ -2,20 +2,20 @@ package protocol
 
 import "example.org/dsdp/wire"
 
-// Drafts is what both ends of a draft channel count alike: the verified prefix
-// as last announced, and the nodes that hang below it (D-4, D-6, D-7).
+// Drafts is the state that both ends of a draft channel track identically: the last announced
+// verified prefix, and the draft nodes that descend from it (D-4, D-6, D-7).
 type Drafts struct {
 	Verified   *Prefix
 	vocabulary uint64
 	root       *place
 	places     map[Digest]*place
 	shorts     map[[16]byte]*place
-	nodes      []*place // by number less one; nil: it no longer hangs below the prefix
+	nodes      []*place // indexed by number - 1; nil if no longer a descendant of the prefix
 	count      int
 }
 
-// place is one prefix ahead of the verified one; a drafter may have numbered it
-// more than once.
+// place is a drafted extension of the verified prefix. If it was proposed more than once, it has
+// several node numbers.
 type place struct {
 	digest   Digest
 	position uint64
@@ -25,14 +25,14 @@ type place struct {
 	numbers  []int
 }
 
-// NewDrafts begins with the prefix that ATTACH announces.
+// NewDrafts starts from the prefix that ATTACH announces.
 func NewDrafts(contract *wire.Contract, committed wire.Tokens) *Drafts {
 	d := &Drafts{Verified: ContractPrefix(contract, committed), vocabulary: contract.VocabularySize}
 	d.plant(&place{digest: d.Verified.Digest(), position: d.Verified.Position()})
 	return d
 }
 
-// plant makes a place the root, with what hangs below it.
+// plant makes a place the root and indexes its subtree.
 func (d *Drafts) plant(root *place) {
 	root.parent = nil
 	d.root, d.places, d.shorts, d.count = root, map[Digest]*place{}, map[[16]byte]*place{}, 0
@@ -66,9 +66,9 @@ func (d *Drafts) Outstanding() int {
 	return d.count
 }
 
-// Propose numbers the nodes of a PROPOSE, wherever its base is.
+// Propose numbers the nodes of a PROPOSE, even if its base is stale or unknown.
 func (d *Drafts) Propose(m *wire.Propose) {
-	// ends has the digest of each node, nil where nothing is known below its base.
+	// ends holds each node's digest, or nil if the base is unknown.
 	ends := []*Digest{d.base(m)}
 	for i, token := range m.Tokens {
 		parent := ends[parentOf(m.Parents, i+1)]
@@ -95,7 +95,7 @@ func (d *Drafts) Propose(m *wire.Propose) {
 	}
 }
 
-// base finds the full digest of the prefix that a PROPOSE hangs below (D-10).
+// base returns the full digest of the prefix that a PROPOSE extends (D-10).
 func (d *Drafts) base(m *wire.Propose) *Digest {
 	if d.Verified.Has(m.Position, m.Base) {
 		return wire.Some(d.Verified.At(m.Position))
@@ -144,8 +144,8 @@ func (d *Drafts) Advance(m *wire.Advance) *wire.Refusal {
 	return nil
 }
 
-// Reference says how an ADVANCE names this way on from the verified prefix: the
-// deepest node on it, and the tokens after that (D-7).
+// Reference encodes a path from the verified prefix for ADVANCE: the deepest drafted node on the
+// path, and the tokens after it (D-7).
 func (d *Drafts) Reference(path wire.Tokens) (ref uint64, tokens wire.Tokens) {
 	tokens = path
 	at := d.root
@@ -157,7 +157,7 @@ func (d *Drafts) Reference(path wire.Tokens) (ref uint64, tokens wire.Tokens) {
 	return ref, append(wire.Tokens{}, tokens...)
 }
 
-// forget drops the numbers of all nodes that do not hang below keep.
+// forget drops the numbers of all nodes that are not descendants of keep.
 func (d *Drafts) forget(from, keep *place) {
 	for _, number := range from.numbers {
 		d.nodes[number-1] = nil
@@ -170,7 +170,7 @@ func (d *Drafts) forget(from, keep *place) {
 	}
 }
 
-// next gives the child with that token; an empty place where there is none.
+// next returns the child with that token; an empty place where there is none.
 func (p *place) next(token uint32) *place {
 	for _, child := range p.children {
 		if child.token == token {
@@ -180,7 +180,7 @@ func (p *place) next(token uint32) *place {
 	return &place{}
 }
 
-// path gives the tokens from the root to this place.
+// path returns the tokens from the root to this place.
 func (p *place) path() wire.Tokens {
 	if p.parent == nil {
 		return nil

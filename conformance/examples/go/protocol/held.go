@@ -6,23 +6,23 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// Held is what a client holds of a stream, and what it takes next (S-7 to S-10).
+// Held is the part of a stream that a client has received. It validates what follows (S-7 to S-10).
 type Held struct {
-	Contract *wire.Contract // nil where a RESUME is all that is known of it
+	Contract *wire.Contract // nil if only a RESUME has been seen
 	Position uint64
 	Digest   Digest
-	Tokens   wire.Tokens // of the stream, as far as it came to this client
+	Tokens   wire.Tokens // the output tokens that this client has received
 	Finish   *uint64
 	ended    bool
 }
 
-// NewHeld begins with the prompt.
+// NewHeld starts from the prompt.
 func NewHeld(contract *wire.Contract) *Held {
 	prompt := ContractPrefix(contract, nil)
 	return &Held{Contract: contract, Position: prompt.Position(), Digest: prompt.Digest(), Tokens: wire.Tokens{}}
 }
 
-// Opened judges OPENED (S-7, S-14, Q-1).
+// Opened validates OPENED (S-7, S-14, Q-1).
 func (h *Held) Opened(m *wire.Opened) *wire.Refusal {
 	if m.Position != h.Position {
 		return wire.Refuse(wire.PrefixUnknown, "S-7", "position %d, the prefix here ends at %d", m.Position, h.Position)
@@ -36,7 +36,7 @@ func (h *Held) Opened(m *wire.Opened) *wire.Refusal {
 	return CheckTarget(h.Contract, m.Model, m.Profile)
 }
 
-// CheckTarget judges the model and the numeric profile that answer (S-14, S-6).
+// CheckTarget checks the serving model and numeric profile against the contract (S-14, S-6).
 func CheckTarget(c *wire.Contract, model string, profile []byte) *wire.Refusal {
 	if c.Model != "" && c.Model != model {
 		return wire.Refuse(wire.ModelUnavailable, "S-14", "model %q, asked for was %q", model, c.Model)
@@ -47,7 +47,7 @@ func CheckTarget(c *wire.Contract, model string, profile []byte) *wire.Refusal {
 	return nil
 }
 
-// Block judges a BLOCK and takes its tokens (S-8).
+// Block validates a BLOCK and appends its tokens (S-8).
 func (h *Held) Block(m *wire.Block) *wire.Refusal {
 	refuse := func(format string, values ...any) *wire.Refusal {
 		return wire.Refuse(wire.AdvanceInvalid, "S-8", format, values...)
@@ -73,7 +73,7 @@ func (h *Held) Block(m *wire.Block) *wire.Refusal {
 	return nil
 }
 
-// End judges END (S-10). Only after it is the stream complete.
+// End validates END (S-10). Only after it is the stream complete.
 func (h *Held) End(m *wire.End) *wire.Refusal {
 	if m.Position != h.Position || !h.Digest.Is(m.Digest) {
 		return wire.Refuse(wire.AdvanceInvalid, "S-10", "END names a prefix at %d, that here ends at %d", m.Position, h.Position)

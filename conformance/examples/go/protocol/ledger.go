@@ -6,7 +6,7 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// Label says which block a log ends with (Q-23).
+// Label identifies the last block of a log (Q-23).
 type Label struct {
 	View   uint64
 	Height uint64
@@ -17,13 +17,13 @@ func (l Label) Below(other Label) bool {
 	return l.View < other.View || l.View == other.View && l.Height < other.Height
 }
 
-// Ledger is what a voter keeps of one session (section 16.3).
+// Ledger is a voter's persistent state for one session (section 16.3).
 type Ledger struct {
 	Session   []byte
 	Contract  wire.Contract
 	Group     []byte
 	Promised  uint64
-	Model     string // of the promised view, as its ENLIST says
+	Model     string // from the ENLIST of the promised view
 	Profile   []byte
 	Text      string
 	Drafters  uint64 // max_drafters and followers, for the leader of a later view (ROLE-1)
@@ -36,7 +36,7 @@ type Ledger struct {
 	Leader    any    // the open channel of the promised view's leader; nil: none
 }
 
-// NewLedger begins a ledger with an empty log.
+// NewLedger creates a ledger with an empty log.
 func NewLedger(m *wire.Enlist) *Ledger {
 	l := &Ledger{Session: m.Session, Contract: m.Contract, Group: m.Group, Log: ContractPrefix(&m.Contract, nil)}
 	l.Committed = l.Log.Position()
@@ -47,7 +47,7 @@ func mismatch(clause, format string, values ...any) *wire.Refusal {
 	return wire.Refuse(wire.LedgerMismatch, clause, format, values...)
 }
 
-// MemberNumber gives the number of a node in a group, -1 if it is none of it.
+// MemberNumber returns a node's index in a group, or -1 if it is not a member.
 func MemberNumber(group, node []byte) int {
 	for i, member := range wire.Members(group) {
 		if bytes.Equal(member, node) {
@@ -57,7 +57,7 @@ func MemberNumber(group, node []byte) int {
 	return -1
 }
 
-// CheckEnlist judges an ENLIST from a node (Q-11 to Q-15, Q-17). The ledger is
+// CheckEnlist validates an ENLIST from a node (Q-11 to Q-15, Q-17). The ledger is
 // nil where the voter does not know the session.
 func CheckEnlist(l *Ledger, m *wire.Enlist, own, from []byte) *wire.Refusal {
 	members := wire.Members(m.Group)
@@ -88,7 +88,7 @@ func CheckEnlist(l *Ledger, m *wire.Enlist, own, from []byte) *wire.Refusal {
 	return nil
 }
 
-// Promise takes an ENLIST that was found good, and reports the log (Q-10, Q-17).
+// Promise applies a validated ENLIST, and returns the log report (Q-10, Q-17).
 func (l *Ledger) Promise(m *wire.Enlist) *wire.Enlisted {
 	l.Promised, l.Model, l.Profile, l.Text = m.View, m.Model, m.Profile, m.ProfileText
 	l.Drafters, l.Followers = wire.Or(m.MaxDrafters, 0), m.Followers
@@ -97,8 +97,8 @@ func (l *Ledger) Promise(m *wire.Enlist) *wire.Enlisted {
 		Digest: digest[:], Tokens: l.Log.From(m.Committed), Finish: l.Finish}
 }
 
-// Prepare takes a block, or refuses it and changes nothing (Q-21 to Q-25). It
-// tells whether the log changed: a duplicate is voted for again.
+// Prepare accepts a block, or refuses it and changes nothing (Q-21 to Q-25). It reports whether the
+// log changed: a duplicate changes nothing, but gets another vote.
 func (l *Ledger) Prepare(m *wire.Prepare) (bool, *wire.Refusal) {
 	if m.View != l.Promised {
 		return false, mismatch("Q-21", "view %d, promised is %d", m.View, l.Promised)
@@ -133,7 +133,7 @@ func (l *Ledger) Prepare(m *wire.Prepare) (bool, *wire.Refusal) {
 	return true, nil
 }
 
-// Commit learns how much of the log is committed (Q-39).
+// Commit records how much of the log is committed (Q-39).
 func (l *Ledger) Commit(m *wire.Commit) *wire.Refusal {
 	if m.View != l.Promised {
 		return mismatch("Q-21", "view %d, promised is %d", m.View, l.Promised)
@@ -151,13 +151,13 @@ func (l *Ledger) Commit(m *wire.Commit) *wire.Refusal {
 	return nil
 }
 
-// Suspects tells whether the voter misses a leader (Q-40).
+// Suspects reports whether the session is unfinished and has no connected leader (Q-40).
 func (l *Ledger) Suspects() bool {
 	return l.Leader == nil && !l.Ended
 }
 
-// Turn gives the distance of member `number` from the promised view's leader, and
-// the view that is its own next (Q-2, Q-41).
+// Turn returns how many turns member `number` comes after the promised view's leader, and the next
+// view that this member would lead (Q-2, Q-41).
 func Turn(promised, number, n uint64) (distance, view uint64) {
 	distance = (number+n-promised%n+n-1)%n + 1
 	return distance, promised + distance

@@ -6,13 +6,13 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// Version is the one that this package speaks.
+// Version is the protocol version that this package implements.
 const Version = 1
 
-// Features are the numbers that hold on a connection, ascending (C-8).
+// Features lists the negotiated feature numbers in ascending order (C-8).
 type Features []uint64
 
-// Has tells whether a feature was negotiated.
+// Has reports whether a feature was negotiated.
 func (f Features) Has(feature uint64) bool {
 	for _, number := range f {
 		if number == feature {
@@ -22,8 +22,8 @@ func (f Features) Has(feature uint64) bool {
 	return false
 }
 
-// Implemented are the features that every node here has; one that verifies has
-// FOLLOWERS besides.
+// Implemented lists the features that all nodes of this example support. Verifiers also support
+// FOLLOWERS.
 var Implemented = Features{wire.FeatureTrees, wire.FeatureScores, wire.FeatureOrigins, wire.FeatureProgress}
 
 // GreaseFeatures and GreaseKeys are sent, and never have an effect.
@@ -32,7 +32,7 @@ var (
 	GreaseKeys     = []uint64{33, 35, 37, 39}
 )
 
-// Agreement is what two HELLO messages lead to (C-6 to C-8).
+// Agreement is the result of negotiating two HELLO messages (C-6 to C-8).
 type Agreement struct {
 	Version     uint64
 	Features    Features
@@ -40,7 +40,7 @@ type Agreement struct {
 	Negotiated  [32]byte
 }
 
-// CheckHello judges version, features and roles of a peer's HELLO (C-7, R-1).
+// CheckHello validates version, features and roles of a peer's HELLO (C-7, R-1).
 func CheckHello(h *wire.Hello) *wire.Refusal {
 	if h.VersionMin > Version || h.VersionMax < Version {
 		return wire.Refuse(wire.VersionUnsupported, "C-7", "versions %d to %d, this node speaks 1 to 1", h.VersionMin, h.VersionMax)
@@ -58,8 +58,8 @@ func CheckHello(h *wire.Hello) *wire.Refusal {
 	return nil
 }
 
-// Negotiate gives what two HELLO messages agree on; the payloads are those on the
-// wire (C-6).
+// Negotiate computes the agreement between two HELLO messages. The payloads must be the exact bytes
+// from the wire (C-6).
 func Negotiate(acceptor, dialer *wire.Hello, acceptorPayload, dialerPayload []byte) Agreement {
 	a := Agreement{Version: least(acceptor.VersionMax, dialer.VersionMax), Features: Features{},
 		HeartbeatMs: least(acceptor.Limits.HeartbeatMs, dialer.Limits.HeartbeatMs)}

@@ -1,5 +1,5 @@
-// Package protocol has the rules of sections 9 to 16 without a network: what
-// comes in is judged, what follows from it is returned.
+// Package protocol implements sections 9 to 16 without I/O: it validates incoming messages and
+// returns their effects.
 package protocol
 
 import (
@@ -13,7 +13,7 @@ import (
 // Digest is the full digest of a prefix (S-PFX-1).
 type Digest [32]byte
 
-// Then gives the digest of the prefix with one more token.
+// Then returns the digest of the prefix with one more token.
 func (d Digest) Then(token uint32) Digest {
 	return sha256.Sum256(binary.BigEndian.AppendUint32(d[:], token))
 }
@@ -28,20 +28,20 @@ func (d Digest) Is(named []byte) bool {
 	return len(named) >= 16 && bytes.Equal(d[:len(named)], named)
 }
 
-// Prefix is a sequence of tokens with the names of all its beginnings.
+// Prefix is a token sequence with the digest of each of its prefixes.
 type Prefix struct {
 	tokens  wire.Tokens
 	digests []Digest // of the first 0, 1, 2, ... tokens
 }
 
-// NewPrefix begins with the digest of the empty prefix.
+// NewPrefix starts from the digest of the empty prefix.
 func NewPrefix(empty Digest, tokens ...uint32) *Prefix {
 	p := &Prefix{digests: []Digest{empty}}
 	p.Append(tokens...)
 	return p
 }
 
-// ContractPrefix is the prompt of a contract and what came after it (S-2).
+// ContractPrefix returns a contract's prompt followed by the committed tokens (S-2).
 func ContractPrefix(contract *wire.Contract, committed wire.Tokens) *Prefix {
 	p := NewPrefix(sha256.Sum256(wire.EncodeRecord(contract)), contract.Prompt...)
 	p.Append(committed...)
@@ -68,22 +68,22 @@ func (p *Prefix) Position() uint64 {
 	return uint64(len(p.tokens))
 }
 
-// Digest names the whole prefix.
+// Digest returns the digest of the whole prefix.
 func (p *Prefix) Digest() Digest {
 	return p.digests[len(p.digests)-1]
 }
 
-// Has tells whether the first tokens of the prefix have that name (S-PFX-3).
+// Has reports whether the first `position` tokens have the given digest (S-PFX-3).
 func (p *Prefix) Has(position uint64, digest []byte) bool {
 	return position <= p.Position() && p.digests[position].Is(digest)
 }
 
-// At names the first tokens of the prefix.
+// At returns the digest of the first `position` tokens.
 func (p *Prefix) At(position uint64) Digest {
 	return p.digests[position]
 }
 
-// From gives the tokens from a position on; none if it is not reached.
+// From returns the tokens from a position on, or none if the prefix is shorter.
 func (p *Prefix) From(position uint64) wire.Tokens {
 	if position >= p.Position() {
 		return wire.Tokens{}
@@ -91,8 +91,8 @@ func (p *Prefix) From(position uint64) wire.Tokens {
 	return append(wire.Tokens{}, p.tokens[position:]...)
 }
 
-// Ending tells whether, and why, a stream ends with the last token of a prefix
-// of that position (S-9).
+// Ending returns the finish reason if the stream ends with token `last` at a length of `position`,
+// and nil otherwise (S-9).
 func Ending(contract *wire.Contract, position uint64, last uint32, maxContext uint64) *uint64 {
 	made := int64(position) - int64(len(contract.Prompt))
 	if made > 0 {

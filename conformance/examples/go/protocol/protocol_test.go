@@ -16,7 +16,7 @@ func TestPrefixNames(t *testing.T) {
 	}
 }
 
-// The example behind D-18: a b c d as a chain, then b2 below a.
+// The example after D-18: a b c d as a chain, then b2 as a child of a.
 func TestAdvance(t *testing.T) {
 	const a, b, c, d, b2, x, y = 10, 11, 12, 13, 14, 15, 16
 	for _, said := range []struct {

@@ -6,13 +6,13 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// Majority is how many of n voters decide.
+// Majority returns the quorum size for n voters.
 func Majority(n int) int {
 	return n/2 + 1
 }
 
-// CommittedHeight gives the height that a majority of n voters has reached, by the
-// highest vote of each that voted in this view; 0: none.
+// CommittedHeight returns the height that a majority of n voters has reached, or 0 if there is
+// none. heights holds each voter's highest vote in this view.
 func CommittedHeight(n int, heights []uint64) uint64 {
 	sorted := append([]uint64(nil), heights...)
 	sort.Slice(sorted, func(i, j int) bool { return sorted[i] > sorted[j] })
@@ -22,15 +22,15 @@ func CommittedHeight(n int, heights []uint64) uint64 {
 	return sorted[Majority(n)-1]
 }
 
-// Adopted is what a leader goes on from.
+// Adopted is the log that a new leader continues from.
 type Adopted struct {
 	Chain  *Prefix
 	Finish *uint64
-	Height uint64 // of the last block there is
-	Anew   bool   // something is proposed again, as the block of that height
+	Height uint64 // height of the last block
+	Anew   bool   // the log's tail must be proposed again, as the block at Height
 }
 
-// CheckReport judges whether a report can be true at all.
+// CheckReport checks that a voter's log report is self-consistent.
 func CheckReport(m *wire.Enlisted) *wire.Refusal {
 	if m.Committed > m.Position {
 		return mismatch("Q-31", "committed up to %d in a log that ends at %d", m.Committed, m.Position)
@@ -38,9 +38,9 @@ func CheckReport(m *wire.Enlisted) *wire.Refusal {
 	return nil
 }
 
-// Adopt goes on from the best log that a majority reported; known is the prefix
-// that the leader knew to be committed. After a refusal the leader resigns; which
-// is the number of the report that it is about.
+// Adopt selects the best log among a majority's reports. known is the prefix that the leader knew
+// to be committed. On a refusal the leader must resign, and which is the index of the offending
+// report.
 func Adopt(known *Prefix, reports []*wire.Enlisted) (adopted *Adopted, which int, refusal *wire.Refusal) {
 	best := 0
 	for i, report := range reports {
@@ -67,8 +67,8 @@ func Adopt(known *Prefix, reports []*wire.Enlisted) (adopted *Adopted, which int
 	return adopted, 0, nil
 }
 
-// CatchUp is the first PREPARE for a voter that reported what it knows to be
-// committed: it reaches to the end of the chain.
+// CatchUp builds the first PREPARE for a voter: from the committed position that it reported to the
+// end of the chain.
 func CatchUp(chain *Prefix, committed, view, height uint64, finish *uint64) *wire.Prepare {
 	base, end := chain.At(committed), chain.Digest()
 	return &wire.Prepare{View: view, Height: height, Position: committed, Base: base[:],

@@ -2,10 +2,10 @@ package protocol
 
 import "example.org/dsdp/wire"
 
-// Rounds is a verify channel as both its ends follow it (section 14).
+// Rounds is the state that both ends of a verify channel track (section 14).
 type Rounds struct {
 	Contract   *wire.Contract
-	Prefix     *Prefix // the verified one; VERDICT extends it (V-4)
+	Prefix     *Prefix // the verified prefix; VERDICT extends it (V-4)
 	MaxNodes   uint64
 	MaxContext uint64
 	Verdicts   uint64
@@ -13,13 +13,13 @@ type Rounds struct {
 	Finished   bool
 }
 
-// Assigned judges the answer to ASSIGN and notes its bounds (S-6, S-14).
+// Assigned validates the reply to ASSIGN and records its limits (S-6, S-14).
 func (r *Rounds) Assigned(m *wire.Assigned) *wire.Refusal {
 	r.MaxNodes, r.MaxContext = m.MaxNodes, m.MaxContext
 	return CheckTarget(r.Contract, m.Model, m.Profile)
 }
 
-// Verify judges a VERIFY, as its verifier does (V-3, V-2, V-4, V-5).
+// Verify validates a VERIFY on the verifier's side (V-3, V-2, V-4, V-5).
 func (r *Rounds) Verify(m *wire.Verify, features Features) *wire.Refusal {
 	if r.Waiting != nil {
 		return wire.Refuse(wire.Overloaded, "V-3", "round %d has no verdict yet", r.Waiting.Round)
@@ -34,7 +34,7 @@ func (r *Rounds) Verify(m *wire.Verify, features Features) *wire.Refusal {
 	return nil
 }
 
-// Follow judges a FOLLOW, as its verifier does, and extends the prefix (V-14).
+// Follow validates a FOLLOW on the verifier's side, and extends the prefix (V-14).
 func (r *Rounds) Follow(m *wire.Follow) *wire.Refusal {
 	if r.Finished {
 		return unexpected("V-14", "the stream has ended")
@@ -51,8 +51,8 @@ func (r *Rounds) Follow(m *wire.Follow) *wire.Refusal {
 	return nil
 }
 
-// Verdict judges a VERDICT, as its leader does, and extends the prefix (V-2, V-6).
-// It gives the tokens, and how many of them are nodes of the VERIFY.
+// Verdict validates a VERDICT on the leader's side, and extends the prefix (V-2, V-6). It returns
+// the new tokens, and how many of them were accepted drafts.
 func (r *Rounds) Verdict(m *wire.Verdict) (tokens wire.Tokens, accepted int, refusal *wire.Refusal) {
 	if r.Waiting == nil {
 		return nil, 0, unexpected("V-1", "a verdict that nobody asked for")
@@ -66,7 +66,7 @@ func (r *Rounds) Verdict(m *wire.Verdict) (tokens wire.Tokens, accepted int, ref
 	return tokens, len(path), nil
 }
 
-// said notes a VERDICT whose tokens the prefix has already.
+// said records a VERDICT whose tokens have already been appended to the prefix.
 func (r *Rounds) said(m *wire.Verdict) {
 	r.Waiting, r.Finished = nil, m.Finish != nil
 	r.Verdicts++

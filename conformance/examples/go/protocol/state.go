@@ -7,10 +7,10 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// stateBlock is the number of positions of a block of state (ST-14).
+// stateBlock is the number of positions in a block of KV state (ST-14).
 const stateBlock = 64
 
-// StateNames gives the names of a prefix's full blocks of state (ST-14).
+// StateNames returns the hashes that identify a prefix's full KV blocks (ST-14).
 func StateNames(profile []byte, layout string, scope []byte, tokens wire.Tokens) []Digest {
 	text := sha256.Sum256([]byte(layout))
 	start := append([]byte("dsdp-state-1"), profile...)
@@ -26,9 +26,9 @@ func StateNames(profile []byte, layout string, scope []byte, tokens wire.Tokens)
 	return names
 }
 
-// Taker gathers the blocks that one FETCH asked for (ST-4, ST-7).
+// Taker receives the blocks that one FETCH requested (ST-4, ST-7).
 type Taker struct {
-	Size, Until uint64 // bytes of a block, and that are granted
+	Size, Until uint64 // block size and flow-control limit, in bytes
 	Names       int
 	due         []dueBlock
 	received    uint64
@@ -36,11 +36,11 @@ type Taker struct {
 }
 
 type dueBlock struct {
-	number int // 1 is the first name
+	number int // 1-based index into the requested names
 	digest Digest
 }
 
-// Held takes the digests.
+// Held records the block digests of a HELD message.
 func (t *Taker) Held(held *wire.Held) *wire.Refusal {
 	if len(held.Digests) != t.Names*len(Digest{}) {
 		return wire.Refuse(wire.StateInvalid, "ST-7", "%d bytes of digests for %d names", len(held.Digests), t.Names)
@@ -55,7 +55,7 @@ func (t *Taker) Held(held *wire.Held) *wire.Refusal {
 	return nil
 }
 
-// Part takes the next bytes and gives the numbers of the blocks that are whole with them.
+// Part consumes the next bytes and returns the numbers of the blocks that they complete.
 func (t *Taker) Part(part *wire.Part) ([]int, *wire.Refusal) {
 	if part.Offset != t.received {
 		return nil, wire.Refuse(wire.StateInvalid, "ST-7", "bytes from %d on, where %d is next", part.Offset, t.received)

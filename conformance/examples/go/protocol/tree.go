@@ -2,7 +2,7 @@ package protocol
 
 import "example.org/dsdp/wire"
 
-// parentOf gives the parent of node i, counted from 1: a node before it, or 0
+// parentOf returns the parent of node i, counted from 1: a node before it, or 0
 // for the base. Without parents the tree is a chain.
 func parentOf(parents []byte, i int) int {
 	if parents == nil {
@@ -11,7 +11,7 @@ func parentOf(parents []byte, i int) int {
 	return int(parents[i-1])
 }
 
-// checkTree judges the tokens of a tree (D-3, D-4, V-5).
+// checkTree validates the tokens of a tree (D-3, D-4, V-5).
 func checkTree(tokens wire.Tokens, parents []byte, vocabulary uint64, clause string) *wire.Refusal {
 	if token, found := wire.Outside(tokens, vocabulary); found {
 		return wire.Refuse(wire.ProposalInvalid, clause, "token %d in a vocabulary of %d", token, vocabulary)
@@ -31,7 +31,7 @@ func checkTree(tokens wire.Tokens, parents []byte, vocabulary uint64, clause str
 	return nil
 }
 
-// CheckPropose judges a PROPOSE wherever its base is (C-10, D-3, D-4).
+// CheckPropose validates a PROPOSE independently of its base (C-10, D-3, D-4).
 func CheckPropose(m *wire.Propose, vocabulary uint64, features Features) *wire.Refusal {
 	if m.Parents != nil && !features.Has(wire.FeatureTrees) {
 		return wire.Refuse(wire.MessageInvalid, "C-10", "parents without feature TREES")

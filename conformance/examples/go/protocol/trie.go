@@ -19,11 +19,11 @@ const (
 	causes
 )
 
-// Waste counts drafted tokens that were of no use, by cause.
+// Waste counts discarded draft tokens by cause.
 type Waste [causes]uint64
 
-// Book is what became of the tokens of one drafter: Drafted = Accepted + the sum
-// of Waste + Live + Parked (TRIE-9).
+// Book holds one drafter's token counters: Drafted = Accepted + the sum of Waste + Live + Parked
+// (TRIE-9).
 type Book struct {
 	Drafted  uint64
 	Accepted uint64
@@ -42,20 +42,20 @@ type Proposal struct {
 	Scores   []byte
 }
 
-// ProposalOf gives a PROPOSE the name of its drafter.
+// ProposalOf tags a PROPOSE with the name of its drafter.
 func ProposalOf(source string, m *wire.Propose) *Proposal {
 	return &Proposal{Source: source, Position: m.Position, Base: m.Base, Tokens: m.Tokens, Parents: m.Parents, Scores: m.Scores}
 }
 
 // Trie is the draft trie of one session (section 13).
 type Trie struct {
-	// MaxNodes, MaxAhead and MaxParked bound the nodes, how far ahead of the root
-	// they may be, and the proposals that wait for their base.
+	// MaxNodes, MaxAhead and MaxParked limit the number of nodes, their depth, and the number of
+	// parked proposals (those whose base has not arrived yet).
 	MaxNodes, MaxAhead, MaxParked int
 	Books                         map[string]*Book
 
 	first    uint64   // position of the first digest in history
-	history  []Digest // of the verified prefixes, the root's last
+	history  []Digest // digests of the verified prefixes, ending with the root's
 	root     *leaf
 	live     int
 	born     int
@@ -75,7 +75,7 @@ type leaf struct {
 	children []*leaf
 }
 
-// NewTrie makes an empty trie whose root is the verified prefix (TRIE-1).
+// NewTrie creates an empty trie whose root is the verified prefix (TRIE-1).
 func NewTrie(position uint64, root Digest) *Trie {
 	return &Trie{Books: map[string]*Book{}, first: position, history: []Digest{root}, root: &leaf{digest: root, position: position}}
 }
@@ -94,7 +94,7 @@ func (t *Trie) Parked() int {
 	return tokens
 }
 
-// Recent gives the waste since it was last asked for.
+// Recent returns the waste since the previous call.
 func (t *Trie) Recent() Waste {
 	recent := t.recently
 	t.recently = Waste{}
@@ -113,7 +113,7 @@ func (t *Trie) waste(source string, cause int, tokens int) {
 	t.recently[cause] += uint64(tokens)
 }
 
-// Graft takes a proposal (TRIE-2 to TRIE-6). It tells whether it brought a node.
+// Graft inserts a proposal (TRIE-2 to TRIE-6), and reports whether it added a node.
 func (t *Trie) Graft(p *Proposal) bool {
 	t.book(p.Source).Drafted += uint64(len(p.Tokens))
 	before := t.born
@@ -125,7 +125,7 @@ func (t *Trie) Graft(p *Proposal) bool {
 	return t.born > before
 }
 
-// verified gives the digest of a verified position, false if it is forgotten.
+// verified returns the digest of a verified position, false if it is forgotten.
 func (t *Trie) verified(position uint64) (Digest, bool) {
 	if position < t.first || position > t.root.position {
 		return Digest{}, false
@@ -146,8 +146,8 @@ func (l *leaf) find(digest []byte) *leaf {
 	return nil
 }
 
-// judge puts each token of a proposal in its place, or parks them all. A known
-// digest at another position comes first (TRIE-2).
+// judge inserts or discards each token of a proposal, or parks the whole proposal. It first checks
+// for a known base digest at the wrong position (TRIE-2).
 func (t *Trie) judge(p *Proposal) {
 	base := t.root.find(p.Base)
 	switch {
@@ -184,16 +184,16 @@ func (t *Trie) unparkFirst() {
 	t.waste(oldest.Source, Orphan, len(oldest.Tokens))
 }
 
-// spot is where a token of a proposal came to be.
+// spot records where a token of a proposal ended up.
 type spot struct {
 	leaf   *leaf   // in the trie, or the root
 	stale  *Digest // on the verified path, before the root
 	height uint64
-	cause  int // of the waste that it is, and all below it
+	cause  int // waste cause of this token and its descendants
 }
 
-// hang follows a proposal from its base on: below a node, or along the verified
-// tokens from `stale` on (TRIE-3).
+// hang walks a proposal from its base: either below a trie node, or along the verified tokens
+// starting at `stale` (TRIE-3).
 func (t *Trie) hang(p *Proposal, base *leaf, stale *Digest) {
 	spots := []spot{{leaf: base, stale: stale, height: p.Position}}
 	for i, token := range p.Tokens {
@@ -244,8 +244,8 @@ func (t *Trie) place(source string, above spot, token uint32, score int) spot {
 	return spot{leaf: child}
 }
 
-// unpark judges the waiting proposals whose base has appeared, or whose position
-// the root has reached (TRIE-4).
+// unpark retries the parked proposals whose base has appeared, or whose position the root has
+// reached (TRIE-4).
 func (t *Trie) unpark() {
 	for i := 0; i < len(t.parked); i++ {
 		p := t.parked[i]
@@ -275,8 +275,8 @@ func (l *leaf) each(visit func(*leaf)) {
 	}
 }
 
-// evict drops the least likely node that is in no VERIFY (TRIE-6, TRIE-7). Being
-// the costliest and newest, it has no children.
+// evict drops the least likely node that is not being verified (TRIE-6, TRIE-7). It is the
+// costliest and newest node, so it has no children.
 func (t *Trie) evict() {
 	var worst *leaf
 	highest := -1
@@ -298,15 +298,15 @@ func (t *Trie) evict() {
 	t.drop(worst, Evicted)
 }
 
-// drop takes a node out of the books of what is live.
+// drop counts a live node as waste.
 func (t *Trie) drop(l *leaf, cause int) {
 	t.live--
 	t.book(l.source).Live--
 	t.waste(l.source, cause, 1)
 }
 
-// Choose takes the nodes of least path cost, at most budget of them and depth
-// levels, as the tree of a VERIFY (TRIE-11). A chain has no parents.
+// Choose selects the tree for a VERIFY: the nodes of least path cost, limited to budget nodes and
+// depth levels (TRIE-11). For a chain, parents is nil.
 func (t *Trie) Choose(budget, depth int, chain bool) (tokens wire.Tokens, parents []byte) {
 	tokens, parents = wire.Tokens{}, []byte{}
 	isChain := true
@@ -344,8 +344,8 @@ func (t *Trie) Choose(budget, depth int, chain bool) (tokens wire.Tokens, parent
 	return tokens, parents
 }
 
-// Advance moves the root along tokens, of which the verdict took the first
-// accepted from its VERIFY (TRIE-8). It gives the source of each of those.
+// Advance moves the root along tokens, of which the first `accepted` were drafts in the VERIFY
+// (TRIE-8). It returns the drafter of each accepted token.
 func (t *Trie) Advance(tokens wire.Tokens, accepted int) []string {
 	var origins []string
 	root := t.root
@@ -382,12 +382,12 @@ func (t *Trie) Advance(tokens wire.Tokens, accepted int) []string {
 	return origins
 }
 
-// Land takes back that the chosen tree is being verified: its VERIFY was lost.
+// Land clears the in-flight marks after a VERIFY was lost.
 func (t *Trie) Land() {
 	t.root.each(func(l *leaf) { l.flying = false })
 }
 
-// End closes the books (TRIE-9).
+// End counts all remaining drafts as waste (TRIE-9).
 func (t *Trie) End() {
 	t.root.each(func(l *leaf) { t.drop(l, Unverified) })
 	t.root.children = nil
@@ -398,7 +398,7 @@ func (t *Trie) End() {
 	t.parked = nil
 }
 
-// Total adds the books of all drafters.
+// Total sums the counters of all drafters.
 func (t *Trie) Total() Book {
 	var total Book
 	for _, book := range t.Books {

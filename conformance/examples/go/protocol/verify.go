@@ -5,8 +5,8 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// checkVerify judges a VERIFY against the round that is due and the verifier's
-// prefix (V-2, V-4, V-5, C-10).
+// checkVerify validates a VERIFY against the expected round and the verifier's prefix (V-2, V-4,
+// V-5, C-10).
 func (r *Rounds) checkVerify(m *wire.Verify, features Features) *wire.Refusal {
 	if m.Round != r.Verdicts+1 {
 		return wire.Refuse(wire.MessageInvalid, "V-2", "round %d, due is %d", m.Round, r.Verdicts+1)
@@ -31,8 +31,8 @@ func (r *Rounds) checkVerify(m *wire.Verify, features Features) *wire.Refusal {
 	return checkTree(m.Tokens, m.Parents, r.Contract.VocabularySize, "V-5")
 }
 
-// Walk is the target's way down the tree that waits (S-SAMP-12, V-10). It moves the
-// prefix, and the context that belongs to it.
+// Walk follows the target's choices down the pending draft tree (S-SAMP-12, V-10). It advances the
+// prefix and the model context.
 func (r *Rounds) Walk(model *sampling.Model, context *sampling.Context) (*wire.Verdict, error) {
 	asked := r.Waiting
 	verdict := &wire.Verdict{Round: asked.Round, Margin: 1<<32 - 1}
@@ -71,8 +71,8 @@ func childWith(m *wire.Verify, parent int, token uint32) int {
 	return 0
 }
 
-// CheckVerdict judges a VERDICT (V-2, V-6) and gives the accepted nodes, top
-// first, and all tokens that it adds.
+// CheckVerdict validates a VERDICT (V-2, V-6). It returns the accepted nodes, root first, and all
+// tokens that the verdict adds.
 func (r *Rounds) CheckVerdict(m *wire.Verdict) ([]uint64, wire.Tokens, *wire.Refusal) {
 	v := r.Waiting
 	refuse := func(clause, format string, values ...any) ([]uint64, wire.Tokens, *wire.Refusal) {

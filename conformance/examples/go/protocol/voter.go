@@ -2,14 +2,14 @@ package protocol
 
 import "example.org/dsdp/wire"
 
-// Voter keeps the ledgers of a node (sections 16.5, 16.6). It says what is to be
-// sent; whoever runs it stores first what Changed reports.
+// Voter keeps a node's ledgers (sections 16.5, 16.6) and returns the replies to send. The caller
+// must persist what Changed reports before it sends them.
 type Voter struct {
 	Own     []byte
 	Ledgers map[string]*Ledger
-	// Forgotten has the ids of sessions that are not begun anew.
+	// Forgotten holds the ids of deleted sessions, which must not be recreated.
 	Forgotten map[string]bool
-	// Changed is told of each promise and each block, before the answer is given.
+	// Changed is called for each promise and each block, before the reply is returned.
 	Changed func(l *Ledger, begun bool, block *wire.Prepare)
 	seats   map[any]*Ledger // by open channel
 }
@@ -21,13 +21,13 @@ type Reply struct {
 	Refusal *wire.Refusal
 }
 
-// NewVoter makes a voter without ledgers.
+// NewVoter creates a voter without ledgers.
 func NewVoter(own []byte) *Voter {
 	return &Voter{Own: own, Ledgers: map[string]*Ledger{}, Forgotten: map[string]bool{}, seats: map[any]*Ledger{},
 		Changed: func(*Ledger, bool, *wire.Prepare) {}}
 }
 
-// Ledger gives the ledger that an open channel is about; nil if it is closed.
+// Ledger returns the ledger of an open channel, or nil if the channel is closed.
 func (v *Voter) Ledger(channel any) *Ledger {
 	return v.seats[channel]
 }
@@ -92,7 +92,7 @@ func (v *Voter) enlist(channel any, from []byte, m *wire.Enlist) []Reply {
 	return append(replies, Reply{Channel: channel, Message: enlisted})
 }
 
-// Lost ends a channel for the voter, whichever way it ended.
+// Lost cleans up after a channel, however it ended.
 func (v *Voter) Lost(channel any) {
 	if l := v.seats[channel]; l != nil {
 		delete(v.seats, channel)
@@ -102,13 +102,13 @@ func (v *Voter) Lost(channel any) {
 	}
 }
 
-// Forget drops a ledger, but not its name.
+// Forget deletes a ledger but remembers its session id.
 func (v *Voter) Forget(l *Ledger) {
 	delete(v.Ledgers, string(l.Session))
 	v.Forgotten[string(l.Session)] = true
 }
 
-// CheckResume judges what a client says that it holds.
+// CheckResume validates the prefix that a resuming client claims to have.
 func (v *Voter) CheckResume(m *wire.Resume) (*Ledger, *wire.Refusal) {
 	l := v.Ledgers[string(m.Session)]
 	if l == nil {

@@ -11,8 +11,8 @@ import (
 type session struct {
 	id       []byte
 	contract *wire.Contract
-	trie     *protocol.Trie // of a session that the recorder leads
-	enlists  bool           // the recorder enlists voters itself
+	trie     *protocol.Trie // set if the recording node leads the session
+	enlists  bool           // the recording node enlists voters itself
 }
 
 func (r *reader) session(id []byte) *session {
@@ -22,7 +22,7 @@ func (r *reader) session(id []byte) *session {
 	return r.sessions[string(id)]
 }
 
-// follower has what is known of one channel; one of its parts is there.
+// follower tracks one channel. Only the fields for the channel's plane are set.
 type follower struct {
 	*protocol.Channel
 	line    *line
@@ -40,7 +40,7 @@ type follower struct {
 	prepared  map[uint64][]byte // digests by height
 }
 
-// take opens a follower for an opening message.
+// take creates a follower for an opening message.
 func (r *reader) take(l *line, channel *protocol.Channel, message wire.Message) *follower {
 	f := &follower{Channel: channel, line: l}
 	switch m := message.(type) {
@@ -74,7 +74,7 @@ func (r *reader) take(l *line, channel *protocol.Channel, message wire.Message) 
 	return f
 }
 
-// judge takes a message of the peer in, by what the recorder's role demands.
+// judge validates and applies a message from the peer, as the recording node's role requires.
 func (r *reader) judge(l *line, channel *protocol.Channel, message wire.Message) *wire.Refusal {
 	if refusal := r.judgeVoter(l, channel, message); refusal != nil {
 		return refusal
@@ -91,7 +91,7 @@ func (r *reader) judge(l *line, channel *protocol.Channel, message wire.Message)
 	return nil
 }
 
-// judgeVoter hears what a voter of the recorder would say.
+// judgeVoter returns the refusal, if any, of the recording node's voter.
 func (r *reader) judgeVoter(l *line, channel *protocol.Channel, message wire.Message) *wire.Refusal {
 	if channel.Mine {
 		return nil
@@ -121,7 +121,7 @@ func (r *reader) judgeVoter(l *line, channel *protocol.Channel, message wire.Mes
 	return nil
 }
 
-// judge is for messages of the peer behind the opening one.
+// judge validates the peer's messages after the opening one.
 func (f *follower) judge(message wire.Message) *wire.Refusal {
 	switch m := message.(type) {
 	case *wire.Opened:
@@ -165,7 +165,7 @@ func (f *follower) judge(message wire.Message) *wire.Refusal {
 	return nil
 }
 
-// follow takes in what the recorder sends, which is in order.
+// follow applies a message from the recording node, which is assumed to be valid.
 func (r *reader) follow(l *line, channel *protocol.Channel, message wire.Message) {
 	f, _ := channel.Seat.(*follower)
 	if f == nil {

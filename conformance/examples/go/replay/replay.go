@@ -1,5 +1,5 @@
-// Package replay reads recorded connections as a passive reader, and says what
-// there is to conclude (conformance/IMPLEMENTERS.md, "replay").
+// Package replay passively validates recorded connections and reports their final state
+// (conformance/IMPLEMENTERS.md, "replay").
 package replay
 
 import (
@@ -26,7 +26,7 @@ type Step struct {
 	Bytes      []byte
 }
 
-// Conclusions are what the door calls by that name.
+// Conclusions is the result of a "replay" request.
 type Conclusions struct {
 	Frames      [][5]any
 	Connections []map[string]any
@@ -59,11 +59,11 @@ type reader struct {
 	frames   [][5]any
 	channels []*follower
 	sessions map[string]*session
-	order    []*session // that the recorder leads, by their first ASSIGN
+	order    []*session // sessions that the recording node leads, in order of their first ASSIGN
 	voter    *protocol.Voter
 }
 
-// Read follows a transcript to its end, or to the first violation.
+// Read replays a transcript to its end, or to the first violation.
 func Read(t *Transcript) *Conclusions {
 	r := &reader{own: t.Recorder, frames: [][5]any{}, sessions: map[string]*session{}, voter: protocol.NewVoter(t.Recorder)}
 	for i, c := range t.Connections {
@@ -136,7 +136,7 @@ func (r *reader) violation(l *line, channel uint32, refusal *wire.Refusal) *Viol
 	return v
 }
 
-// sent follows a frame of the recorder.
+// sent applies a frame that the recording node sent.
 func (r *reader) sent(l *line, frame wire.Frame) {
 	message, _ := wire.Decode(frame)
 	if message == nil {

@@ -14,8 +14,7 @@ type Logit struct {
 	Value float32
 }
 
-// Row has the logits after a prefix. Tokens that are not in it have minus
-// infinity.
+// Row holds the logits after a prefix. Missing tokens have a logit of minus infinity.
 type Row []Logit
 
 // errRow is a model's failure: V-8, D-8.
@@ -31,7 +30,7 @@ type candidate struct {
 	score int64
 }
 
-// rank orders the tokens that a row leaves, best first (S-SAMP-2, S-SAMP-3).
+// rank sorts a row's eligible tokens, best first (S-SAMP-2, S-SAMP-3).
 func rank(row Row) ([]candidate, error) {
 	var ranked []candidate
 	for _, logit := range row {
@@ -54,8 +53,8 @@ func rank(row Row) ([]candidate, error) {
 	return ranked, nil
 }
 
-// order gives the tokens that stay, best score first, with those scores
-// (S-SAMP-3, S-SAMP-7).
+// order returns the tokens that pass the sampling filters and their scores, best first (S-SAMP-3,
+// S-SAMP-7).
 func order(row Row, s *wire.Sampling, position uint64) ([]candidate, error) {
 	ranked, err := rank(row)
 	if err != nil {
@@ -101,7 +100,7 @@ func order(row Row, s *wire.Sampling, position uint64) ([]candidate, error) {
 	return ranked, nil
 }
 
-// Choose gives the token for a position and the margin of the choice, by the
+// Choose returns the token for a position and the margin of the choice, by the
 // coupled rule (S-SAMP-7, S-SAMP-9).
 func Choose(row Row, s *wire.Sampling, position uint64) (token uint32, margin uint64, err error) {
 	ordered, err := order(row, s, position)
@@ -117,7 +116,7 @@ func Choose(row Row, s *wire.Sampling, position uint64) (token uint32, margin ui
 	return ordered[0].token, margin, nil
 }
 
-// Siblings gives the count tokens with the best scores, best first (S-SAMP-10).
+// Siblings returns the count tokens with the best scores, best first (S-SAMP-10).
 func Siblings(row Row, s *wire.Sampling, position uint64, count int) (wire.Tokens, error) {
 	ordered, err := order(row, s, position)
 	if err != nil {

@@ -11,7 +11,7 @@ import (
 // One is 1 as a Q24 number.
 const one = 1 << 24
 
-// noWeight is where weights have become 0 and distances are cut off (S-SAMP-6).
+// noWeight is the distance at which weights reach 0; larger ones are clamped (S-SAMP-6).
 const noWeight = 1 << 30
 
 type table [4097]int64
@@ -76,8 +76,7 @@ func Weight(x int64) int64 {
 	return (exp2Table[j] - (exp2Table[j]-exp2Table[j+1])*r>>12) << 8 >> (x >> 24)
 }
 
-// Factor is S of S-SAMP-6: what a distance of logits is multiplied with at a
-// temperature above 0.
+// Factor is S of S-SAMP-6: the multiplier for logit differences at a temperature above 0.
 func Factor(temperature uint64) uint64 {
 	return 6196328018 << 16 / temperature
 }
@@ -87,7 +86,7 @@ func Fixed(logit float32) int64 {
 	return int64(math.Floor(one * math.Min(math.Max(float64(logit), -1<<28), 1<<28)))
 }
 
-// distance is x(v) of S-SAMP-6: how many bits a token starts below the best one.
+// distance is x(v) of S-SAMP-6: how many bits a token is below the best one, before noise.
 func distance(below int64, factor uint64) int64 {
 	high, low := bits.Mul64(uint64(below), factor)
 	if high >= 1<<31 {

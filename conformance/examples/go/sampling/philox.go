@@ -20,13 +20,13 @@ func Philox(x [4]uint32, key [2]uint32) [4]uint32 {
 	return x
 }
 
-// Words gives one block of random words (S-RNG-2).
+// Words returns one block of random words (S-RNG-2).
 func Words(seed uint64, domain uint32, position uint64, block uint32) [4]uint32 {
 	counter := [4]uint32{block, domain, uint32(position), uint32(position >> 32)}
 	return Philox(counter, [2]uint32{uint32(seed), uint32(seed >> 32)})
 }
 
-// Word gives the word of a token in a domain at a position (S-RNG-2).
+// Word returns the word of a token in a domain at a position (S-RNG-2).
 func Word(seed uint64, domain uint32, position uint64, token uint32) uint32 {
 	return Words(seed, domain, position, token/4)[token%4]
 }

@@ -18,8 +18,8 @@ const always = 1 << 16
 type Model struct {
 	Vocabulary uint64
 	Seed       uint64
-	Ending     uint64 // chance that the end of stream leads, in 1/65536
-	Agreement  uint64 // with the target, in 1/65536
+	Ending     uint64 // probability that end-of-stream ranks first, in 1/65536
+	Agreement  uint64 // agreement with the target, in 1/65536
 	Drafter    uint64 // the drafter's number
 }
 
@@ -82,13 +82,13 @@ func (m *Model) Name() string {
 	return name
 }
 
-// Context is what a TM-1 model knows of a prefix (S-TM1-2).
+// Context is a TM-1 model's state after a prefix (S-TM1-2).
 type Context uint64
 
-// EmptyContext is that of no tokens.
+// EmptyContext is the context of the empty prefix.
 const EmptyContext Context = 0x243f6a8885a308d3
 
-// After gives the context after some more tokens.
+// After returns the context after some more tokens.
 func (c Context) After(tokens ...uint32) Context {
 	for _, token := range tokens {
 		c = (c ^ Context(token)) * 0x9e3779b97f4a7c15
@@ -97,7 +97,7 @@ func (c Context) After(tokens ...uint32) Context {
 	return c
 }
 
-// Row gives the logits after a prefix (S-TM1-3, S-TM1-4).
+// Row returns the logits after a prefix (S-TM1-3, S-TM1-4).
 func (m *Model) Row(c Context) Row {
 	if m.Agreement < always {
 		own := Words(m.Seed, domainDrafter, uint64(c), uint32(m.Drafter))
@@ -131,9 +131,9 @@ func (m *Model) Profile() []byte {
 	return digest[:]
 }
 
-var vocabularies sync.Map // size to digest
+var vocabularies sync.Map // caches the digest for each vocabulary size
 
-// VocabularyDigest is that of the model's entries (S-11).
+// VocabularyDigest returns the digest of the model's vocabulary (S-11).
 func (m *Model) VocabularyDigest() []byte {
 	if digest, known := vocabularies.Load(m.Vocabulary); known {
 		return digest.([]byte)
@@ -157,7 +157,7 @@ func VocabularyDigest(entries [][]byte) []byte {
 	return hash.Sum(nil)
 }
 
-// Next gives the model's own token after a context, and the margin.
+// Next returns the model's own token after a context, and the margin.
 func (m *Model) Next(c Context, s *wire.Sampling, position uint64) (token uint32, margin uint64, err error) {
 	return Choose(m.Row(c), s, position)
 }

@@ -8,8 +8,7 @@ import (
 // MaxDepth is the deepest nesting of maps and arrays (B-5).
 const MaxDepth = 4
 
-// Item is one CBOR item of the kinds that occur (B-2): uint64, []byte, string,
-// []Item or Map.
+// Item is a CBOR item of one of the allowed types (B-2): uint64, []byte, string, []Item or Map.
 type Item any
 
 // Entry is a key of a map and its value.
@@ -30,7 +29,7 @@ const (
 	majorMap
 )
 
-// AppendItem adds the item's one encoding (B-1) to data.
+// AppendItem appends the item's canonical encoding (B-1) to data.
 func AppendItem(data []byte, item Item) []byte {
 	switch value := item.(type) {
 	case uint64:
@@ -70,7 +69,7 @@ func appendHead(data []byte, major byte, value uint64) []byte {
 	return binary.BigEndian.AppendUint64(append(data, major|27), value)
 }
 
-// ParseItem reads exactly one item in its one encoding (B-1 to B-7).
+// ParseItem parses exactly one canonically encoded item (B-1 to B-7).
 func ParseItem(data []byte) (Item, *Refusal) {
 	p := parser{data: data}
 	item, refusal := p.item(0)
@@ -137,7 +136,7 @@ func (p *parser) head() (byte, uint64, *Refusal) {
 	return major, value, nil
 }
 
-// item reads an item that has `depth` maps and arrays around it.
+// item reads an item that is nested in `depth` maps and arrays.
 func (p *parser) item(depth int) (Item, *Refusal) {
 	start := p.offset
 	major, value, refusal := p.head()

@@ -7,9 +7,9 @@ import (
 	"sync"
 )
 
-// column is one field of a table in the specification, as the struct tag
-// `dsdp:"KEY,LOW..HIGH[,LOW..HIGH][,optional]"` of its Go field says it. Bounds
-// are those of a number or of a length; a list of numbers has both.
+// column describes one message field of the specification, parsed from the struct tag
+// `dsdp:"KEY,LOW..HIGH[,LOW..HIGH][,optional]"`. The bounds apply to a number or to a length; a
+// list of numbers has both.
 type column struct {
 	index     int
 	name      string
@@ -45,7 +45,7 @@ func columns(kind reflect.Type) []column {
 	return table
 }
 
-// pack makes the map of a message or record. What is nil is absent.
+// pack builds the CBOR map of a message or record, omitting nil fields.
 func pack(record reflect.Value) Map {
 	fields := Map{}
 	for _, c := range columns(record.Type()) {
@@ -109,7 +109,7 @@ func unpack(fields Map, record reflect.Value) *Refusal {
 			next++
 			continue
 		}
-		// A receiver that ignored a key of the contract would compute another d(0) (S-12).
+		// A receiver that ignored a contract key would compute a different initial digest d(0) (S-12).
 		if kind := record.Type().Name(); kind == "Contract" || kind == "Sampling" {
 			return Refuse(MessageInvalid, "S-12", "%s has the unknown key %d", kind, entry.Key)
 		}

@@ -2,7 +2,7 @@ package wire
 
 import "encoding/binary"
 
-// Fixed numbers of section 7 and 20.2.
+// Constants from sections 7 and 20.2.
 const (
 	HeaderBytes         = 8
 	MaxPayload          = 1 << 20
@@ -24,25 +24,25 @@ func (f Frame) Append(data []byte) []byte {
 	return append(append(data, header[:]...), f.Payload...)
 }
 
-// Splitter cuts a byte stream into frames, wherever its pieces end (F-4).
+// Splitter reassembles frames from arbitrary chunks of a byte stream (F-4).
 type Splitter struct {
-	// Limit is the longest payload that is taken (F-2).
+	// Limit is the maximum payload size to accept (F-2).
 	Limit int
 	rest  []byte
 }
 
-// Add takes the next bytes of the stream.
+// Add buffers the next bytes of the stream.
 func (s *Splitter) Add(data []byte) {
 	s.rest = append(s.rest, data...)
 }
 
-// Rest is the number of bytes that no frame was made of yet.
+// Rest returns the number of buffered bytes not yet returned as a frame.
 func (s *Splitter) Rest() int {
 	return len(s.rest)
 }
 
-// Next gives the next whole frame, and false where more bytes are needed. The
-// length is judged from the header, before the payload is there (F-3).
+// Next returns the next complete frame, or false if more bytes are needed. It checks the length in
+// the header before the payload has arrived (F-3).
 func (s *Splitter) Next() (Frame, bool, *Refusal) {
 	if len(s.rest) < HeaderBytes {
 		return Frame{}, false, nil

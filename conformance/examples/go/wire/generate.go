@@ -53,7 +53,7 @@ type registry struct {
 	DismissReasons map[string]int `json:"dismiss_reasons"`
 }
 
-// camel gives the Go name of NODE_ID and node_id: NodeID.
+// camel returns the Go name of NODE_ID and node_id: NodeID.
 func camel(name string) string {
 	var parts []string
 	for _, part := range strings.Split(strings.ToLower(name), "_") {
@@ -74,7 +74,7 @@ func record(out *bytes.Buffer, name string, fields []field) {
 		case "uint":
 			kind = "uint64"
 		case "uints":
-			// The bounds of a list are those of its length; those of its numbers stand behind.
+			// A list's first bounds apply to its length; the bounds of its elements follow.
 			kind, low, high = "[]uint64", f.MinItems, f.MaxItems
 		case "bstr":
 			kind, low, high = "[]byte", f.MinBytes, f.MaxBytes

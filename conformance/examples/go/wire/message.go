@@ -8,7 +8,7 @@ type Tokens []uint32
 // Message is a pointer to one of the message structs of the registry.
 type Message any
 
-// Info is what the registry says of a message type (20.3).
+// Info is the registry entry of a message type (20.3).
 type Info struct {
 	Type      byte
 	Name      string
@@ -19,7 +19,7 @@ type Info struct {
 	sample    any
 }
 
-// New gives an empty message of that type.
+// New returns an empty message of that type.
 func (i *Info) New() Message {
 	return reflect.New(reflect.TypeOf(i.sample)).Interface()
 }
@@ -32,23 +32,23 @@ func init() {
 	}
 }
 
-// InfoOf gives the registry's row of a message.
+// InfoOf returns the registry's row of a message.
 func InfoOf(message Message) *Info {
 	return infoOf[reflect.TypeOf(message).Elem()]
 }
 
-// Encode makes the frame of a message.
+// Encode creates the frame of a message.
 func Encode(channel uint32, message Message) Frame {
 	return Frame{InfoOf(message).Type, channel, AppendItem(nil, pack(reflect.ValueOf(message).Elem()))}
 }
 
-// EncodeRecord gives the encoding of a record alone, such as a Contract (S-2).
+// EncodeRecord returns the encoding of a record alone, such as a Contract (S-2).
 func EncodeRecord(record any) []byte {
 	return AppendItem(nil, pack(reflect.ValueOf(record).Elem()))
 }
 
-// Decode reads a frame down to its fields, by the rules that hold for every
-// message of its type wherever it comes. An unknown odd type gives nil.
+// Decode parses a frame and applies the checks that do not depend on connection state. It returns
+// nil for an unknown odd type.
 func Decode(frame Frame) (Message, *Refusal) {
 	fields, refusal := ParseMap(frame.Payload)
 	if refusal != nil {
@@ -57,7 +57,7 @@ func Decode(frame Frame) (Message, *Refusal) {
 	return Read(frame.Type, fields)
 }
 
-// Read makes a message of the map in its payload; nil for an unknown odd type.
+// Read builds a message from its payload map, or returns nil for an unknown odd type.
 func Read(kind byte, fields Map) (Message, *Refusal) {
 	info, known := Messages[kind]
 	if !known {
@@ -73,12 +73,12 @@ func Read(kind byte, fields Map) (Message, *Refusal) {
 	return message, check(message)
 }
 
-// Some gives an optional field its value.
+// Some returns a pointer to a value, for setting an optional field.
 func Some[T any](value T) *T {
 	return &value
 }
 
-// Or gives the value of an optional field, or another one where it is absent.
+// Or returns the value of an optional field, or a default if it is absent.
 func Or[T any](field *T, otherwise T) T {
 	if field == nil {
 		return otherwise

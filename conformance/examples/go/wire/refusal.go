@@ -5,7 +5,7 @@ import "fmt"
 // Code is an error code (20.11).
 type Code uint64
 
-// String gives the code's name in the specification.
+// String returns the code's name in the specification.
 func (c Code) String() string {
 	if name, known := namesCode[c]; known {
 		return name
@@ -16,7 +16,7 @@ func (c Code) String() string {
 // Role is a role number (20.4).
 type Role uint64
 
-// String gives the role's name in the specification.
+// String returns the role's name in the specification.
 func (r Role) String() string {
 	if name, known := namesRole[r]; known {
 		return name
@@ -24,32 +24,32 @@ func (r Role) String() string {
 	return fmt.Sprintf("role %d", uint64(r))
 }
 
-// Refusal says why something that a peer sent is not taken. It is what ERROR
-// carries (E-1), and nil where all is well.
+// Refusal says why input from a peer was rejected. It is the content of an ERROR message (E-1); nil
+// means success.
 type Refusal struct {
 	Code   Code
 	Clause string
 	Text   string
-	// Connection is true where a clause gives a fault on the channel of a session
-	// connection scope, though its code would not (E-2).
+	// Connection is true if a clause makes this error close the whole connection, although its code
+	// alone would close only the session's channel (E-2).
 	Connection bool
-	// Offset is that of the byte at fault in the payload; -1: not known.
+	// Offset is the payload offset of the invalid byte, or -1 if unknown.
 	Offset int
-	// RetryMs says when asking again makes sense (E-8); 0: nothing is said.
+	// RetryMs is the suggested delay before a retry (E-8), or 0 for none.
 	RetryMs uint64
 }
 
-// Refuse makes a refusal of the smallest scope that its code allows.
+// Refuse creates a refusal of the smallest scope that its code allows.
 func Refuse(code Code, clause, format string, values ...any) *Refusal {
 	return &Refusal{Code: code, Clause: clause, Text: fmt.Sprintf(format, values...), Offset: -1}
 }
 
-// Error gives code, clause and text in one line.
+// Error returns code, clause and text in one line.
 func (r *Refusal) Error() string {
 	return fmt.Sprintf("%s (%s): %s", r.Code, r.Clause, r.Text)
 }
 
-// EndsConnection tells the scope of a refusal of a frame on that channel (E-2).
+// EndsConnection reports whether refusing a frame on this channel closes the connection (E-2).
 func (r *Refusal) EndsConnection(channel uint32) bool {
 	if channel == 0 || r.Connection {
 		return true
@@ -61,7 +61,7 @@ func (r *Refusal) EndsConnection(channel uint32) bool {
 	return r.Code < 0x0100
 }
 
-// at adds where in the payload the fault is.
+// at sets the payload offset of the error.
 func (r *Refusal) at(offset int) *Refusal {
 	r.Offset = offset
 	return r

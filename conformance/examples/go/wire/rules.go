@@ -2,8 +2,8 @@ package wire
 
 import "bytes"
 
-// check judges what a message says of itself beyond its table: C-7, Q-1, R-6
-// to R-9, ST-8, ST-14.
+// check applies the constraints on a message that its field table cannot express: C-7, Q-1, R-6 to
+// R-9, ST-8, ST-14.
 func check(message Message) *Refusal {
 	switch m := message.(type) {
 	case *Hello:
@@ -90,7 +90,7 @@ func checkContract(c *Contract, committed Tokens) *Refusal {
 	return nil
 }
 
-// Outside gives the first token that a vocabulary of that size does not have.
+// Outside returns the first token that a vocabulary of that size does not have.
 func Outside(tokens Tokens, vocabulary uint64) (uint32, bool) {
 	for _, token := range tokens {
 		if uint64(token) >= vocabulary {
