@@ -1,4 +1,8 @@
-"""Cases for assisted prefill (section 14.11): a stage returns its layers' state, and a verifier can act as a stage."""
+"""Cases for assisted prefill (section 14.11): a stage returns its layers' state, and a verifier can act as a stage.
+
+A stage computes a range of a model's layers for a verifier (the head). The head reserves the range with SEAT and sends
+activations in ROWS. The stage replies with their KV state in KEPT, if requested, and then its output in PASSED.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ REFUSALS = (ErrorCode.MODEL_UNAVAILABLE, ErrorCode.CONTEXT_TOO_LONG, ErrorCode.O
 
 
 async def _state(t: LiveTestee, head: Seating, places: Sequence[Place]) -> None:
-    """Check that KEPT messages carry the state of ``places``, and that a correct PASSED follows."""
+    """Check that KEPT messages carry the KV state of the positions ``places``, and that a correct PASSED follows."""
     got = b""
     while not isinstance((arrival := await head.peer.anything(head.channel, "PF-1", "KEPT")).message, Passed):
         if not isinstance(arrival.message, Kept):
@@ -27,6 +31,7 @@ async def _state(t: LiveTestee, head: Seating, places: Sequence[Place]) -> None:
         got += arrival.message.state
     head.peer.put_back(arrival)
     await head.answered()
+    # Each layer of the test model TM-1 stores the same state: one 64-bit context value per position (PF-2).
     due = b"".join([head.contexts[place].to_bytes(8, "big") for place, _, _ in places]) * (head.last - head.first)
     t.trial.expect("PF-1", "wrong number of state bytes before PASSED", len(due), len(got))
     t.trial.expect("PF-2", "KEPT carries the wrong KV state for its positions", due, got)
@@ -39,6 +44,7 @@ async def hands_over(t: LiveTestee) -> None:
     first, last = (await offer_of(t)).layers or (0, 1)
     peer = await t.connect(Role.VERIFIER, features=(*FEATURES, int(Feature.PREFILL)))
     head = await seat(t, peer, first=min(first + 1, last - 1))
+    # Four ROWS of (KV slot, parent's slot, token). The third requests no state, so it must get no KEPT.
     pieces = chain([11, 22, 33]), [(9, 2, 44), (4, 9, 55)], [(5, 4, 66)], [(6, 5, 77)]
     for places, state in zip(pieces, (1, 1, None, 1)):
         await head.ask(places, state=state)
@@ -49,6 +55,7 @@ async def hands_over(t: LiveTestee) -> None:
 @case("leader/assist", "No other machine may help with the prefill of a session that allows no followers",
       clauses=("PF-5",), rung=Rung.LIVE, role=Role.LEADER, needs=("ASSIST",))  # fmt: skip
 async def consent(t: LiveTestee) -> None:
+    # A mock verifier records the leader's ASSIGN messages for a session that allows no followers (standby verifiers).
     hand = await hands.verifier(t, t.own_model(), connect={"features": (1, 3, 5, int(Feature.ASSIST))})
     await whole(t, solo(t, max_tokens=4))
     t.trial.expect("PF-5", "`assist` must be 0 without followers", {0}, {assign.assist for assign in hand.assigns})
@@ -64,6 +71,7 @@ async def assists(t: LiveTestee) -> None:
     peer = await t.connect(Role.VERIFIER, features=ASSISTING, models=(offer,))
     channel = await peer.open(Seat(model=model.name, first=8, last=16, slots=8, max_context=8))
     answer = (await peer.anything(channel, "PF-6", "SEATED")).message
+    # PF-6 allows a verifier to refuse, or to withdraw with VACATE at any time.
     if isinstance(answer, Vacate) or (isinstance(answer, Error) and answer.code in REFUSALS):
         return
     if not isinstance(answer, Seated):
@@ -71,6 +79,6 @@ async def assists(t: LiveTestee) -> None:
     head = Seating(peer, channel, offer, 8, 16)
     await head.ask(places, state=1)
     arrival = await peer.anything(channel, "PF-1", "KEPT")
-    if not isinstance(arrival.message, Vacate):  # A session of another case may have arrived.
+    if not isinstance(arrival.message, Vacate):  # It may withdraw to serve another case's session.
         peer.put_back(arrival)
         await _state(t, head, places)

@@ -21,6 +21,8 @@ Errands = tuple[tuple[Key, ...], tuple[tuple[Key, Key], ...], tuple[tuple[Key, K
 
 @dataclass(slots=True)
 class Memory:
+    """A verifier's or drafter's prefix cache, and the KV cache operations queued for the model's next job."""
+
     cache: PrefixCache = field(default_factory=PrefixCache)
     """prefixes of ended sessions"""
     reused: int = 0
@@ -29,6 +31,7 @@ class Memory:
     adopt: list[tuple[Key, Key]] = field(default_factory=list)
     share: list[tuple[Key, Key, int]] = field(default_factory=list)
     overlap: Overlap = field(default_factory=Overlap)
+    """positions that forked sequences share, so that they are counted once"""
     _timer: float | None = None
     """the last result of :meth:`new_expiry`"""
 

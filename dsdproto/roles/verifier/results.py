@@ -16,41 +16,55 @@ from dsdproto.wire.messages import Verdict
 
 
 def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
+    """Apply the result of a model job, and queue the messages that follow from it in ``verifier.out``.
+
+    A job either exports a KV block to another verifier, works on a followed session (a standby copy or an audit), or
+    serves active sessions: a batch of VERIFY requests and at most one prefill chunk.
+
+    :raises LocalError: the job is not in flight.
+    """
     job = verifier.running.pop(event.job, None)
     if job is None:
         raise LocalError(f"job {event.job} ended, but the jobs in flight are {list(verifier.running)}")
     begun, verifier.ended = max(job.started, verifier.ended), now  # Count the overlap of concurrent jobs once.
     if job.gives:
+        # The job only exported a KV block: pass it to the upload that requested it.
         verifier.exchange.exported(event.result and event.result.exported, now - job.started)
         return
     if job.pipeline is not None:
         _piped(verifier, job, event.result, now)
     if job.follower is None:
+        # Only work for active sessions counts as load in the CAPACITY reports to leaders.
         verifier.followers.served = now
         verifier.announcer.worked(now - begun)
     else:
         _followed(verifier, job, job.follower, event, now)
         return
     if event.error is not None:
+        # The whole job failed, so every session in it fails.
         for session in job.sessions:
             _fail(verifier, session, event.error)
         if job.prefill is not None:
             _fail(verifier, job.prefill, event.error)
         return
     done: VerifyDone = event.result
+    # ``had`` is the number of positions that the model actually had cached. No more than that can be shared.
     for key, had in event.result.had.items():  # A recurrent model may get less out of a fork than was planned.
         verifier.memory.overlap.truncate(key, had)
     if job.prefill is not None and isinstance(done.prefilled, int):
         _prefilled(verifier, job, job.prefill, done, now)
         if verifier.sessions.get(job.prefill.key) is job.prefill:
+            # If the prefill is now complete, tell a leader that is waiting to migrate the session here.
             verifier.queue.has_read(job.prefill, now, verifier.out)
     elif job.prefill is not None:
+        # ``prefilled`` holds an error text instead of a position count.
         _fail(verifier, job.prefill, str(done.prefilled))
     verifier.counters.prefills += job.prefill is not None
     if job.sessions:
         verifier.counters.forwards += 1
         verifier.forward = now - job.started
     verifier.counters.rows += done.rows
+    # Each session's result is either its accepted path through the draft tree or an error text.
     for session, walk in zip(job.sessions, done.walks, strict=True):
         if verifier.sessions.get(session.key) is not session:
             continue  # released or lost while its forward ran
@@ -78,12 +92,17 @@ def _prefilled(verifier: VerifierState, job: Job, session: Session, done: Verify
     assert isinstance(done.prefilled, int)
     before, session.cached = session.cached, max(session.cached, min(done.prefilled, session.chain.position))
     if job.blocks:
+        # The job imported downloaded KV blocks. If they failed the model's check, try another source (clause ST-10).
         verifier.exchange.adopted(session, before, done.differs, now)
     else:
         if job.pipeline is None:
+            # Size the next chunk from this one's duration: the time outside the scoring pass, plus the chunk's share
+            # of that pass if they were batched together.
             batched_s = done.seconds * done.batched_prefill / done.rows if done.batched_prefill else 0.0
             verifier.pieces.observe(done.prefilled - before, now - job.started - done.seconds + batched_s)
+        # Count the positions computed here, so that the first verdict can report the rest as cached (clause V-26).
         session.prefilled += max(0, min(done.prefilled, session.chain.position) - done.had.get(session.key, before))
+    # Stop a KV download that the computed prefix has made unnecessary.
     verifier.exchange.computed(session)
 
 
@@ -114,11 +133,15 @@ def _judged(verifier: VerifierState, follower: Follower[Session], walk: Walked |
 
 
 def _verdict(verifier: VerifierState, session: Session, walk: Walked, done: VerifyDone, waited: float) -> Verdict:
+    """Append the new tokens to the session and return its VERDICT. ``waited``: seconds that the VERIFY was queued."""
     request = session.pending
     assert request is not None
+    # ``walk.tokens`` holds ``depth`` accepted drafts, then the target's own token unless a draft ended the stream.
     depth = len(path_to(walk.accepted, parents_of(request.tokens, request.parents)))
     own = walk.tokens[depth] if len(walk.tokens) > depth else None
+    # Only the verdict that directly follows the prompt reports cached prompt positions (clause V-26).
     reused = 0 if session.grown else done.had.get(session.key, session.cached) - session.prefilled
+    # The KV cache now covers the accepted drafts. The target's own token is computed in the next round.
     session.cached = session.chain.position + depth
     verifier.exchange.computed(session)
     session.chain.extend(walk.tokens + walk.forced)
@@ -151,10 +174,13 @@ def _verdict(verifier: VerifierState, session: Session, walk: Walked, done: Veri
 
 
 def _fail(verifier: VerifierState, session: Session, text: str) -> None:
+    """End a session with ERROR because the model reported the error ``text`` for it."""
     if verifier.sessions.get(session.key) is not session:
+        # The session ended while the job ran. Its KV cache may be corrupt, so remove it from the prefix cache.
         verifier.memory.doubt(session.key, verifier.sessions)
         return
     if isinstance(text, Stuck):
+        # The grammar cannot continue. Another verifier would fail too, so this is not a compute failure.
         refuse(verifier, session.key, PeerError(ErrorCode.GRAMMAR_INVALID, "S-PAR-8", str(text)))
         return
     refuse(verifier, session.key, PeerError(ErrorCode.COMPUTE_FAILED, "V-8", text))

@@ -25,13 +25,16 @@ class Session:
     key: Key
     contract: Contract
     chain: PrefixChain
+    """the prompt and the verified tokens, with their digests"""
     since: float
     """time at which the session reached its leader"""
     nodes: int
     """maximum rows of one VERIFY"""
     cached: int = 0
+    """leading positions of ``chain`` that are in the model's KV cache"""
     round: int = 0
     pending: Verify | None = None
+    """the VERIFY that has no VERDICT yet"""
     pending_since: float = 0.0
     in_job: bool = False
     answered: float | None = None
@@ -112,10 +115,12 @@ class Session:
 
     @property
     def grown(self) -> int:
+        """Number of tokens generated after the prompt."""
         return self.chain.position - len(self.contract.prompt)
 
     @property
     def left(self) -> int:
+        """Number of tokens that ``max_tokens`` still allows."""
         return self.contract.max_tokens - self.grown
 
     @property
@@ -143,7 +148,9 @@ class Job:
     number: int
     started: float
     sessions: list[Session]
+    """sessions whose VERIFY the job scores"""
     prefill: Session | None
+    """the session for which the job prefills a chunk"""
     follower: Follower[Session] | None = None
     """the follower, if the job only prefills (``prefill``) or checks a followed session"""
     blocks: int = 0

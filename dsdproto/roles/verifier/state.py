@@ -35,10 +35,15 @@ class VerifierState(Speaker):
     sessions: dict[Key, Session] = field(default_factory=dict)
     batching: Batching = field(init=False)
     queue: AdmissionQueue[Session] = field(init=False)
+    """admission control: which sessions run and which wait for capacity"""
     memory: Memory = field(default_factory=Memory)
+    """prefix cache and KV cache accounting"""
     followers: Followers[Session] = field(default_factory=Followers)
+    """standby copies and audits of sessions that other verifiers serve"""
     announcer: CapacityAnnouncer = field(default_factory=CapacityAnnouncer)
+    """reports this verifier's load to leaders"""
     exchange: Exchange = field(init=False)
+    """KV cache uploads to and downloads from other verifiers"""
     requests: list[Session] = field(default_factory=list)
     """sessions with a VERIFY that is not in a job yet, oldest first"""
     running: dict[int, Job] = field(default_factory=dict)
@@ -55,7 +60,9 @@ class VerifierState(Speaker):
     ended: float = 0.0
     """time of the model's last result"""
     pieces: Pieces = field(default_factory=Pieces)
+    """adapts the prefill chunk size to measured durations"""
     pipeline: Pipeline = field(default_factory=Pipeline)
+    """prefill for which other machines compute the later layers"""
     node_ids: dict[int, bytes] = field(default_factory=dict)
     """peer's node id, by link"""
     assistant: Assistant = field(default_factory=Assistant)
