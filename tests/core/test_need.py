@@ -22,7 +22,8 @@ from dsdproto.roles.verifier import Verifier
 from tests.cluster import Cluster, contract
 
 FORWARD, ROW = 0.54, 0.06
-"""Seconds, so long that few rounds make a minute. Rounds of 3.5 sessions take SLACK times as long as those of one."""
+"""Seconds per forward pass and per row, long enough that a minute has few rounds. A round of 3.5 sessions takes
+MAX_ROUND_SLOWDOWN times as long as a round of one."""
 ENDLESS = contract((3,), max_tokens=4000)
 
 
