@@ -27,7 +27,7 @@ EXACT = (DOOR, "S-10", "S-17", "K-4")
 def excuse(trial: Trial, error: BaseException | None, findings: Sequence[Finding], stall: float) -> str:
     """Return a phrase that says how timing may explain the findings of a case, or "" if it cannot.
 
-    :param error: the exception that the case raised, if any.
+    :param error: the exception that the case raised, if any. `Wrong` marks incorrect content, such as a bad token.
     :param stall: the suite's longest significant stall during the case, in seconds, or 0.
     """
     raised = leaves(error) if error is not None else ()
@@ -39,6 +39,6 @@ def excuse(trial: Trial, error: BaseException | None, findings: Sequence[Finding
         return f"the suite itself stalled for {stall:.1f} s during the case"
     if not untimed:
         return "a time limit was missed"
-    if trial.delays and (trial.stood_still >= NOTABLE or trial.slowness >= BUSY_SLOWDOWN):
+    if trial.delays and (trial.stood_still >= NOTABLE or trial.slowness >= BUSY_SLOWDOWN):  # NOTABLE is in seconds.
         return f"the machine was busy, and {trial.delays[0]}"
     return ""

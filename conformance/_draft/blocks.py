@@ -42,7 +42,7 @@ def write(parent: Element, node: SyntaxTreeNode, inline: Inline, width: int = WI
 
 def _paragraph(made: Element, text: SyntaxTreeNode, inline: Inline) -> None:
     inline.write(made, text)
-    if clause := START.match(text.content):
+    if clause := START.match(text.content):  # The paragraph begins with a clause id, such as **C-5**.
         made.set("anchor", clause[1])
         label = made[0]  # The leading id labels the clause, so it must not be a cross-reference.
         label[:], label.text = [], "".join(label.itertext())

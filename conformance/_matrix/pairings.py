@@ -29,7 +29,7 @@ TOKENS, DRAFTED = 20, 48
 """Stream length in tokens without and with drafts. Both take at most about twenty rounds."""
 TOKENS_BEFORE_FAULT = 3
 """Tokens delivered before a fault is injected."""
-LEADS = (Role.LEADER, Role.VOTER)
+LEADS = (Role.LEADER, Role.VOTER)  # The roles of a commit group member that can lead.
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class PairingRun:
     """One run of a scenario. Implementation ``first`` has the pairing's first role, and ``second`` the other."""
 
     t: Town
-    first: Stock
+    first: Stock  # A `Stock` starts the node processes of one implementation.
     second: Stock
     first_dials: bool
     quorum: bool

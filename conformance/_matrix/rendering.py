@@ -56,6 +56,7 @@ def _tables(matrix: Matrix) -> dict[str, Rows]:
 
 
 def _trouble(matrix: Matrix) -> list[CaseReport]:
+    """Return the cases to show in detail: failures, errors, warnings, and inconclusive or unexpected results."""
     return [case for cell in matrix.cells for case in cell.cases if case.verdict in LOUD]
 
 

@@ -18,7 +18,7 @@ from conformance.verdict import Conclusion
 from dsdproto.errors import LocalError
 
 
-class _Door(MixedDoor):
+class _Door(MixedDoor):  # A "door" is the adapter through which the suite starts and drives an implementation.
     def lacks(self, case: Case) -> Conclusion | None:
         """Return None, because cases are only planned for implementations that support them."""
         return None

@@ -70,7 +70,7 @@ class Planned:
 
 
 def planned(stocks: Sequence[Stock], documents: Sequence[str] = DOCUMENTS) -> Iterator[Planned]:
-    """Yield cells for every ordered pair of implementations. Self-pairs help to attribute a failure."""
+    """Yield cells for every ordered pair of ``stocks`` (implementations). Self-pairs help to attribute a failure."""
     by_letter = dict(zip(LETTERS, stocks))
     for document, letters, pairing in product(documents, product(by_letter, repeat=2), PAIRINGS):
         if document not in pairing.documents:

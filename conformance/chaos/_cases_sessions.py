@@ -18,11 +18,11 @@ from dsdproto.wire.messages import Block, End, Error, Open, Opened
 
 PROMPT, STOPS = (11, 22, 33), (20, 33)
 """The prompt ends with a stop token, which must not end the stream."""
-FULL, STOPPED = (5, 6, 7), (5, STOPS[0])
+FULL, STOPPED = (5, 6, 7), (5, STOPS[0])  # Streams that end at max_tokens and at a stop token.
 GIVEN_UP = Error(code=int(ErrorCode.VERIFIER_LOST), clause="L-4", text="made up by the suite")
 RIGHT, HANG_UP = "a valid END", "a lost link"
 WRONG_ENDS = ("an END with a flipped digest bit", "an END at the wrong position", "an END without the last token")
-ENDINGS = (
+ENDINGS = (  # Pairs of the tokens to send and how the mock leader then ends the stream.
     (FULL, RIGHT), (STOPPED, RIGHT), *((FULL, how) for how in WRONG_ENDS),
     (FULL, "ERROR"), (FULL, HANG_UP), (STOPPED, HANG_UP),
 )  # fmt: skip

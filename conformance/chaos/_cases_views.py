@@ -18,7 +18,7 @@ from dsdproto.wire.messages import Open
 
 
 async def _leader(t: Town, *roles: Role, **config: int) -> Road:
-    """Start a leader, connect a mock verifier to it, and return a connector for further peers."""
+    """Start a leader in the test cluster with a mock verifier. Return a `Road`, which connects further mock peers."""
     node = await t.node("a", Role.LEADER, *roles, **config)  # type: ignore[arg-type]
     road = Road(t, await t.wire("suite->a", node))
     peer = await t.link(road.wire, Role.VERIFIER, identity=t.pool.authority.identity("v"), models=(t.model.offer(),))
@@ -72,7 +72,7 @@ async def four_of_five(t: Town) -> None:
     "promised view and serves only committed tokens", "Q-3", "Q-45", "Q-51", role=Role.VOTER,
 )  # fmt: skip
 async def voter_alone_restarts(t: Town) -> None:
-    voter, group = await lone(t)
+    voter, group = await lone(t)  # A real voter, in a commit group with two mock leaders.
     leading = await group.lead()
     log = await some_blocks(leading)
     await leading.dismiss(DismissReason.RESIGNED)

@@ -1,4 +1,8 @@
-"""Voter durability cases (section 16.10): state that must survive a kill, a corrupt last record, a full voter."""
+"""Voter durability cases (section 16.10): state that must survive a kill, a corrupt last record, a full voter.
+
+`lone` starts a real voter in a `Group` with two mock leaders. `Group.lead` enlists it for a view, and returns the
+leader's channel (`Leading`) on which the case sends blocks.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +42,8 @@ async def _restart(voter: Node) -> None:
     "Q-60", "Q-61", "Q-10", "Q-20", "Q-12", "Q-63", role=Role.VOTER,
 )  # fmt: skip
 async def ledgers_survive(t: Town) -> None:
-    voter, cut = await lone(t)
-    empty, gone, last = (_another(t, cut) for _ in range(3))
+    voter, cut = await lone(t)  # The log of session `cut` is truncated in a later view.
+    empty, gone, last = (_another(t, cut) for _ in range(3))  # No blocks; ended; written just before each kill.
     prompt, peer = cut.session.prompt, await cut.link(0)
     profile = t.rng.randbytes(32)
     await (await gone.lead(peer=peer)).dismiss(int(DismissReason.SESSION_ENDED))

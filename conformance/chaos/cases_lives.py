@@ -12,14 +12,17 @@ from conformance.live.story import Life, act, life_cases
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
 
-LATE = 0.015
+LATE = 0.015  # Seconds of delay on the verifiers' links, so that faults happen mid-stream.
 SESSIONS = 4
 FOUND_OUT = 20.0
 """Seconds that a restarted voter may take to learn that a stream has ended."""
 
 
 class TownLife(Life):
-    """A cluster of three leader-voter nodes, with up to two verifiers, two drafters and several clients."""
+    """A test cluster (`Town`) of three leader-voter nodes, with up to two verifiers, two drafters and several clients.
+
+    A run draws ``length`` of the `@act` methods at random, by weight. Each returns a log line, or None if skipped.
+    """
 
     length = 12
 

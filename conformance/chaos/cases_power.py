@@ -8,7 +8,7 @@ from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import QUICK_MS, Town
 from dsdproto.registry import Role
 
-LATE = 0.015
+LATE = 0.015  # Seconds of delay on the verifiers' links, so that the power fails mid-stream.
 
 
 @chaos_case(

@@ -14,13 +14,13 @@ from dsdproto.registry import Finish, Role
 
 
 class RestartLife(Voting):
-    length = 16
+    length = 16  # Number of `@act` methods drawn per run. `Voting` adds those for blocks, commits and leader changes.
 
     def __init__(self, t: Town) -> None:
         super().__init__(t.trial)
         self.t = t
         self.node: Node
-        self.road: Road
+        self.road: Road  # Connects mock peers to the node, across its restarts.
         self.first, self.last = (t.pool.authority.identity(name) for name in ("first", "last"))
         self.others: dict[bytes, Member] = {}
         """The two mock voters, by node id."""
@@ -61,7 +61,7 @@ class RestartLife(Voting):
         await voter.link()
         await self.finish(told=told)
         for other in self.others.values():  # After a later restart, the node may ask about this session again.
-            seat = other.seat(self.group.session.id)
+            seat = other.seat(self.group.session.id)  # The mock voter's record of this session.
             seat.log, seat.label, seat.known, seat.finish = self.log, self.label, self.committed, int(Finish.CLOSED)
         assert self.leading is not None
         await self.leading.peer.hang_up()

@@ -34,9 +34,10 @@ class _Node(Protocol):
 
 
 class _Town(Protocol):
-    trial: Trial
+    trial: Trial  # The running case. Its referee checks all observed traffic against the specification.
 
-    def doubts(self, wire: Wire | None, /) -> Callable[[], bool]: ...
+    def doubts(self, wire: Wire | None, /) -> Callable[[], bool]:
+        """Return a predicate for whether faults on ``wire`` may have delayed or dropped data since this call."""
 
 
 class Tap:

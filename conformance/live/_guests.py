@@ -1,4 +1,4 @@
-"""Mock guests (section 4.5): keys registered with the node under test through its adapter, and their links."""
+"""Mock guests (section 4.5): drafters from outside the cluster, which connect by WebSocket with a registered key."""
 
 from __future__ import annotations
 

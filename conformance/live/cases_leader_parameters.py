@@ -1,4 +1,4 @@
-"""Leader cases for section 11.7: which peers get a contract with parameters, and which forced text it accepts."""
+"""Leader cases for section 11.7: routing of sessions with grammars or penalties, and grammar-forced tokens."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire import cbor
 from dsdproto.wire.messages import Assign, Error, Open, Verdict, Verify
 
-KNOWS: dict[str, Any] = {"features": FEATURES}
+KNOWS: dict[str, Any] = {"features": FEATURES}  # HELLO options of a mock peer that supports PARAMETERS.
 UNSUPPORTED = ErrorCode.PARAMETERS_UNSUPPORTED
 
 

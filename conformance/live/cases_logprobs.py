@@ -23,7 +23,7 @@ from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Verdict, Verify
 
 FEATURES = (*PARAMETERS, int(Feature.LOGPROBS))
-KNOWS: dict[str, Any] = {"features": FEATURES}
+KNOWS: dict[str, Any] = {"features": FEATURES}  # HELLO options of a mock peer that supports LOGPROBS.
 NEEDS = ("LOGPROBS",)
 ONE_WORD = replace(GRAMMAR, grammar=b"\x0f\x01\x01\x01\x01\x10\x00\x00\x00\x00")
 """A grammar that allows any one token, and then only the end."""

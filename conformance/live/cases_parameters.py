@@ -27,7 +27,7 @@ NEEDS = ("PARAMETERS",)
 TABLE = bytes.fromhex("07000100001a000000021000000000")
 """The grammar table of the example in S-PAR-7."""
 GRAMMAR = Parameters(engine="table/1", kind=int(GrammarKind.TABLE), grammar=TABLE)
-PENALTIES = Parameters(
+PENALTIES = Parameters(  # Fixed-point values in units of 1/65536. Biases have an offset of 6553600.
     bias_tokens=(5, 9, 12),
     bias_values=(0, 6553600 + 200_000, 13107200),
     repetition=85197,
@@ -36,7 +36,7 @@ PENALTIES = Parameters(
     presence=229376,
     min_p=3277,
 )
-THE_GRAMMAR = ("engine", "kind", "grammar")
+THE_GRAMMAR = ("engine", "kind", "grammar")  # The fields of Parameters that make up a grammar.
 STOPS = (0, 6)
 UNSUPPORTED, INVALID = ErrorCode.PARAMETERS_UNSUPPORTED, ErrorCode.CONTRACT_INVALID
 

@@ -25,7 +25,7 @@ from dsdproto.identity import RECEIPT_CONTEXT, sign, verify
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Assign, Assigned, Followed, Stretch, Verdict, Verify
 
-KNOWS: dict[str, Any] = {"features": (1, 3, 5, int(Feature.FOLLOWERS), int(Feature.RECEIPTS))}
+KNOWS: dict[str, Any] = {"features": (1, 3, 5, int(Feature.FOLLOWERS), int(Feature.RECEIPTS))}  # HELLO options.
 NEEDS = ("RECEIPTS",)
 SIGNED_AT = 1_700_000_000
 
@@ -100,7 +100,7 @@ class Signer:
         self.certificate = self.identity.certificate.public_bytes(Encoding.DER)
         self.start: int | None = None
         self.said: Stretch | None = None
-        """The last stretch that it signed."""
+        """The last stretch that it signed: a receipt entry for a run of tokens from one verifier."""
 
     async def come(self) -> VerifierHand:
         connect = {"identity": self.identity, **KNOWS}

@@ -1,4 +1,8 @@
-"""Cases for a stage (sections 14.7 to 14.9): a node that runs some layers of the suite's target."""
+"""Cases for a stage (sections 14.7 to 14.9): a node that runs some layers of the target for a verifier, its head.
+
+`seat` reserves the layers as a mock head. Each input row is given as (place, parent's place, token), where a place is a
+slot of the stage's KV cache.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cases for KV cache transfer (sections 14.4 to 14.6), as holder and as taker. TM-1's state has one correct form."""
+"""Cases for KV cache transfer (sections 14.4 to 14.6): a taker fetches blocks by hash name from a holder."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from dsdproto.wire.messages import Assign, Assigned, Done, Error, Fetch, Grant, 
 
 FEATURES = (1, 3, 5, int(Feature.STATE))
 NEEDS = ("STATE",)
-LAYOUT = "layout=tm-1\n"
-BLOCK, BYTES = 64, 4096
-ABSENT = bytes(32)
+LAYOUT = "layout=tm-1\n"  # The state of the test model TM-1 has one correct form.
+BLOCK, BYTES = 64, 4096  # Tokens and bytes per block.
+ABSENT = bytes(32)  # The digest with which HELD marks a block that the holder lacks.
 
 
 def names_of(session: Session, layout: str = LAYOUT, scope: bytes | None = None) -> list[bytes]:

@@ -1,4 +1,7 @@
-"""Functions of `compute`: grammars, bias, penalties, min-p (SPEC.md, 11.7 and 17.8), and logprobs (S-SAMP-15)."""
+"""Functions of `compute`: grammars, bias, penalties, min-p (SPEC.md, 11.7 and 17.8), and logprobs (S-SAMP-15).
+
+Each answers a test vector, JSON in and out. A `row` is a list of (token, logit as float32 bits) pairs.
+"""
 
 from __future__ import annotations
 

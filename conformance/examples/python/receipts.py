@@ -24,5 +24,6 @@ class Notary:
         self._key = key
 
     def sign(self, stretch: bytes) -> tuple[int, bytes]:
+        """Sign ``stretch``, the encoded range of verified tokens, with the time. Return (Unix time, signature)."""
         now = int(time.time())
         return now, sign(self._key, RECEIPT_CONTEXT, stretch + now.to_bytes(8, "big"))

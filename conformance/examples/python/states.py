@@ -16,11 +16,13 @@ Input = dict[str, Any]
 
 
 def state_names(given: Input) -> dict[str, Any]:
+    """Return the hash-chained names of the KV cache blocks for a token sequence (clause ST-14)."""
     form = Form(bytes.fromhex(given["profile"]), given["layout"], 0)
     return {"names": [name.hex() for name in block_names(form, bytes.fromhex(given["scope"]), given["tokens"])]}
 
 
 def tm1_state(given: Input) -> dict[str, Any]:
+    """Return the digest of each full block of the state that the test model TM-1 keeps for these tokens."""
     context, rows = CONTEXT_START, []
     for token in given["tokens"]:
         context = advance(context, token)
@@ -30,6 +32,7 @@ def tm1_state(given: Input) -> dict[str, Any]:
 
 
 def taker(given: Input) -> dict[str, Any]:
+    """Replay a download (`Portion`) of HELD, GRANT and PART messages. Return the blocks that each PART completes."""
     names = tuple(bytes([number]) * 32 for number in range(given["names"]))
     portion = Portion(names, tuple(range(1, len(names) + 1)), given["size"], int(given["until"]))
     results = []

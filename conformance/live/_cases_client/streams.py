@@ -1,4 +1,7 @@
-"""Client cases for the boundaries of a stream: its start, the highest token id, and blocks after its end."""
+"""Client cases for the boundaries of a stream: its start, the highest token id, and blocks after its end.
+
+`serve` connects a mock leader and returns its side of the client's session. `content` checks that the client accepts.
+"""
 
 from __future__ import annotations
 

@@ -78,14 +78,14 @@ async def _unanswered(peer: Peer, channel: int, clause: str) -> None:
     *("CH-2", "CH-3", "CH-4", "CH-7", "CH-8", "E-3", "E-5", "E-6"),
 )
 async def closed_ones(t: LiveTestee) -> None:
-    peer = await opener(t)
+    peer = await opener(t)  # A mock peer whose role may open channels at the node.
     closed = [peer.channel()]
     # The channel determines the scope of an ERROR, even if its code is below 0x0100.
     for closing in (_closing(t), FAILED, Error(code=0x00FE, clause="E-7", text="an unknown code")):
         closed.append(await _open_channel(t, peer))
         await peer.send(closing, closed[-1])
     for channel in closed:
-        for message in (*ORPHANS[t.role], FAILED):
+        for message in (*ORPHANS[t.role], FAILED):  # ORPHANS: messages that are valid only on an open channel.
             await peer.frame(type_of(message), channel, encode_payload(message), "on a closed channel")
     await _unanswered(peer, closed[0], "CH-4")
     for channel in closed:

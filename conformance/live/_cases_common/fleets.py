@@ -1,4 +1,7 @@
-"""Fleet cases (section 5.4): the node under test is the CA, with a token for two machines (``--fleet-command``)."""
+"""Fleet cases (section 5.4). A fleet token is a join token that admits several machines to a cluster.
+
+The node under test is the CA, with a token for two machines (``--fleet-command``). `t.visit` connects to its join port.
+"""
 
 from __future__ import annotations
 

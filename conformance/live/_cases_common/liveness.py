@@ -85,7 +85,7 @@ async def news_unread(t: LiveTestee) -> None:
 
 
 async def _answers_another(t: LiveTestee) -> None:
-    peer, beat = await quiet(t)
+    peer, beat = await quiet(t)  # A peer that does not answer PING by itself, and its heartbeat interval in seconds.
     ping = await peer.expect(Ping, 0, "H-1", within=8 * beat)
     await peer.send(Pong(sequence=ping.sequence ^ 1 << 31), remark="with the wrong sequence")
     await peer.refused(0, "H-2", ErrorCode.MESSAGE_UNEXPECTED)

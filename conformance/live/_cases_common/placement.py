@@ -1,4 +1,4 @@
-"""Cases for placement reports (section 5.5), and for clause C-12: nothing depends on the content of STATUS."""
+"""Cases for placement reports on models and capacity (section 5.5), and for arbitrary STATUS content (C-12)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ DOCUMENTS = (
     "[" * 100_000,
 )
 """Legal values of the `document` field of STATUS."""
-MEMBER = m.NodeReport(follows=1, pinned=0, busy=0, layers=1, ready=1, keeps=0, drafts=0, stored=0)
+MEMBER = m.NodeReport(follows=1, pinned=0, busy=0, layers=1, ready=1, keeps=0, drafts=0, stored=0)  # A valid baseline.
 
 
 def _reports(peer: Peer) -> list[m.PeerReport]:

@@ -1,4 +1,8 @@
-"""Drafter cases for section 12: boundary values, and state that an ADVANCE must leave unchanged."""
+"""Drafter cases for section 12: boundary values, and state that an ADVANCE must leave unchanged.
+
+``work`` is the mock leader's side of a session, and ``work.ahead`` the draft nodes that extend its prefix. `_drafted`
+returns one with drafts outstanding. `settle` reads until the drafter is silent. Credit limits the outstanding nodes.
+"""
 
 from __future__ import annotations
 

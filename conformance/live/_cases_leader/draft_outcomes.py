@@ -1,4 +1,8 @@
-"""Leader cases for section 13: the outcome of each drafted token, as reported by `stats` of END and `origins`."""
+"""Leader cases for section 13: the outcome of each drafted token, as reported by `stats` of END and `origins`.
+
+The leader merges drafts into a trie rooted at the verified prefix (``at.root``). ``at.step`` releases one verdict, and
+``at.books`` ends the session and returns its `stats`. ``need`` skips the case if a mock drafter has too little credit.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Leader cases in which drafters join and leave a session: their limit, their numbers, and that none is awaited."""
+"""Leader cases in which drafters join and leave a session: their limit, their numbers, and that none is awaited.
+
+A "hand" is a mock peer, and a drafter's "seat" one of its sessions. ``brake`` holds verdicts back until ``brake.let``.
+"""
 
 from __future__ import annotations
 

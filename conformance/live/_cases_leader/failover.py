@@ -42,7 +42,7 @@ VERIFIER_WAIT_S = 10.0
 async def verifiers_in_turn(t: LiveTestee) -> None:
     """One verifier is lost before its first verdict, the others after a few. The contract names no model."""
     session = solo(t, model="", profile=t.own_model().profile, max_tokens=8)
-    hand, stream = await under_way(t, session, VerdictGate(0))
+    hand, stream = await under_way(t, session, VerdictGate(0))  # A mock verifier that stalls after this many verdicts.
     for rounds in (2, 3, 8):
         verified = session.stream()[0][: hand.requests[-1].position - len(session.prompt)]
         await hand.peer.hang_up()

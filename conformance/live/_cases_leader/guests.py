@@ -1,4 +1,4 @@
-"""Cases for a leader with guests (section 4.5). Above all, a guest must never receive another user's prompt."""
+"""Cases for guests: drafters from outside the cluster (section 4.5). None may ever receive another user's prompt."""
 
 from __future__ import annotations
 

@@ -35,9 +35,9 @@ def _trees(one: ScriptedDrafter) -> None:
     "D-9", "D-4", "D-3",
 )  # fmt: skip
 async def at_the_bounds(t: LiveTestee) -> None:
-    at = await stepping(t)
+    at = await stepping(t)  # A session that advances one verdict per `step`. `root` is its verified prefix.
     one = await at.drafter()
-    one.need(6)
+    one.need(6)  # Skip the case unless the leader grants credit for this many draft nodes.
     last = at.verified.model.v - 1
     await one.propose(at.root, (last, last, 0))
     if Feature.TREES in one.peer.features and one.seat.attach.width > 1:

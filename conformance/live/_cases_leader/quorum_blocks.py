@@ -38,8 +38,8 @@ async def _no_further(stream: Stream, tokens: int, clause: str) -> None:
 )  # fmt: skip
 async def block_by_block(t: LiveTestee) -> None:
     await voters_only_here(t)
-    rounds = await SteppedVerifier.connect(t)
-    stream, one, other = await founded(t, quorum_session(t))
+    rounds = await SteppedVerifier.connect(t)  # A mock verifier that answers only the rounds that `allow` permits.
+    stream, one, other = await founded(t, quorum_session(t))  # An open session's client, and its two mock voters.
     blocks = []
     for count in (1, 2, 3):
         rounds.allow(count)
@@ -48,7 +48,7 @@ async def block_by_block(t: LiveTestee) -> None:
         await other.proposed(count, "Q-33")
     await one.vote(blocks[0])
     await _no_further(stream, 1, "Q-35")
-    await one.told(1, "Q-39")
+    await one.told(1, "Q-39")  # Wait for the COMMIT of this height.
     await other.vote(blocks[2])
     await other.told(3, "Q-39")
     await one.told(3, "Q-39")

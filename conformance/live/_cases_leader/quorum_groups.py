@@ -52,7 +52,7 @@ async def many_voters(t: LiveTestee) -> None:
     model = t.own_model()
     await t.connect(LEADER)
     leads = [number in (3, 6) for number in range(MAX_GROUP + 1)]
-    voters = [await member(t, model, connect={"roles": BOTH} if able else {}) for able in leads]
+    voters = [await member(t, model, connect={"roles": BOTH} if able else {}) for able in leads]  # BOTH: leader, voter
     await _gone(t, *BOTH)
     await hands.verifier(t, model)
     stream = await open_stream(t, quorum_session(t, max_tokens=2))
@@ -128,7 +128,7 @@ async def own_voter(t: LiveTestee) -> None:
     await voters_only_here(t)
     rounds, session = await SteppedVerifier.connect(t), quorum_session(t, max_tokens=2)
     peers = [await t.connect(*BOTH) for _ in range(2)]
-    stream, one, other = await founded(t, session, *peers)
+    stream, one, other = await founded(t, session, *peers)  # An open session's client, and its two mock voters.
     rounds.allow(1)
     await one.vote(await one.proposed(1, "Q-33"))
     await delivered(stream, 1)

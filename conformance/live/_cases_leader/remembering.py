@@ -1,4 +1,4 @@
-"""Cases for remembered answers (section 12.3). Above all, none may leak to another domain or leader."""
+"""Cases for drafting from past answers (section 12.3). No answer may leak to another domain (tenant) or leader."""
 
 from __future__ import annotations
 

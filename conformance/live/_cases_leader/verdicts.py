@@ -49,6 +49,7 @@ async def in_turn(
 
 
 async def dies(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict | None:
+    """A mock verifier's ``twist`` (verdict hook): send the ``right`` verdict for two rounds, then disconnect."""
     await trio.sleep(0.02)
     if request.round < 3:
         return right
@@ -80,6 +81,8 @@ async def _deep(hand: DrafterHand, seat: DraftSession) -> None:
 
 
 def _bounds(name: str, title: str, *before: dict[str, Any]) -> None:
+    """Register a case in which the last verifier has tight limits. ``before`` has the options of earlier verifiers."""
+
     async def check(t: LiveTestee) -> None:
         for bound in ("max_nodes", "max_context", "connect"):
             model = replace(t.own_model(), v=t.site.vocabulary())

@@ -40,7 +40,10 @@ async def _branching(hand: hands.DrafterHand, seat: hands.DraftSession) -> None:
 
 
 class Solo(Scenario):
-    """Limits and features are those of the last verifier. Earlier ones have none, so a failover lowers them."""
+    """A `solo` session. Each case runs one ``row``, which picks a value for each of the ``factors``.
+
+    Limits and features are those of the last verifier. Earlier ones have none, so a failover lowers them.
+    """
 
     name, rows, profile = "leader", 41, CommitProfile.SOLO
     factors: ClassVar = {

@@ -111,7 +111,7 @@ class Client(Scenario):
             group.voters.append(serving.peer)
         if group and state == "resumed":
             await serving.say(FAILURE)
-            at = await group.anywhere()
+            at = await group.anywhere()  # Wait for the client's RESUME at any mock voter of the commit group.
             serving.peer, serving.channel = at.peer, at.channel
         if state in ("streaming under solo", "resumed"):
             await serving.start()
@@ -119,7 +119,7 @@ class Client(Scenario):
             await serving.send(1)
         await self.settle()
         await self.event(self.row["event"], serving)
-        await (group.go_on(await group.anywhere()) if group else self.t.happy_path())
+        await (group.go_on(await group.anywhere()) if group else self.t.happy_path())  # Serve the rest, or a new one.
 
     async def event(self, event: str, serving: Serving) -> None:
         beyond = serving.session.position + 1

@@ -42,7 +42,7 @@ SESSION_FACTORS = {
 
 
 class Worker(Scenario):
-    """Base class for the verifier, drafter and stage scenarios."""
+    """Base class of these scenarios. Each case runs one ``row``, which picks a value for each of the ``factors``."""
 
     async def link(self, features: tuple[int, ...]) -> Peer:
         others = (Role.CLIENT, Role.DRAFTER) if self.row["roles"] == "with others" else ()
@@ -171,7 +171,7 @@ class Drafter(Worker):
 
 
 class Stage(Worker):
-    """A head is interrupted. The next one reuses its slots, and must get the rows for its own tokens."""
+    """A stage runs layers for a head (a verifier). One head is interrupted; the next reuses its KV slots correctly."""
 
     name, rows = "stage", 14
     factors: ClassVar = {
@@ -186,7 +186,7 @@ class Stage(Worker):
 
     async def play(self) -> None:
         peer = await self.link(seating.FEATURES)
-        seat = await seating.seat(self.t, peer)
+        seat = await seating.seat(self.t, peer)  # Reserve the stage's layers as a mock head.
         if self.row["state"] != "just seated":
             await (seat.compute if self.row["state"] == "after PASSED" else seat.ask)(self.places())
         await self.event(peer, seat.channel, Vacate())

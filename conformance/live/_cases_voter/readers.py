@@ -38,7 +38,7 @@ async def _succeeded(leading: Leading, **target: Any) -> Leading:
 async def commit_behind_prepare(t: LiveTestee) -> None:
     client = await t.connect(CLIENT)
     for reason in (None, DismissReason.RESIGNED):
-        group, leading, prompt = await founded(t)
+        group, leading, prompt = await founded(t)  # `leading` is a mock leader's channel to the voter under test.
         prepare = leading.prepare_of(prompt, (5, 6), finish=CLOSED)
         leading.blocks[1] = (*prompt, 5, 6)
         said = [prepare, leading.commit_of(1), *([] if reason is None else [Dismiss(reason=reason)])]
@@ -195,9 +195,9 @@ async def behind_other_profile(t: LiveTestee) -> None:
 def _interrupted(name: str, title: str, how: Callable[[Serving], Awaitable[None]], blocks: int = 2) -> None:
     @_case(CLIENT, f"resume-after-{name}", title, "Q-53", "Q-50")
     async def check(t: LiveTestee) -> None:
-        at = await circle(t, blocks=blocks)
+        at = await circle(t, blocks=blocks)  # A mock leader and two mock voters, in mid-stream with the client.
         await how(at.serving)
-        await at.go_on(await at.anywhere())
+        await at.go_on(await at.anywhere())  # Wait for RESUME at any voter, and serve the rest of the stream there.
 
 
 _interrupted(

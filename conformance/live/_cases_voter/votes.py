@@ -1,4 +1,7 @@
-"""Voter cases for sections 16.5 and 16.6: later views, boundary values, and that a refusal changes no state."""
+"""Voter cases for sections 16.5 and 16.6: later views, boundary values, and that a refusal changes no state.
+
+Views rotate through a `Group` of three: mocks lead views 0 and 2 (mod 3). `Leading` is a mock's channel to the voter.
+"""
 
 from __future__ import annotations
 

@@ -20,7 +20,10 @@ QUICK_MS = 400
 
 
 class Surrounded(Life):
-    """Base scenario for a leader. Verifiers are slow until the last action, so that events happen mid-stream."""
+    """Base scenario for a leader. A run draws `@act` methods at random, by weight; a "hand" is a mock peer.
+
+    Verifiers are slow until the last action, so that events happen mid-stream.
+    """
 
     def __init__(self, t: LiveTestee) -> None:
         super().__init__(t.trial)

@@ -12,14 +12,14 @@ from dsdproto.wire.messages import Error
 
 
 class ClientLife(Life):
-    """One stream, which the client must have received completely by the end."""
+    """One stream, which the client must receive completely while randomly drawn `@act` methods interrupt it."""
 
     length = 6
 
     def __init__(self, t: LiveTestee) -> None:
         super().__init__(t.trial)
         self.t = t
-        self.circle: Circle
+        self.circle: Circle  # The mock commit group. `circle.serving` is the channel that currently serves the client.
         self.view = 0
 
     async def begin(self) -> None:
@@ -29,6 +29,7 @@ class ClientLife(Life):
         self.circle.voters.append(self.circle.serving.peer)
 
     async def _elsewhere(self) -> Resumed:
+        """Wait for the client's RESUME at any voter, and serve from there in the next view."""
         at = await self.circle.anywhere()
         serving = self.circle.serving
         serving.peer, serving.channel = at.peer, at.channel

@@ -12,20 +12,20 @@ from conformance.live.story import FEATURES, Life, act, life_cases, with_room
 from conformance.live.testee import LiveTestee
 from dsdproto.registry import Feature, Role
 
-SESSIONS = 4
-CROWD = 5
+SESSIONS = 4  # Maximum number of long-lived sessions at once.
+CROWD = 5  # Number of short-lived sessions in a burst.
 A_MOMENT = 0.3
 """Seconds for the drafter to act on what it has read."""
 
 
 class DrafterLife(Life):
-    length = 24
+    length = 24  # Number of `@act` methods that a run draws at random, by weight.
 
     def __init__(self, t: LiveTestee) -> None:
         super().__init__(t.trial)
         self.t = t
         self.leaders: list[Peer] = []
-        self.works: list[Attachment] = []
+        self.works: list[Attachment] = []  # The mock leaders' open sessions at the drafter.
 
     async def begin(self) -> None:
         await self.t.bystander()

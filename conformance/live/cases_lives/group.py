@@ -20,8 +20,8 @@ from dsdproto.wire.messages import Block, Close, End, Error, Open, Opened, Resum
 DONE = 40.0
 """Seconds for a stream to end once faults have stopped, including any view changes."""
 SESSIONS = 3
-AGAIN = 0.1
-SOON = 1.5
+AGAIN = 0.1  # Seconds before a client resumes after an ERROR.
+SOON = 1.5  # Seconds to wait for a mock member to refuse the node's stale view.
 A_MOMENT = 0.4
 """Seconds for the node to act on what it has read."""
 QUIET = 1.6
@@ -80,7 +80,7 @@ class Client:
 class GroupLife(Surrounded):
     """The node under test founds sessions or takes them over in view 1. The suite plays the other members."""
 
-    length = 14
+    length = 14  # Number of `@act` methods drawn per run. `Surrounded` adds those for verifiers and drafters.
 
     def __init__(self, t: LiveTestee) -> None:
         super().__init__(t)
@@ -151,7 +151,7 @@ class GroupLife(Surrounded):
         await leading.commit(height)
         known = len(leading.blocks[height])
         for member in (first, last) if self.rng.random() < 0.5 else (first,):
-            seat = member.seat(session.id)
+            seat = member.seat(session.id)  # The mock voter's record of this session.
             seat.log, seat.label, seat.known = log, (0, blocks), known
             seat.finish = int(finish) if len(log) == len(session.prompt) + len(stream) else None
         peer = await self.t.connect(Role.CLIENT)

@@ -50,6 +50,8 @@ class Client:
 
 
 class LeaderLife(Surrounded):
+    """Adds client actions to `Surrounded`'s verifier and drafter actions. A run draws `@act` methods by weight."""
+
     def __init__(self, t: LiveTestee) -> None:
         super().__init__(t)
         self.clients: list[Client] = []

@@ -13,8 +13,8 @@ from conformance.live.verifying import Assignment, assign
 from dsdproto.registry import Feature, Role
 from dsdproto.wire.messages import Follow, Followed
 
-SESSIONS = 4
-CROWD = 5
+SESSIONS = 4  # Maximum number of long-lived sessions at once.
+CROWD = 5  # Number of short-lived sessions in a burst.
 
 
 @dataclass(eq=False)
@@ -31,7 +31,7 @@ class Work:
 
 
 class VerifierLife(Life):
-    length = 24
+    length = 24  # Number of `@act` methods that a run draws at random, by weight.
 
     def __init__(self, t: LiveTestee) -> None:
         super().__init__(t.trial)

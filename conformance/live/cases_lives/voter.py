@@ -25,12 +25,12 @@ BOTH = (Role.LEADER, Role.VOTER)
 class Voting(Life):
     """One session at a time. The suite's two members lead in turn, because the node has no verifier for the target."""
 
-    length = 20
+    length = 20  # Number of `@act` methods that a run draws at random, by weight.
 
     def __init__(self, trial: Trial) -> None:
         super().__init__(trial)
         self.group: Group
-        self.leading: Leading | None = None
+        self.leading: Leading | None = None  # The current mock leader's channel to the voter.
         self.view = 0
         self.log: tuple[int, ...] = ()
         """All proposed tokens, including the prompt."""
