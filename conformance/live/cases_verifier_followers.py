@@ -1,4 +1,6 @@
-"""Cases for a follower (clauses V-14, V-15): a standby verifier that tracks a session and then takes it over."""
+"""Cases for a follower (clauses V-14, V-15): a standby verifier that tracks a session and then takes it over. The suite
+plays the leader. `work` is a session assigned to the verifier, and `work.ask` runs and checks one VERIFY round.
+`session.ahead(n)` gives the target's next n tokens, and `bracket` rechecks the happy path after a refusal."""
 
 from __future__ import annotations
 

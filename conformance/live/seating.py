@@ -1,4 +1,5 @@
-"""A mock head for the layers plane: it takes a seat at a stage and sends rows. TM-1's rows are exactly known."""
+"""A mock head: the verifier that drives a pipeline stage. It reserves the stage's layers (takes a *seat*) and sends
+activations (*rows*). For the test model TM-1 a row is one 64-bit integer, so the expected output is known exactly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Finish a live case: wait for the nodes' pending obligations, and record the referee's findings in the trial."""
+"""Finish a live case: wait for pending obligations (`Debt`), and record the findings of the referee, a passive checker
+of all traffic, in the `Trial`, which holds the state of the running case."""
 
 from __future__ import annotations
 

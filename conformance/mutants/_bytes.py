@@ -1,4 +1,5 @@
-"""Mutants for frames, CBOR, registries, identifiers and arithmetic. Each violates one requirement."""
+"""Mutants (nodes with one injected bug) for frames, CBOR, registries, identifiers and arithmetic. An entry lists name,
+bug, violated clause, the case that must detect it (`killer`), and a patch: module, old text, new text."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Mutants for the draft plane and the trie. Each violates one requirement."""
+"""Mutants (nodes with one injected bug) for the draft plane and the trie. An entry lists name, bug, violated clause,
+the case that must detect it (`killer`), and source patches. Its builder picks the role under test."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

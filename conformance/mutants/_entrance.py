@@ -1,4 +1,5 @@
-"""Mutants for connection admission: role limits in certificates, and WebSocket tunnels."""
+"""Mutants (nodes with one injected bug) for role limits in certificates, and WebSocket tunnels. An entry lists name,
+bug, violated clause, the case that must detect it (`killer`), and source patches."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Mutants of a leader with guest drafters. They run through `--exec`, the only way to authorize a guest's key."""
+"""Mutants (nodes with one injected bug) of a leader with guests: drafters that have a key instead of a certificate. An
+entry lists name, bug, violated clause, the case that must detect it (`killer`), and source patches. They run through
+`--exec`, the only way to authorize a guest's key."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

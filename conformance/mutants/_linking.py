@@ -14,7 +14,8 @@ DIALS, ACCEPTS = "self.side is Side.DIALER", "self.side is Side.ACCEPTOR"
 
 
 def mutant(name: str, breaks: str, clause: str, killer: str, *patches: Patch, hopeless: bool = False) -> Mutant:
-    """Return a mutant in the role of its ``killer`` case. An id without a family means `verifier-link/`."""
+    """Return a mutant in the role of ``killer``, the case that must detect it (default family: `verifier-link/`).
+    ``breaks`` describes the bug, and ``hopeless`` means that no case is expected to pass with it."""
     killer = killer if "/" in killer else f"verifier-link/{killer}"
     family = killer.partition("/")[0].removesuffix("-link")
     role = {"breach": EXEC, "negotiate": EXEC, "chaos": CHAOS}.get(family, family)

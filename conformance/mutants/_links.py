@@ -1,4 +1,5 @@
-"""Mutants for TLS and connection setup, each violating one requirement. See `_links_open` for open connections."""
+"""Mutants (nodes with one injected bug) for TLS and connection setup; see also `_links_open`. An entry lists name, bug,
+violated clause, the case that must detect it (`killer`), and source patches."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

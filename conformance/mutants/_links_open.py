@@ -1,4 +1,5 @@
-"""Mutants for the channels, heartbeats and errors of an open connection. Each violates one requirement."""
+"""Mutants (nodes with one injected bug) for the channels, heartbeats and errors of an open connection. An entry lists
+name, bug, violated clause, the case that must detect it (`killer`), and source patches."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Builders, one per role under test, for mutants that a single case (the killer) must detect."""
+"""Builders, one per role under test, for mutants (nodes with one injected bug) that one case, the killer, must detect.
+
+`answers` is for test vectors, and `mortal` for chaos cases, which run several nodes. ``breaks`` describes the bug,
+``besides`` lists the node's other roles, and ``hopeless`` means that no case is expected to pass with the bug.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Mutants of a stage that hands over its model state after prefill. Each violates one requirement."""
+"""Mutants (nodes with one injected bug) for a pipeline stage that hands over its model state after prefill. An entry
+lists name, bug, violated clause, and source patches. One case must detect them all."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

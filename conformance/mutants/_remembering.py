@@ -1,4 +1,5 @@
-"""Mutants for drafters that draft from earlier responses, and for their leaders. Each violates one requirement."""
+"""Mutants (nodes with one injected bug) for drafting from earlier responses, kept per tenant (`domain`). An entry lists
+name, bug, violated clause, the case that must detect it (`killer`), and source patches."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

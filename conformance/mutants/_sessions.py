@@ -1,4 +1,5 @@
-"""Mutants for sessions, the leader and the `solo` commit profile. Each violates one requirement."""
+"""Mutants (nodes with one injected bug) for sessions, the leader and the `solo` commit profile. An entry lists name,
+bug, violated clause, the case that must detect it (`killer`), and source patches."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

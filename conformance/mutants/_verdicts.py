@@ -1,4 +1,5 @@
-"""Mutants for the verify plane. Each violates one requirement."""
+"""Mutants (nodes with one injected bug) for the verify plane, between leader and verifier. An entry lists name, bug,
+violated clause, the case that must detect it (`killer`), and a patch: module, old text, new text."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

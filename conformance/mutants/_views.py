@@ -1,4 +1,5 @@
-"""Mutants for leaders, views, clients and RESUME under `quorum`. Each violates one requirement."""
+"""Mutants (nodes with one injected bug) for leaders, views, clients and RESUME under `quorum`. An entry lists name,
+bug, violated clause, the case that must detect it (`killer`), and source patches."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

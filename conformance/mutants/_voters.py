@@ -1,4 +1,5 @@
-"""Mutants for a voter's promises, votes and storage. Each violates one requirement."""
+"""Mutants (nodes with one injected bug) for a voter's promises, votes and storage. An entry lists name, bug, violated
+clause, the case that must detect it (`killer`), and source patches. `mortal` builds one for a chaos case."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

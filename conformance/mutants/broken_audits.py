@@ -1,6 +1,7 @@
-"""Mutants around verifiers that judge what others said (SPEC.md, V-25)."""
+"""Mutants (nodes with one injected bug) for verifiers that audit the tokens of others (V-25). An entry lists name, bug,
+violated clause, role, the cases that must detect it, and patches (`Unchecked` disables an `if`)."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.kinds import Mutant

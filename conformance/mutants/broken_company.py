@@ -1,6 +1,7 @@
-"""Mutants of how a node treats the others around it: who dials it, comes late, leaves, refuses or errs (SPEC.md, 6 to 14)."""
+"""Mutants (nodes with one injected bug) for peers that dial, join late, leave or fail. An entry lists role, name, bug,
+violated clause, the case that must detect it (`killer`), and a patch: module, old text, new text."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.kinds import Mutant
@@ -22,7 +23,7 @@ VOTER = "dsdproto.roles.voter"
 
 
 def _dialer(name: str, breaks: str, clause: str, killers: tuple[str, ...], *patches: Patch) -> Mutant:
-    """What it does wrong where it dials."""
+    """Return a verifier mutant that misbehaves on the connections that it dials."""
     return Mutant(name, breaks, clause, "verifier", tuple(f"verifier-link/{each}" for each in killers), patches)
 
 

@@ -1,9 +1,10 @@
-"""Mutants of one detail each: a comparison, a bound, a field that is kept. The sweep found them (:mod:`.sweep`).
+"""Mutants (nodes with one injected bug) that each change a comparison, a limit or a field. :mod:`.sweep` found them.
 
-Most break what the vectors of rung 1 ask for, and are asked over the exec door.
+An `_at` entry lists the module under `dsdproto`, name, bug, violated clause, the test vector that must detect it
+(`killer`), and the old and new source text. `Unchecked` in place of the texts disables an `if`.
 """
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.kinds import EXEC, Mutant
@@ -11,7 +12,7 @@ from conformance.mutants.patching import Patch, Unchecked
 
 
 def _at(module: str, name: str, breaks: str, clause: str, killer: str, old: str | Unchecked, new: str = "") -> Mutant:
-    """Asked over the exec door."""
+    """Return a mutant that is tested through `--exec`."""
     return Mutant(name, breaks, clause, EXEC, (killer,), (Patch(f"dsdproto.{module}", old, new),))
 
 

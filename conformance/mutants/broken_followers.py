@@ -1,6 +1,7 @@
-"""Mutants around verifiers that read along (SPEC.md, 14 and 15)."""
+"""Mutants (nodes with one injected bug) for followers, which are standby verifiers (SPEC.md, 14, 15). An entry lists
+name, bug, violated clause, role, the cases that must detect it, and patches (`Unchecked` disables an `if`)."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.kinds import Mutant

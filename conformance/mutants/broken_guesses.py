@@ -1,6 +1,7 @@
-"""Mutants with mistakes of people who wrote a node from SPEC.md alone."""
+"""Mutants (nodes with one injected bug) for mistakes made in implementing SPEC.md from its text alone. An entry lists
+name, bug, violated clause, role, the cases that must detect it, and source patches."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.kinds import Mutant

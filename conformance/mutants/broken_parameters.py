@@ -1,6 +1,7 @@
-"""Mutants of grammars, penalties, forced text and logprobs (SPEC.md, 11.7, 17.8 and S-23)."""
+"""Mutants (nodes with one injected bug) for grammars, penalties, forced text and logprobs. An entry lists name, bug,
+violated clause, role, the cases that must detect it, and patches (`Unchecked` disables an `if`)."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.kinds import EXEC, Mutant

@@ -1,6 +1,7 @@
-"""Mutants of receipts (SPEC.md, S-24 and V-24)."""
+"""Mutants (nodes with one injected bug) for receipts, the verifiers' signatures on a stream (S-24, V-24). An entry
+lists name, bug, violated clause, role, the cases that must detect it, and source patches."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.kinds import Mutant

@@ -1,6 +1,7 @@
-"""Mutants of stages (SPEC.md, 14.7 to 14.9), and of those who hear of a target that lies on several machines."""
+"""Mutants (nodes with one injected bug) for pipeline stages, which run layers for a verifier (their head). An entry
+lists name, bug, violated clause, the case that must detect it, and a patch: module, old, new."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.kinds import Mutant

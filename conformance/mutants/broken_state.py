@@ -1,6 +1,7 @@
-"""Mutants of verifiers that pass on state (SPEC.md, 14.4 to 14.6)."""
+"""Mutants (nodes with one injected bug) for KV cache transfer from a verifier (holder) to another (taker). An entry
+lists name, bug, violated clause, the cases that must detect it, and a patch: module, old, new."""
 
-# ruff: noqa: E501 (pieces of source stand as they are)
+# ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
 
 from conformance.mutants.kinds import Mutant

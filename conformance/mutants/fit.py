@@ -20,7 +20,7 @@ Node = Mutant | Odd | Survivor
 
 
 def nodes() -> list[Node]:
-    """Return all patched nodes: mutants, odd nodes and known survivors."""
+    """Return all patched nodes: mutants (buggy), odd nodes (unusual but legal) and survivors (undetected mutants)."""
     return [*MUTANTS.values(), *ODD.values(), *SURVIVORS]
 
 

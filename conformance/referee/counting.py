@@ -1,4 +1,5 @@
-"""The referee's vote tally for a view, and its record of what each voter must remember (clauses Q-34, Q-60)."""
+"""The referee's vote tally for a view (a leader's term), and what each voter must remember (clauses Q-34, Q-60).
+`Told` is an observed message, `run[1]` identifies a process instance, and a `sound` link has no loss or delay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Referee rules for the session plane (SPEC.md, section 11), between a client and a leader or voter."""
+"""Referee rules for the session plane (SPEC.md, section 11), between a client and a leader or voter. A `Seat` checks
+one channel, `Told` is an observed message, and `Lead` is the session's state at its leader. `Broken` reports a
+violation, and `owed` yields pending obligations. A `whole` party has all its links observed."""
 
 from __future__ import annotations
 

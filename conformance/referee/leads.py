@@ -1,4 +1,4 @@
-"""The referee's per-session state, used to check that everything a leader sends and receives is consistent."""
+"""The referee's per-session state, to check that a leader's traffic is consistent. `Told` is an observed message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Referee rules for a whole link: decodes its bytes, checks heartbeats and dispatches messages to channels."""
+"""Referee rules for a whole link: decodes its bytes, checks heartbeats and passes each observed message (`Told`) to its
+channel's checker (`Seat`). A `Debt` is a pending obligation, and a `sound` link has no loss or delay."""
 
 from __future__ import annotations
 

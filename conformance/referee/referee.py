@@ -1,4 +1,4 @@
-"""The referee's entry point: takes the traffic of all links and reports protocol violations."""
+"""The referee's entry point: reports violations in observed messages (`Told`), with a checker (`Seat`) per channel."""
 
 from __future__ import annotations
 

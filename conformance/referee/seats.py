@@ -1,4 +1,5 @@
-"""The base class for the referee's per-channel checkers. Each plane subclasses it."""
+"""The base class for the referee's per-channel checkers, which each plane (sub-protocol) subclasses. `Told` is an
+observed message, `Broken` a violation, and `Debt` a pending obligation."""
 
 from __future__ import annotations
 

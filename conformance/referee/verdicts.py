@@ -1,4 +1,6 @@
-"""Referee rules for the verify plane (SPEC.md, section 14), between a leader and a verifier."""
+"""Referee rules for the verify plane (SPEC.md, section 14), between a leader and a verifier. A `Seat` checks one
+channel, `Told` is an observed message, and `Lead` is the session's state at its leader. `Broken` reports a violation,
+and `owed` yields pending obligations. `lead.say` checks tokens against the verified prefix."""
 
 from __future__ import annotations
 

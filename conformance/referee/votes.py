@@ -1,4 +1,6 @@
-"""Referee rules for the commit plane (spec/quorum.md): proposals, promises, votes and their durability."""
+"""Referee rules for the commit plane (spec/quorum.md): proposals, promises, votes and their durability. A `Seat` checks
+one channel, `Told` is an observed message, and `Lead` is the session's state at its leader. `Broken` reports a
+violation, and `owed` yields pending obligations. A `Ballot` is a voter's record; `own` is the leader's."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ and ``dsdp-conformance selftest`` shows that its cases detect it::
     excused."a situation" = "Why it is not externally observable."
 
 ``excuse = "..."`` exempts the whole requirement. ``same = ["C-5.1"]`` marks a requirement that no node can violate
-without also violating the listed ones.
+without also violating the listed ones. `HELD` names the documents tracked this way; `faults` lists gaps in the tables.
 """
 
 from conformance.requirements._sentences import sentences

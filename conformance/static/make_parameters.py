@@ -1,4 +1,5 @@
-"""Generates the vectors for sections 11.7 and 17.8: parameter maps, bias, penalties, min-p, masks and streams."""
+"""Generates the test vectors for sampling parameters (sections 11.7, 17.8): bias, penalties, min-p and grammars. `ref`
+computes the expected results. Values are in 1/65536; a bias is offset by 100, frequency and presence by 2."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Generates the vectors for state transfer (sections 14.4 to 14.6): block names, TM-1 blocks and receiver checks."""
+"""Generates the vectors for KV cache transfer (sections 14.4 to 14.6): block names, blocks of the test model TM-1, and
+the checks of the receiver (`taker`), which gets digests (`held`), then data (`part`) up to its credit (`until`)."""
 
 from __future__ import annotations
 

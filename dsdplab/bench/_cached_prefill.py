@@ -44,6 +44,8 @@ class CachedPrefillExecutor(VerifyExecutor):
         return super().run(work) if read is None or len(read.prefix) < MIN_CACHED_TOKENS else self._read(work, read)
 
     def _read(self, work: VerifyWork, read: PrefillItem) -> VerifyDone:
+        # The session already has `had` positions, and this chunk takes it to `until`. Positions up to `kept` are
+        # shared from `alike`, the stored prompt with the longest common prefix. Only the rest is computed and timed.
         backend, had = self.backend, self.backend.cached(read.session, read.prefix)
         until = min(had + read.budget, len(read.prefix))
         alike = max(self._seconds, key=lambda text: backend.cached(text, read.prefix), default=read.prefix)

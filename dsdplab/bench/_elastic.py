@@ -1,7 +1,8 @@
 """``dsdp bench elastic``: the load rises fourfold and falls again, while an autoscaler follows the leader's metric.
 
 Each user sends the next request as soon as the previous response ends. *Time per token* is the mean gap between a
-user's tokens, averaged over the users. Every stream is compared with the target's output without drafts.
+user's tokens, averaged over the users. Every stream is compared with the target's output without drafts. The target
+is the synthetic test model TM-1, and sessions share no cached prefixes (the domain `NOBODY`).
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from reference_nodes.node import Node
 
 TM1 = "v=4096,s=7"
 RISE = 4
+"""Factor by which the number of users grows during the high-load phase."""
 PROMPT_TOKENS = 8
 """Prompt length in tokens."""
 RECOVERY_FACTOR = 1.3

@@ -1,7 +1,7 @@
 """``dsdp bench prefill``: time to first token for a long prompt, on one machine and with pipelined prefill.
 
 The real state machines and models take turns in this process. Each machine's clock advances by the time that its own
-work took. The links are simulated.
+work took. The links are simulated. A *stage* is a machine that runs a range of the model's layers for the verifier.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from reference_nodes.up._prefill_assist import share
 VERIFIER, LEADER = "verifier", "leader"
 SIMULATED = "Forward passes are measured, one machine at a time. The links are simulated."
 DRIFT = 1.03
+"""Ratio of speedup to mean busy machines above which the report warns that the timings have drifted."""
 DRIFTED = (
     "\nnote: the same work took longer in the first run than in a later one, so 'times as soon' is too high there. "
     "It cannot exceed the mean number of machines at work."
@@ -66,6 +67,8 @@ class _Timed(Target):
 
 
 class _Lan(Shaped):
+    """A simulated network in which every link between verifier and stages has limited bandwidth."""
+
     def _carries_state(self, link: SimLink) -> bool:
         return LEADER not in (link.ends[0][0], link.ends[1][0])
 

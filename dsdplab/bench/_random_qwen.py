@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from gguf import GGUFWriter
 
 HEAD, DELTA_HEAD, TAPS, INTERVAL, ACTIVE_EXPERTS = 256, 128, 4, 4, 8
-"""Hyperparameters shared by all models of the family."""
+"""Hyperparameters shared by all models of the family: the head sizes of attention and of Gated DeltaNet, the
+convolution kernel size, the distance between full-attention layers, and the experts used per token."""
 KIND = "Q4_0"
 """The type that llama.cpp runs fastest on a CPU. The built-in engine is equally fast with any 4-bit type."""
 HARD_FRACTION = 0.25

@@ -1,4 +1,9 @@
-"""``dsdp bench speed --apart``: simulate the target and drafters on separate machines, using only one."""
+"""``dsdp bench speed --apart``: simulate the target and drafters on separate machines, using only one.
+
+Real models run inside a simulated cluster (`Stage`), whose clock advances by their measured forward pass times. It
+takes its prompts from `Asked`, and returns each response, with its timing, as a `Told`. Each prompt runs without drafts
+(`alone`) and with them (`drafted`). The speedup is the ratio of the two times per token.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Format the report of ``dsdp bench speed --apart`` as text."""
+"""Format the report of ``dsdp bench speed --apart`` as text.
+
+That benchmark simulates a target and its drafters on separate machines. `found` is its JSON report, in which a *cell*
+holds the results for one target size and one round-trip time.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""``dsdp bench engines``: forward pass latency of each engine on the same weights, measured interleaved."""
+"""``dsdp bench engines``: forward pass latency of each engine on the same weights, measured interleaved.
+
+*Rows* are the new tokens in one forward pass. `FOUR` and `SIXTEEN` are the engines with 4-bit and 16-bit weights.
+`OWN4` is the built-in engine and `LLAMA4` is llama.cpp, both in 4 bits.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +33,7 @@ CONTEXT = 256
 PROMPT, PROMPT_EVERY = 128, 3
 """When both engines run one GGUF file, every third round restarts the sequence with a prompt of this many tokens."""
 RATIOS = {"plain": 1, "rows4": 4, "rows8": 8, "prompt": PROMPT}
+"""The row counts at which the two 4-bit engines are compared, by their key in the report."""
 
 
 @dataclass(slots=True)

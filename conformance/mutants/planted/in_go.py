@@ -1,4 +1,5 @@
-"""Session and connection lifecycle bugs to inject into the Go example."""
+"""Session and connection lifecycle bugs to inject into the Go example, to see whether the suite finds them. An entry
+lists name, bug, violated clause, role, and edits: file, old text, new text."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

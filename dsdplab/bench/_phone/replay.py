@@ -1,4 +1,8 @@
-"""Simulate a server and its guest tab, using the role state machines and settings of real nodes."""
+"""Simulate a server and a browser tab that drafts for it, using the role state machines and settings of real nodes.
+
+The tab is a *guest*: a drafter that serves only the sessions that name it. Each setting gets its own simulated cluster
+(`Stage`), which takes its prompts from `Asked` and returns each response, with its timing, as a `Told`.
+"""
 
 from __future__ import annotations
 

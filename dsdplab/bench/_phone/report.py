@@ -1,4 +1,9 @@
-"""Build the ``--json`` report of ``dsdp bench phone``, and format it as text."""
+"""Build the ``--json`` report of ``dsdp bench phone``, and format it as text.
+
+The benchmark measures how much a browser tab that drafts speeds up a server. A `Told` is one simulated response with
+its timing, and a `Setting` says which drafters took part. In the report, `apart` means that the tab is the only
+drafter, and `beside` that the server also has its own. `spread` gives a median with quartiles.
+"""
 
 from __future__ import annotations
 

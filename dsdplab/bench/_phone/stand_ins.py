@@ -95,6 +95,8 @@ class _Target(_Cache):
         offer = recording.offer
         self.name, self.vocab_size, self.max_context = offer.name, offer.vocabulary_size, offer.max_context
         self.max_rows, self.counters, self.profile = offer.max_context, Counters(), NumericProfile("", "", "recorded")
+        # `_table` gives forward pass times, varied by the random numbers of `_luck`. `_follows` maps each recorded
+        # prefix to its next token.
         self._table, self._watch, self._luck = Table(recording.forwards), watch, random.Random(1).random
         self._follows = {
             (*contract.prompt, *answer[:length]): token
@@ -112,6 +114,7 @@ class _Target(_Cache):
         texts = [tuple(request.prefix)]
         for parent, token in zip(request.parents, request.tokens):
             texts.append((*texts[parent], token))
+        # Uncached prefix positions, except the last, are computed in the same pass but need no logits.
         beyond = max(self.compute(request.key, texts[0]) - 1, 0)
         for text in texts[1:]:
             self.compute(request.key, text)
