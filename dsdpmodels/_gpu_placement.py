@@ -20,6 +20,7 @@ from .files.scratch import size_text
 from .gpus import Card, llama_cpp_card, torch_card
 
 CARDS = {LLAMA_CPP: llama_cpp_card, TORCH: torch_card}
+"""For each engine, the function that returns its GPU's name and free memory as a `Card`."""
 MIN_TORCH_POSITIONS = 2048
 """KV cache positions to reserve for PyTorch on a GPU. PyTorch cannot offload only part of a model, and a short context
 is better than falling back to the CPU."""
@@ -67,6 +68,7 @@ def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str
     hidden = (config.get("text_config") or config).get("hidden_size")
     if compute.device == "auto" and isinstance(hidden, int):
         four_bits = engine == LLAMA_CPP and 8 * size < FEW_BITS * sum(weights.values())
+        # Timings of a dummy model of this width on the GPU, on the CPU, and in the built-in engine.
         times = race(engine, f"{card.name} {card.build}", hidden, four_bits)
         slower = (share * times.gpu + (1 - share) * times.cpu) / (times.own if own else times.cpu)
         if slower > 1:

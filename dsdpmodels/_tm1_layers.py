@@ -1,4 +1,8 @@
-"""The layers of the test model TM-1, for pipeline stages, pipeline heads, and whole targets that act as a stage."""
+"""The layers of the test model TM-1, for pipeline stages, pipeline heads, and whole targets that act as a stage.
+
+TM-1 is a deterministic integer function that stands in for an LLM. A position's activations (a *row*) are one 64-bit
+integer, and so is its KV cache entry (a *context*), which is stored in a cache *slot*.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +30,7 @@ class Layers:
         self._part, self._contexts = part, [CONTEXT_START] * slots
 
     def through(self, rows: Iterable[int], slots: Iterable[int], parents: Iterable[int]) -> list[int]:
+        """Run the layers on `rows`. Each parent is the preceding position's slot, or the row's own at position 0."""
         found = []
         for row, slot, parent in zip(rows, slots, parents):
             context = CONTEXT_START if parent == slot else self._contexts[parent]
@@ -47,23 +52,23 @@ def held_of(model: TestModel, part: range, slots: int | None, max_context: int) 
 
 
 class LayersStage:
-    """See `ComputesPart`."""
+    """A pipeline stage (`ComputesPart`) that runs the TM-1 layers described by `held` for a remote head."""
 
     def __init__(self, held: Held) -> None:
         self.held = held
         self.make_room(held.slots, held.max_context)
 
     def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
-        """See `ComputesPart`."""
+        """Replace the cache with an empty one of `slots` positions. `part` selects the layers to run (None: all)."""
         self._places, self._layers = Places(slots, max_context), Layers(part or self.held.part, slots)
 
     def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes) -> bytes:
-        """See `ComputesPart`."""
+        """Run the layers on encoded rows, and return the output rows. Raises BadRequest or ContextFull."""
         if len(rows) != ROW.itemsize * len(slots):
             raise BadRequest(f"got {len(rows)} bytes for {len(slots)} rows, which take {ROW.itemsize * len(slots)}")
         self._places.put(slots, parents)
         return np.array(self._layers.through(np.frombuffer(rows, ROW).tolist(), slots, parents), ROW).tobytes()
 
     def state(self, slots: Sequence[int]) -> bytes:
-        """See `GivesState`."""
+        """Return the cached state of these slots, layer by layer (see `GivesState`)."""
         return self._layers.state(slots)

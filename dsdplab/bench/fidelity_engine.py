@@ -2,7 +2,8 @@
 
 vLLM runs forward passes back to back and never waits for drafts: each pass takes those available when it starts.
 Drafters learn the new tokens when the pass ends, and learn of a new request after its prefill. The leader, the drafter
-and the plugin's verifier adapter are the same state machines as in live nodes.
+and the plugin's verifier adapter (`EngineSeats`) are the same state machines as in live nodes. The `Sharing*` and
+`Shared*` base classes model nodes that run on one machine and slow each other down.
 """
 
 from __future__ import annotations
@@ -37,7 +38,9 @@ SLOTS = 32
 def predict_engine(setting: Setting, added_rtt: float, clients: int, seed: int) -> Run:
     """Simulate one configuration: every recorded request once, ``clients`` at a time.
 
-    An uncounted warm-up pass runs first, because the live nodes are warm too. Raises ScenarioError.
+    `setting` holds the measured latency profiles and draft acceptance, and `added_rtt` is the extra round-trip time to
+    the drafter in seconds. An uncounted warm-up pass runs first, because the live nodes are warm too.
+    Raises ScenarioError.
     """
     scenario = scenario_of(setting, added_rtt, clients, seed)
     target, *others = scenario.group
@@ -87,7 +90,10 @@ class EngineDevice(SharedDevice):
         luck: Callable[[], float],
         beyond: int = 0,
     ) -> float:
-        """Return the duration of a forward pass, in seconds."""
+        """Return the duration of a forward pass, in seconds.
+
+        `luck` draws random numbers for timing noise. `beyond` counts the `rows` that are uncached prefix tokens.
+        """
         if prefill_positions or beyond:
             return SharedDevice.seconds(self, 1, 1, context_tokens // sessions, prefill_positions + rows - 1, luck)
         return SharedDevice.seconds(self, rows, sessions, context_tokens, 0, luck)
@@ -127,7 +133,9 @@ class _Stream:
     session: bytes
     contract: Contract
     asked: float
+    """Time of the request."""
     said: tuple[int, ...] = ()
+    """Tokens generated so far."""
     drafts: tuple[int, ...] = ()
     """Drafts for the next forward pass."""
     first: float = 0.0
@@ -222,6 +230,7 @@ class Engine:
         return chain[known : known + self._fleet.drafts] if chain[:known] == said else ()
 
     def _tell(self, stream: _Stream, said: tuple[int, ...]) -> None:
+        """Report new tokens to the leader, opening the request's DSDP session after its first forward pass."""
         session = stream.session
         if stream.forwards == 1:
             self._seats.expect(session)

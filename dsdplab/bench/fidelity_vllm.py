@@ -1,8 +1,12 @@
 """Measurements for ``dsdp bench fidelity --engine vllm``, where the target is vLLM with the DSDP plugin.
 
+The benchmark checks the simulator's predictions against live runs, for each *cell*: a combination of round-trip time
+and number of concurrent sessions.
+
 One engine and one draft node serve all runs, through a relay that adds delay. The same engine is profiled with
-synthetic drafts. Acceptance is recorded against vLLM's output without drafts. Node overhead is measured on a pair of
-ordinary DSDP nodes.
+synthetic drafts: a `Sampler` times one model's steps, both alone and while the other model runs as background load
+(`Neighbour`, `BusyEngine`). Acceptance is recorded against vLLM's output without drafts. Node overhead is measured on a
+pair of ordinary DSDP nodes.
 """
 
 from __future__ import annotations
@@ -132,6 +136,7 @@ def _grid(sessions: Sequence[int]) -> Grid:
 
 
 def _live(engine: Engine, prompts: Sequence[Sequence[int]], clients: int, max_tokens: int) -> Run:
+    """Generate a response to every prompt, ``clients`` at a time, and return the timings."""
     said = engine.say(prompts, clients=clients, max_tokens=max_tokens, temperature=0.0)
     answers = enumerate(zip(said["tokens"], said["answers"]))
     requests = [Request(n, len(tokens), first, last - first, steps) for n, (tokens, (first, last, steps)) in answers]

@@ -2,6 +2,9 @@
 
 Overhead is measured on one node: each prompt alternates between the native client and the HTTP API, and the fastest
 run of each counts. The concurrent chats use the target node's own HTTP API.
+
+A `Line` is one user's keep-alive HTTP connection. Each response is recorded as a `Heard`: its text, and the seconds
+until its first text (`first`) and its last (`seconds`).
 """
 
 from __future__ import annotations

@@ -111,6 +111,7 @@ async def bench_load(args: argparse.Namespace) -> dict[str, Any]:
 
 
 async def _beside(node: Node, args: argparse.Namespace, vocabulary: tuple[int, bytes]) -> dict[str, Any]:
+    """Measure how long running chats stall while another user's long prompt is prefilled."""
     say(f"measuring a prompt of {args.long_prompt} tokens while {CHATS} chats are running")
     draw = random.Random(f"{args.seed}/beside")
     chats = [

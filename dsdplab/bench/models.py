@@ -25,6 +25,7 @@ from reference_nodes._display.fetching import ensure_model
 from reference_nodes.cli.output import Progress
 
 WEIGHTS = "smollm2"
+"""The only model here with trained weights. The others are small random models, one per family."""
 NAMES = (WEIGHTS, *FAMILIES)
 SESSIONS = 4
 PROMPT = 40
@@ -50,6 +51,7 @@ class Found:
     identical: int = 0
     """Positions where the logits are bit-identical despite drafts, trees and other sessions."""
     promised: bool = False
+    """Whether the engine claims batch invariance, in which case all positions must be identical."""
     profile: str = ""
 
 

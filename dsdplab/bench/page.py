@@ -2,6 +2,9 @@
 
 The real web UI is loaded from a stub server that streams canned text one word at a time, as a cluster would. Times are
 the browser's own measurements of its main thread's CPU time, so other load on the machine does not count.
+
+The stub reuses the real chat endpoint's streaming code: `Heard` buffers a response as it is generated, and `tell` sends
+it to the browser as server-sent events.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """``dsdp bench receipts``: check that every receipt verifies and all tampering is detected, and time the check.
 
+A receipt is a verifier's signed record of a request and its tokens, which can be checked by running the model again.
+
 Timing runs in this process after the cluster has stopped: the target decodes each response again, one token per forward
 pass, and then checks its receipt. Both include the same prefill, so a second ratio excludes it.
 """
@@ -38,7 +40,9 @@ from reference_nodes.trust import create_identity, init_cluster
 from reference_nodes.trust.notary import NodeNotary
 
 WAYS = ("chains", "trees", "verifier killed")
+"""The conditions under which responses are generated: draft chains, draft trees, and a verifier failing mid-stream."""
 WARM = 0.8
+"""Temperature of the sampled requests."""
 WEIGHTS_EVERY = 25
 """One tampering attempt in this many changes a weight, which requires reloading the model."""
 
@@ -84,6 +88,7 @@ async def bench_receipts(args: argparse.Namespace, logs: Path) -> dict[str, Any]
 
 
 def _notary(room: Path) -> NodeNotary:
+    """Return a receipt signer with a fresh node identity, stored in the directory `room`."""
     authority = init_cluster(room / "cluster", "bench")
     return NodeNotary(create_identity(authority, room, "liar"))
 
@@ -145,7 +150,7 @@ async def _killed(cluster: LocalCluster, wanted: Sequence[Contract]) -> list[Ans
 
 
 def _time_checks(answers: Sequence[Answer], target: LoadedTarget) -> dict[str, Any]:
-    """Time decoding and checking for each response, alternately."""
+    """Time decoding and checking for each response, alternately. `behind` sums the two times without the prefill."""
     progress, same, several = Progress(), Counter[str](), 0
     decoding, checking, behind = list[float](), list[float](), [0.0, 0.0]
     for number, answer in enumerate(answers):

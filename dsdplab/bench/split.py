@@ -3,6 +3,9 @@
 As in ``dsdp bench speed --apart``, real models take turns in this process, and each forward pass advances the clock by
 its duration. The target is loaded once, as *pieces*: layer ranges from which every split can be assembled. Activations
 pay a round trip wherever two pieces are on different machines. This lets all splits be interleaved on each prompt.
+
+The `Stage` class is a whole simulated cluster, not a pipeline stage. Its `ask` runs one request and returns a `Told`:
+the response's tokens and their arrival times.
 """
 
 from __future__ import annotations
@@ -97,8 +100,10 @@ class Cell:
     parts: int
     rtt: float
     alone: list[Told] = field(default_factory=list)
+    """Responses generated without drafts."""
     drafted: list[Told] = field(default_factory=list)
     same: list[bool] = field(default_factory=list)
+    """Whether both responses matched the unsplit target's output."""
     theirs: list[float] = field(default_factory=list)
     """llama.cpp's tokens per second without drafts, in wall-clock time."""
 

@@ -1,7 +1,10 @@
 """``dsdp bench state``: how soon another verifier can resume a session, by prefill, KV cache transfer, or both.
 
 Two linked verifiers run on a simulated clock. Computation and per-message overhead take their measured time, as if each
-verifier had its own machine. Only the link is simulated.
+verifier had its own machine. Only the link is simulated. `Stage` is this simulated cluster, and `ask` assigns a session
+to one of its verifiers and returns the seconds until the next token.
+
+A second measurement (`Front`) is the time to first token when a shared system prompt is already cached.
 """
 
 from __future__ import annotations
@@ -50,6 +53,7 @@ class Pair:
     here: Target
     there: Target
     cipher: float
+    """Seconds to encrypt or decrypt one byte."""
     kept: set[Hashable] = field(default_factory=set)
     """Sessions cached by the first target."""
 

@@ -1,4 +1,8 @@
-"""Time to first token when the system prompt is already cached: by the same verifier, by another, or by llama.cpp."""
+"""Time to first token when the system prompt is already cached: by the same verifier, by another, or by llama.cpp.
+
+A *front* is a prompt prefix that sessions share. `Stage` is a simulated cluster of two verifiers, "here" and "there",
+and `ask` assigns a session to one of them and returns the seconds until its first token.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ QUESTION = 40
 TRIAL = 500
 """Prompt length for finding llama.cpp's fastest prefill settings."""
 DOMAIN = b"bench".ljust(32, b"\0")
+"""The cache domain of all sessions here. Only sessions in the same domain may share cached prefixes."""
 
 
 @dataclass(slots=True)
@@ -41,7 +46,10 @@ class Front:
     """Rows of logits that are bit-identical between the verifier that received the cache and the one that built it."""
 
     def run(self, here: Target, there: Target, cipher: float, questions: Sequence[Contract]) -> None:
-        """Prefill the first prompt on ``here``, then run the second (same prefix) on ``there`` and ``here``."""
+        """Prefill the first prompt on ``here``, then run the second (same prefix) on ``there`` and ``here``.
+
+        :param cipher: seconds to encrypt or decrypt one byte.
+        """
         there.fetches = False
         stage = Stage(self.gigabits, cipher, {"here": here, "there": there}, keeps=True, shares=True)
         first, second = questions

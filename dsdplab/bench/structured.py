@@ -2,6 +2,7 @@
 
 Every stream is compared with the target alone, decoding one token per forward pass without skipping ahead over forced
 tokens. That run is also the speed baseline. Both prefill the prompts' common prefix only once, as servers do.
+The same requests also go to llama.cpp's server, through `Beside`.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 TEMPERATURES = (0.0, 0.8)
 CHAINS, SECOND = "leader-chains", "verifier-2"
+"""Names of two extra nodes: a leader that asks for draft chains instead of trees, and the verifier that is killed."""
 KILL_AT = 0.25
 """Fraction of all tokens after which a verifier is killed."""
 KEY = "alone"

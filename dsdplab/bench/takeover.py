@@ -4,6 +4,9 @@ A leader without a model, two verifiers and two more voters run as separate proc
 run starts a session on the only verifier. Mid-stream, a second verifier joins with an empty KV cache. Then comes the
 fault: the first is killed or drained, or other sessions overload it until the leader moves the session. The *pause* is
 the longest time between two blocks from then on. The tokens are compared with those of the target alone.
+
+`Stage` is the cluster of processes: `join` starts a verifier and `part` removes one. A `Run` records the blocks of one
+stream, their arrival times, and the time of the fault (`struck`).
 """
 
 from __future__ import annotations

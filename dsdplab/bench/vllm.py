@@ -2,6 +2,9 @@
 
 Each configuration is an engine in a separate process, and they are interleaved per prompt. The draft nodes are also
 processes, linked over TLS.
+
+Sampled output is compared under the *coupled rule*: DSDP's seeded sampler, which picks the same tokens with or without
+drafts. The "rule" engine uses that sampler without drafts. `Engine.say` generates, and returns tokens and statistics.
 """
 
 from __future__ import annotations

@@ -53,6 +53,7 @@ ARGUMENTS = {
     "seed": 0,
 }
 DOOR = "reference_nodes.vllm.custom_class"
+"""The module from which vLLM loads the DSDP plugin's worker and proposer classes."""
 COUNTERS = {
     "vllm:spec_decode_num_draft_tokens": "drafted",
     "vllm:spec_decode_num_accepted_tokens": "accepted",

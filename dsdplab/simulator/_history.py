@@ -2,6 +2,10 @@
 
 This module only records; it checks nothing. A promise or a block is recorded when it reaches the disk, and every other
 action when a state machine performs it.
+
+Under `quorum`, a leader replicates a session's tokens to voters, as in Paxos. Leadership terms are numbered *views*,
+and a *height* is a block's number in the log. A `Ballot` is a leader's state for one view, and a `Ledger` is a voter's
+log for one session. A `Key` identifies a client's channel as (link, channel).
 """
 
 from __future__ import annotations
@@ -50,10 +54,13 @@ class History:
     steps: list[Step] = field(default_factory=list)
     channels: dict[Key, int] = field(default_factory=dict)
     _held: dict[Key, Prefix] = field(default_factory=dict)
+    """The tokens that the client on each channel has so far."""
     _named: dict[bytes, Prefix] = field(default_factory=dict)
     """Prefixes that were sent to a client, by digest."""
     _logs: dict[str, Prefix] = field(default_factory=dict)
+    """The log on each voter's disk."""
     _known: dict[str, Prefix] = field(default_factory=dict)
+    """The prefix that each voter knows to be committed."""
     _told: set[tuple[int, Step]] = field(default_factory=set)
     """The steps already recorded for each ballot."""
     _ballots: list[Ballot] = field(default_factory=list)

@@ -2,6 +2,9 @@
 
 No table knows the whole model. A head's verdicts come from the rows that its stages return, so wrong data in any KV
 cache slot shows up in the next token. The code calls a slot a *place*, and a stage's range of layers a *part*.
+
+In TM-1, a position's activations (a *row*) and its cached state (a *context*) are each one integer. A *table* is an
+executor for this model. `SeatWork` assigns layers to a stage, `LayersWork` runs them, and `VacateWork` releases them.
 """
 
 from __future__ import annotations
@@ -68,6 +71,7 @@ class HeadTable(TableVerifier):
 
     While one forward pass waits for rows, others may start. They see its slots only after it finishes.
 
+    :param own: number of layers that the head computes itself.
     :param slots: cache size. When it is full, the whole cache is cleared and the slots are reused.
     """
 
@@ -99,9 +103,11 @@ class HeadTable(TableVerifier):
         self._parents: list[int] = []
         self._tokens: list[int] = []
         self._kept: dict[int, int] = {}
+        """Cached state of the head's own layers, by slot."""
         self._contexts: dict[int, int] = {ROOT: CONTEXT_START}
         """Output of the last layer, by slot."""
         self._sent: list[dict[int, int]] = [{} for _ in range(self._parts)]
+        """For each part, its input rows by slot, kept so that they can be sent again to a replacement stage."""
         self._there: list[set[int]] = [set() for _ in range(self._parts)]
         """For each part, the slots that its stage has computed."""
 

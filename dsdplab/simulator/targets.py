@@ -1,6 +1,8 @@
 """Checked targets for scenarios with KV cache transfer.
 
 Whatever state a target has received, cached or rolled back, each result is compared with that of a stateless model.
+Both run the deterministic test model TM-1: `Tm1Target` with a KV cache, and `TableVerifier` without one. A *walk* is
+the result of verifying one session's drafts: the accepted tokens, followed by the target's own.
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ class WatchedTarget:
     """An executor whose results are checked.
 
     :param may_hold: returns the sessions whose state may currently be cached.
+    :param errs: whether this target exports corrupt state.
     :param exact: whether all nodes export correct state.
     """
 

@@ -1,4 +1,9 @@
-"""One simulated ``dsdp up`` machine: the real Reconciler, with simulated disk, memory and report delivery."""
+"""One simulated ``dsdp up`` machine: the real Reconciler, with simulated disk, memory and report delivery.
+
+The Reconciler is the state machine that decides which roles and model layers a machine takes. This module passes it
+events and simulates the actions that it returns; `e` is the module that defines both. A `Span` is a range of layers,
+a `Room` says how many layers fit in a machine's memory, and a `Part` is an assignment of roles, models and layers.
+"""
 
 from __future__ import annotations
 
@@ -95,6 +100,7 @@ class Computer:
     :param said: the layers and properties that the machine reports; initially those that it joins with.
     :param seconds: the true duration of a forward pass.
     :param loading: seconds to load the whole model from disk. Downloading it first takes twice as long in addition.
+    :param first: whether this machine started the cluster.
     """
 
     site: Site
@@ -119,10 +125,12 @@ class Computer:
     _report: NodeReport | None = None
     _as_peer: Peer | None = None
     _heard: dict[str, Peer] = field(default_factory=dict)
+    """The latest report from each peer that is not yet considered lost."""
     _requests: set[e.Request] = field(default_factory=set)
     _relinked: float = -inf
     """The time at which links are restored after a role change."""
     _life: int = 0
+    """Incremented at each death, so that actions scheduled before it are dropped."""
     _waking: bool = False
     _alarm: float = inf
     _disturbed: bool = False
@@ -331,6 +339,7 @@ class Computer:
         return None
 
     def _switch(self, request: e.Switch) -> bool:
+        """Apply new roles and models to the node. Return False if a session is using it and `force` is not set."""
         if not request.force and self._busy():
             return False
         if request.roles not in (None, self._roles):

@@ -1,4 +1,8 @@
-"""A node with a limited (role-restricted) certificate that sends arbitrary reports."""
+"""A node with a limited (role-restricted) certificate that sends arbitrary reports.
+
+Machines decide where to place a model's layers from each other's reports. The placement simulator injects these random
+ones to check that a node which is not trusted to hold layers cannot influence that decision.
+"""
 
 from __future__ import annotations
 

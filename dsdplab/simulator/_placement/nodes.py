@@ -1,4 +1,8 @@
-"""Role state machines for nodes whose layers change, on a simulated network that has no events while idle."""
+"""Role state machines for nodes whose layers change, on a simulated network that has no events while idle.
+
+A node holds the whole model, its first layers (a *head*), or later layers (a *stage*); a head's `Group` manages its
+stages. The `Table*` and `*Table` classes are executors that compute a cheap, deterministic test model.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Run one randomized scenario: bursts of events, each followed by a quiet period, checking how the cluster reacts."""
+"""Run one randomized scenario: bursts of events, each followed by a quiet period, checking how the cluster reacts.
+
+This tests the automatic layer placement of ``dsdp up``. Machines join, die, return, change speed and are partitioned.
+Afterwards the cluster must settle (be *at rest*) without flapping, and serve requests if the model still fits.
+
+A `Computer` is one simulated machine, whose Reconciler chooses its layers. Its `said` is the `Machine` record that it
+reports to peers, and its `room` says how many layers fit in its memory.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +35,8 @@ from reference_nodes.healing import AGREE, GRACE, Machine, Room, Span, copies, s
 
 PROPAGATION_S, RETRY_INTERVAL_S = 4 * OBSERVE_S, 1.0
 """Seconds for a report and its replies to propagate, and seconds between client retries."""
+# GRACE is the wait before replacing a lost machine, AGREE the time for which a plan must be stable before it is
+# applied, and SHUNNED the cooldown for a stage that failed.
 RECOVERY_TIMEOUT_S = PEER_TIMEOUT_S + PROPAGATION_S + GRACE + AGREE + GRACE + SHUNNED + 2 * (RETRY_INTERVAL_S + REDIAL)
 """Maximum seconds from the last event until the model responds again, excluding load time."""
 SETTLE_TIMEOUT_S = 900.0
@@ -119,6 +128,7 @@ class PlacementScenario:
         """If a response is due: since when, and after what."""
         self._answer: Answer | None = None
         self._judged = True
+        """Whether the latest request has ended and been checked."""
         self._calm = False
         """Whether the cluster had been quiet for a while when the current request began."""
         self._sessions = 0
@@ -145,6 +155,7 @@ class PlacementScenario:
         self._rest()
 
     def _strike(self, at_rest: bool) -> None:
+        """Inject one random event. `at_rest` is true for the first event of a burst."""
         rng, all_of = self.rng, list(self.site.computers.values())
         living, dead = [each for each in all_of if each.alive], [each for each in all_of if not each.alive]
         measured, holders = [each for each in living if each.room.whole], [each for each in living if each.runs]
@@ -202,7 +213,7 @@ class PlacementScenario:
         computer.start()
 
     def _die(self, computer: Computer, at_rest: bool) -> None:
-        """Kill a machine, usually mid-response if :func:`survival` says that the response should survive."""
+        """Kill a machine, usually mid-response unless :func:`survival` lists it as a single point of failure."""
         living, silent = self._living(), self.rng.random() < 0.5
         safe = len(living) >= 3 and computer.said in living and computer.name not in survival(living, LAYERS)
         if at_rest and safe and self.rng.random() < 0.7 and (answer := self._ask(6, True, 0.02)) is not None:
@@ -244,6 +255,7 @@ class PlacementScenario:
                 raise Violation("rest", f"model placement did not stabilize within {SETTLE_TIMEOUT_S:g} s")
 
     def _dues(self) -> list[float]:
+        """Return the times at which machines will next measure their speed."""
         return [each.state.speed.due for each in self._measuring()]
 
     def _measuring(self) -> list[Computer]:
@@ -381,6 +393,7 @@ class PlacementScenario:
         return True
 
     def _insist(self, owed: tuple[float, str]) -> None:
+        """Retry until the response that is due arrives. Raises Violation once the recovery timeout has passed."""
         if owed is not self._owed:
             return
         if self.lan.now > owed[0] + RECOVERY_TIMEOUT_S + self._loading:
@@ -408,6 +421,7 @@ class PlacementScenario:
         return self._answer
 
     def _judge(self) -> None:
+        """Check the current request for interruptions and stalls, and record the recovery time once it completes."""
         answer, now = self._answer, self.lan.now
         assert answer is not None
         if answer.broken and answer.started and self._calm and self._struck < answer.began:

@@ -1,4 +1,8 @@
-"""Injectable bugs for guest drafters, which must see only the sessions that name them."""
+"""Injectable bugs for guest drafters, such as a visitor's browser, which must see only the sessions that name them.
+
+`@mutant` names the clause that the bug breaks and the attribute to patch. The function receives the original and
+returns its faulty replacement, which the fault simulator must detect.
+"""
 
 from __future__ import annotations
 

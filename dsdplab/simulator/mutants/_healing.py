@@ -1,4 +1,8 @@
-"""Injectable bugs in layer placement: the planner, and the controller that applies its plan."""
+"""Injectable bugs in layer placement: the planner, and the controller (`Steward`) that applies its plan.
+
+Each `@mutant` names the rule that the bug breaks and the attribute to patch. The function receives the original and
+returns its faulty replacement. The fault simulator must detect each bug in its ``--machines`` scenarios.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Injectable bugs in followers (hot standby verifiers) and in moving a session between verifiers."""
+"""Injectable bugs in followers (hot standby verifiers) and in moving a session between verifiers.
+
+Each `@mutant` names the clause that the bug breaks and the attributes to patch. The function receives the original and
+returns its faulty replacement, which the fault simulator must detect.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ def changing_over_loses_tokens(original: Callable[..., None]) -> Callable[..., N
     """A follower that becomes the session's verifier is not told what was verified since the last FOLLOW."""
 
     def catch_up(leader: Leader, session: Session, seat: VerifierSeat) -> None:
-        seat.told = EVERYTHING
+        seat.told = EVERYTHING  # mark the follower as up to date without sending it anything
 
     return catch_up
 

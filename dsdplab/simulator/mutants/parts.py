@@ -1,4 +1,11 @@
-"""Injectable bugs for targets that are split across machines: a head with the first layers, and stages."""
+"""Injectable bugs for targets that are split across machines: a head with the first layers, and stages.
+
+A head's `Group` assigns each later range of layers (a *part*) to a stage; such an assignment is a *seat*. A stage
+serves one head at a time, its *tenant*. *Rows* are the activations that pass between them.
+
+Each `@mutant` names the clause that the bug breaks and the attribute to patch. The function receives the original and
+returns its faulty replacement, which the fault simulator must detect.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Injectable bugs in KV cache transfer, and in what verifiers cache from sessions."""
+"""Injectable bugs in KV cache transfer, and in what verifiers cache from sessions.
+
+Each `@mutant` names the clauses that the bug breaks and the attributes to patch. The function receives the original and
+returns its faulty replacement, which the fault simulator must detect.
+
+`Tm1Target` runs the test model TM-1, whose KV cache is one integer (a *context*) per position. It sends blocks of that
+cache with `export` and imports them with `adopt`. A `Portion` tracks the download for one FETCH message.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Turn simulated requests into session contracts: only a length for modelled devices, real text for live ones."""
+"""Turn simulated requests into session contracts: only a length for modelled devices, real text for live ones.
+
+A contract fixes what a session generates: its prompt, sampling settings, seed and limits. Live devices run real models,
+whereas modelled devices only simulate their timing.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ class Planned:
     def of(self, request: Request, quorum: bool) -> Contract:
         """Return the contract for a request."""
         seed, prompt = seed_of(request.number, request.prompt), _prompt(request.prompt)
-        if request.front is not None:
+        if request.front is not None:  # the prompt starts with a prefix that other requests share
             prompt = begun(prompt, *request.front, request.number)
         return _contract(prompt, request.output, (), self.vocabulary, seed, quorum)
 

@@ -3,6 +3,9 @@
 The input uses the scenario file syntax, with ``[[machine]]`` instead of ``[[group]]``. The planner tries every set of
 machines that can each hold the target or, if none can, the fewest that hold its layers together. For each it tries no
 drafters, drafters on the users' machines, and drafters on all remaining machines.
+
+`Wishes` is the parsed input, in which a machine that `asks` is one where users send requests. A `Choice` is one
+candidate deployment; if it splits the target, its `cuts` list (node, first layer, end layer) for each stage.
 """
 
 from __future__ import annotations

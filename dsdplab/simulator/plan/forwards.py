@@ -1,4 +1,9 @@
-"""Time and count forward passes on a simulated device. Shared by message-level and round-level simulation."""
+"""Time and count forward passes on a simulated device. Shared by message-level and round-level simulation.
+
+A `DeviceModel` gives the duration of a pass (`seconds`), with timing noise drawn from the random number generator
+`luck`, and the node's overhead around it (`between`). A `fused` device prefills a prompt chunk in the same pass that
+scores drafts; others need a separate pass. Statistics go to `meter.window`, the interval being measured.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ class Verifying:
         :param others: additional seconds that the job takes.
         """
         device, verified = self.device, self.meter.window.verified
-        beyond = rows - sessions - nodes
+        beyond = rows - sessions - nodes  # rows for uncached prefix tokens
         scored = alone = 0.0
         if positions and not (sessions and device.fused):
             alone = device.seconds(0, 0, prefilled, positions, self.luck)

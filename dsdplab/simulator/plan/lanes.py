@@ -21,9 +21,12 @@ class Way(Protocol):
     loss: float
     retransmit: float
     free_at: float
+    """Time at which the previous message has been fully transmitted."""
 
     @property
-    def luck(self) -> Callable[[], float]: ...
+    def luck(self) -> Callable[[], float]:
+        """The random number generator for jitter and loss, uniform in [0, 1)."""
+        ...
 
 
 def transit(way: Way, now: float, size: int) -> float:

@@ -1,6 +1,7 @@
 """Live devices: real models in the simulator. Each forward pass advances its device's clock by the measured time.
 
 Forward passes run one at a time in this process, so nodes never slow each other down, just as on separate machines.
+`Live` is such a device's configuration in a scenario, and the `Meter` collects the run's statistics.
 """
 
 from __future__ import annotations
@@ -146,10 +147,11 @@ class LiveVerify:
         self._meter.window.busy[self._name] += took
         if not score:
             return
-        nodes = sum(len(item.tokens) for item in score)
+        nodes = sum(len(item.tokens) for item in score)  # draft tree nodes, not machines
         verified.forwards += 1
         verified.rounds += len(score)
         verified.nodes += nodes
+        # Any other rows were for uncached prefix tokens.
         verified.beyond += max(0, done.rows - len(score) - nodes)
         verified.sessions.add(len(score))
         verified.rows.add(done.rows)

@@ -24,7 +24,11 @@ def begin_to_leave(node: PlanNode, within: float) -> None:
 
 @dataclass(slots=True)
 class Membership:
-    """Starts and stops a fleet's nodes at their scheduled times."""
+    """Starts and stops a fleet's nodes at their scheduled times.
+
+    :param fleet: the simulated nodes. Its ``stays`` give the times at which each one joins and leaves.
+    :param drive: the workload driver, which tracks open client requests.
+    """
 
     fleet: Fleet
     drive: Drive

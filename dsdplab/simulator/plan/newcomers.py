@@ -54,7 +54,11 @@ class Newcomers:
             world.at(world.now + every, self._look, every)
 
     def figures(self) -> dict[str, Any]:
-        """Return the metrics after the run. ``seconds`` is None for a verifier that never reached its share."""
+        """Return the metrics after the run. ``seconds`` is None for a verifier that never reached its share.
+
+        The ``over_ideal`` metrics are throughput divided by the ideal: before the first join, between the last join and
+        the time when all newcomers have reached their shares, and afterwards.
+        """
         speeds, stays = self._speeds(), self.fleet.stays
         begun = [stays[name].begins for name in self.names]
         took = [self._seconds(name, speeds) for name in self.names]
@@ -150,7 +154,8 @@ def fullest(scenario: Scenario, verified: Verified) -> int:
 def speed_of(device: DeviceModel, verified: Verified, most: int) -> float:
     """Return a device's best tokens per second over batches of 1 to ``most`` sessions.
 
-    Each session has the rows, tokens, context and prefill of an average round.
+    Each session has the rows, tokens, context and prefill of an average round, taken from the totals in ``verified``.
+    A ``fused`` device prefills in the same forward pass that scores drafts; others need a separate pass.
     """
     rounds, best = verified.rounds, 0.0
     for sessions in range(1, most + 1):
@@ -167,4 +172,5 @@ def speed_of(device: DeviceModel, verified: Verified, most: int) -> float:
 
 
 def _median() -> float:
+    """Stand in for the random number generator, so that devices return their median time."""
     return 0.5

@@ -1,4 +1,8 @@
-"""Turn a planned deployment into the commands that start it, in order."""
+"""Turn a planned deployment into the commands that start it, in order.
+
+`Wishes` is the input of ``dsdp sim plan``: the model, the goal and the machines, of which those with `asks` have users.
+A `Choice` names the machines that hold the target or draft; its `cuts` give each node's layers if the target is split.
+"""
 
 from __future__ import annotations
 

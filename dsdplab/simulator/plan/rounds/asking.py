@@ -1,4 +1,8 @@
-"""Simulated clients: route each request to a leader, record its tokens, and issue the next request."""
+"""Simulated clients: route each request to a leader, record its tokens, and issue the next request.
+
+This is part of round-level simulation, where messages are only sizes in bytes. A `Question` is an open request, and a
+`Desk` is a client node's routing state: its policy and its number of open requests per leader.
+"""
 
 from __future__ import annotations
 

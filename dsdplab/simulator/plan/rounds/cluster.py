@@ -1,4 +1,8 @@
-"""Build a scenario's nodes for round-level simulation, and detect scenarios that it does not support."""
+"""Build a scenario's nodes for round-level simulation, and detect scenarios that it does not support.
+
+Round-level simulation is a fast path that models verification rounds instead of individual messages. `Interferes` is
+raised when a run turns out to need the slower, message-level simulation.
+"""
 
 from __future__ import annotations
 
@@ -82,6 +86,7 @@ class Cluster:
     clients: Clients = field(init=False)
     _links: Links = field(init=False)
     _processes: dict[str, Process] = field(default_factory=dict)
+    """The random processes that decide which drafts are accepted, by draft model name."""
     _leaders: dict[str, list[Leader]] = field(default_factory=dict)
     """Leaders by group name."""
 
@@ -160,6 +165,7 @@ class Cluster:
         )
 
     def _desks(self) -> list[tuple[Desk, list[Leader]]]:
+        """Return each client node's routing state and reachable leaders. In the "fleet" view, clients share counts."""
         scenario, seed = self.scenario, self.scenario.seed
         common, together, draw = router(scenario.routing), Counter[str](), stream("routing", seed)
         desks = []

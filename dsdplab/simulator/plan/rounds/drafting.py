@@ -2,6 +2,9 @@
 
 This mirrors :mod:`dsdproto.roles.drafter`, with a chain instead of a tree. The drafter's first choice matches the
 target at every position before :attr:`Draft.wrong`, and the chain is wrong from there on.
+
+A chain's *nodes* are its draft tokens. A token's *score* is its quantized negative log probability of acceptance, and
+a path's *cost* is the sum of its scores.
 """
 
 from __future__ import annotations
@@ -37,6 +40,8 @@ NEVER = 1 << 60
 
 
 class _Seat(Protocol):
+    """The leader's state for this drafter in one session, which receives its proposals."""
+
     def hears(self, at: float, position: int, scores: list[int], wrong: int) -> None: ...
 
 
@@ -59,7 +64,9 @@ class Draft:
     rank_at: Callable[[int, int], tuple[int, tuple[int, ...]]]
     """The acceptance process: returns the rank of the target's token at a position, and the candidates' scores."""
     credit: int
+    """Maximum number of drafts that may be outstanding."""
     window: int
+    """Number of drafts that the leader asks to be sent at once."""
     seat: _Seat
     back: Lane | None
     """The lane to the leader."""
@@ -98,7 +105,9 @@ class Drafter:
     world: PlanWorld
     forwards: Drafting
     process: Process
+    """The random process that decides which drafts match the target."""
     floor: int
+    """Maximum cost of a path that is still worth drafting."""
     sessions_per_job: int
     max_sessions: int
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
@@ -305,6 +314,7 @@ class Drafter:
         draft.flush.flushed(now)
 
     def _ring(self, draft: Draft, at: float) -> None:
+        """Handle the timer for sending drafts, unless a later one has replaced it."""
         if draft.alarm == at and draft.there:
             draft.alarm = None
             if draft.sent < len(draft.scores):

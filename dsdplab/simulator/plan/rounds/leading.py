@@ -1,6 +1,11 @@
 """Simulated leaders, which choose each session's drafts to verify and apply the verdicts.
 
 This mirrors :mod:`dsdproto.roles.leader.rounds`, with a chain instead of a trie.
+
+There are no real tokens. A chain of drafts (*nodes*) is a list of *scores*, quantized negative log probabilities, and
+the position `wrong` at which it first differs from the target. A round accepts `path` drafts and yields `step` tokens.
+A `Question` is a client's open request, and a `Seat` is the leader's state for a session's drafter. The window policy
+looks at an `Outlook` of the drafts and costs, and chooses how many to verify or how long to wait for more.
 """
 
 from __future__ import annotations
@@ -26,6 +31,7 @@ from dsdproto.wire.messages import Detach
 
 NOTHING = Choice(0)
 DETACH_BYTES = size_of(Detach(reason=int(DetachReason.SESSION_ENDED)))
+# Indexes into a session's counters of wasted drafts, by cause.
 STALE, WRONG, LATE, ORPHAN, UNVERIFIED = map(
     WASTE_CAUSES.index, (Waste.STALE, Waste.WRONG, Waste.LATE, Waste.ORPHAN, Waste.UNVERIFIED)
 )
@@ -272,6 +278,7 @@ class Leader:
             self._end(session, before, step)
             return False
         if seat is not None:
+            # Detach a drafter whose average of accepted drafts per round (`help`) is too low.
             if seat.rounds >= self.config.hopeless_after and seat.help < self.config.hopeless:
                 self.dismiss(session)
             else:

@@ -1,4 +1,8 @@
-"""Session state for round-level simulation, shared by the leader and its verifier."""
+"""Session state for round-level simulation, shared by the leader and its verifier.
+
+This simulation has no real tokens or messages. Drafts are a chain of *scores* (quantized negative log probabilities of
+acceptance), and a `Lane` is one direction of a link, which only delays what is sent on it.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +83,7 @@ class Session:
     end: int
     """Position at which the stream ends."""
     since: float
+    """Time at which the session was opened."""
     room: int
     """Maximum positions that the next request may use after the prefix."""
     window: WindowPolicy
@@ -100,6 +105,7 @@ class Session:
     """Moving average of the seconds per round outside the forward pass."""
     verified_at: float = 0.0
     waited: bool = False
+    """Whether a wait for drafts has already timed out in this round."""
     alarm: float | None = None
     """Deadline for waiting for drafts."""
     waits: bool = False

@@ -1,6 +1,10 @@
 """Simulated verifiers, which batch sessions into forward passes and time them.
 
-This mirrors :mod:`dsdproto.roles.verifier`, assuming that the leader is on the same node and all sessions fit.
+This mirrors :mod:`dsdproto.roles.verifier`, assuming that the leader is on the same node and all sessions fit in the
+KV cache. If they do not fit, it raises `Interferes`, and the run falls back to message-level simulation.
+
+No model runs. Of a session's `nodes` drafts, the `path` before its first `wrong` position are accepted, and the round
+yields `step` tokens.
 """
 
 from __future__ import annotations
@@ -30,6 +34,7 @@ class Verifier:
 
     world: PlanWorld
     forwards: Verifying
+    """Computes the duration of each forward pass, and records statistics."""
     leader: Leader
     admission: Admission[Session]
     batching: Batching
@@ -38,8 +43,10 @@ class Verifier:
     _behind: dict[Hashable, Session] = field(default_factory=dict)
     """Sessions whose prefill is not finished."""
     _pieces: Pieces = field(default_factory=Pieces)
+    """Chooses the prefill chunk size."""
     _last_prefill: Hashable | None = None
     _gathering: Gathering = field(default_factory=Gathering)
+    """The batching delay. While it is open, the next pass waits for sessions that are expected to return soon."""
     _busy: bool = False
     _forward: float = 0.0
     """Duration of the last forward pass, in seconds."""
@@ -84,6 +91,7 @@ class Verifier:
     # ------------------------------------------------------------ computing
 
     def _start(self) -> None:
+        """Start the next forward pass if there is work, deciding each session's verdict up front."""
         if self._busy or self._gathering.open:
             return
         positions = self.admission.positions
@@ -140,6 +148,7 @@ class Verifier:
     def _done(
         self, batch: list[Session], prefill: Session | None, until: int, rows: int, scored: float, started: float
     ) -> None:
+        """Finish a forward pass that prefilled up to `until` and spent `scored` seconds scoring; apply its verdicts."""
         now, leader = self.world.now, self.leader
         self._busy = False
         late = 0.0
