@@ -1,4 +1,9 @@
-"""Resolve a model name to local files, downloading the model if necessary."""
+"""Resolve a model name to local files, downloading the model if necessary.
+
+Two checks run as early as possible: `served_by` raises if the chosen engine does not support the model, and
+`check_room` if it does not fit in memory. The latter takes a size estimate, which `wanted` builds from local headers
+and `listed` from the hub's listing. A `Look` is a callback that runs such checks just before a download.
+"""
 
 from __future__ import annotations
 

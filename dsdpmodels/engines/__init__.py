@@ -40,7 +40,11 @@ class Engine(Protocol):
 
 @runtime_checkable
 class SplitsModels(Protocol):
-    """An engine that can run pipeline stages. See the functions of the same names in `loading`."""
+    """An engine that can run a model split across machines. See the functions of the same names in `loading`.
+
+    The *head* is the first pipeline stage, which also has the embeddings and the output head. Each other stage runs a
+    `part`, a range of layers. `fitting` returns the end of the longest range from `first` that fits in memory.
+    """
 
     def layers_of(self, files: ModelFiles) -> int: ...
     def fitting(self, files: ModelFiles, first: int, compute: Compute) -> int: ...

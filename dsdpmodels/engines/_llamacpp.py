@@ -18,6 +18,7 @@ BUNDLED_VISION_ERROR = (
 
 
 def refusal(files: ModelFiles) -> str:
+    """Return why llama.cpp cannot run the model, or "". Directories and `:q4` models must be exportable to GGUF."""
     if files.gguf is None or files.options:
         why = unwritten(read_config(files.directory))
         return why and f"{why}. {USE_GGUF_ADVICE}"
@@ -26,6 +27,7 @@ def refusal(files: ModelFiles) -> str:
 
 
 def state_bytes(files: ModelFiles) -> tuple[int, int]:
+    """Return the cache's (bytes per position, bytes per session), or zeros without a GGUF header to estimate from."""
     return (0, 0) if files.gguf is None else llamacpp.state_bytes(header_of(files.gguf)[0])
 
 

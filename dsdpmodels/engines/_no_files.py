@@ -1,4 +1,10 @@
-"""An `Engine` for the models without files, TM-1 and `ngram`. They use their own context length unless one is set."""
+"""An `Engine` for the models without files. They use their own context length unless one is set.
+
+TM-1 is the protocol's integer test model, and `ngram` is a prompt lookup drafter. If `files.device` is set, it
+gives the latencies of a simulated device, and a TM-1 target sleeps accordingly (`pretended_target`).
+
+TM-1 can also be split into pipeline stages: the first is the *head*, and all `LAYERS` layers always fit in memory.
+"""
 
 from __future__ import annotations
 

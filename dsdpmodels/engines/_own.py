@@ -1,4 +1,12 @@
-"""The built-in engine, implementing `Engine` and `SplitsModels`."""
+"""The built-in CPU engine, implementing `Engine` and `SplitsModels`.
+
+Loading first opens a model's tensors in their files (`Opened`), then packs them for the kernels (`_build`). For a split
+model, `load_head` loads the first pipeline stage and `load_stage` a later one; `held` describes a machine's layers to
+the other stages. `Head` is something else: the output projection. A draft model applies it to the whole vocabulary
+(`WholeHead`), or at four bits to pick candidates that the exact weights then rescore (`ShortHead`).
+
+`config.stack` is set for hybrid and mixture-of-experts models. `files.options` is "q4" for a four-bit copy.
+"""
 
 from __future__ import annotations
 
@@ -108,6 +116,7 @@ def load_stage(request: LoadRequest, part: range) -> ComputesPart:
 
 
 def _build(request: LoadRequest, opened: Opened) -> tuple[Llama, np.ndarray | None]:
+    """Return the model and, if the on-disk weight cache has it, its packed output head."""
     return build(request.files, opened, (request.cache_tokens, request.max_context), request.compute, request.say)
 
 

@@ -1,4 +1,7 @@
-"""The PyTorch engine, implementing `Engine` and `SplitsModels`."""
+"""The PyTorch engine, implementing `Engine` and `SplitsModels`.
+
+For a model that is split across machines, `load_head` loads the first pipeline stage and `load_stage` a later one.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ from ._request import LoadRequest
 
 
 def refusal(files: ModelFiles) -> str:
+    """Return why this engine cannot run the model, or "" if it can."""
     return pytorch.refusal(read_json(files.directory / "config.json"))
 
 
@@ -33,6 +37,7 @@ def layers_of(files: ModelFiles) -> int:
 
 
 def fitting(files: ModelFiles, first: int, compute: Compute) -> int:
+    """Raise ModelError: this engine cannot estimate how many layers fit in memory."""
     raise ModelError(f"{files.name}: choose this machine's layers manually, with `dsdp serve --layers`")
 
 

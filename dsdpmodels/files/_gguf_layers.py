@@ -32,8 +32,11 @@ class WholeFileRequired(Exception):
 def download_headers(remotes: Mapping[str, Remote], work: Path, progress: Progress) -> dict[str, Any]:
     """Download the headers of a model's shards into `work`, and write its configuration and tokenizer there.
 
-    The first shard must come last in `remotes`. Returns the entries for the directory's metadata file.
-    Raises NeededWhole, UnsupportedModel, and the errors of `Remote`.
+    The first shard must come last in `remotes`. Returns the entries for the directory's metadata file: "first" names
+    that shard, "contents" counts the weights by type, and "held" gives each file's etag, its downloaded byte ranges
+    and the byte ranges of each layer.
+
+    Raises WholeFileRequired, UnsupportedModel, and the errors of `Remote`.
     """
     held: dict[str, dict[str, Any]] = {}
     for file, remote in remotes.items():

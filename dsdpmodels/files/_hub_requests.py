@@ -131,7 +131,7 @@ class Remote:
         self._stale = False
 
     def _span(self, answer: Any, start: int, end: int | None, or_all: bool) -> tuple[int, int | None]:
-        """Return the byte range that a response contains, according to its headers. Raises WrongAnswer."""
+        """Return the byte range that a response contains, according to its headers. Raises UnexpectedResponse."""
         told = answer.headers
         packed = told.get("Content-Encoding", "identity") != "identity"
         length = None if packed else told.get("Content-Length")

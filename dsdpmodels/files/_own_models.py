@@ -1,4 +1,8 @@
-"""The user's own model files that this machine has served or converted, and the names under which it serves them."""
+"""The user's own model files that this machine has served or converted, and the names under which it serves them.
+
+They are found through the data directory. Each converted model's folder has a metadata file (*mark*) that names its
+source, and `served/` has a JSON note for each folder that was served. `Q4` is the name suffix of a four-bit copy.
+"""
 
 from __future__ import annotations
 

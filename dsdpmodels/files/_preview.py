@@ -33,6 +33,7 @@ def previewed(name: HubName, file: str, listing: Listing, progress: Progress = q
 
 
 def _download_preview(work: Path, name: HubName, file: str, listing: Listing, progress: Progress) -> ModelFiles:
+    """Download the header or config.json into `work`. `judged` then records whether the built-in engine can run it."""
     if file.endswith(".gguf"):
         gguf = read_head(name, file, listing, work, progress)
         describe(gguf, work)

@@ -25,6 +25,7 @@ def weights_id(files: ModelFiles) -> bytes | None:
     """
     if files.path is None:
         return None
+    # A partial download cannot be hashed, so its folder's metadata (mark) records the etag of each file.
     held = {files.path / file: entry["etag"] for file, entry in mark_of(files.path).get("held", {}).items()}
     paths = weight_files(files.path) if files.gguf is None else parts_of(files.gguf)
     found = sorted(held.get(path) or _etag(path) or known_sha256(path, home() / "models") for path in paths)

@@ -34,6 +34,7 @@ BLOB = re.compile("(?:sha256-)?([0-9a-f]{64})")
 KNOWN = "gguf-files.json"
 """File in the models folder that caches the SHA-256 digests of files."""
 LONG = 4_000_000_000
+"""Bytes from which hashing takes long enough to warn the user."""
 log = logging.getLogger("dsdp.models")
 
 
@@ -69,6 +70,7 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
     Creates the folder if it is missing or has an older format.
     Raises UnsupportedModel.
     """
+    # `Seen` caches a file's digest until the file changes, so that a large model is hashed only once.
     seen = {part: Seen(models / KNOWN, [part]) for part in parts_of(gguf) if part.is_file()}
     digests = _digests(gguf, {part: _digest_from_name(part) or seen[part].recall() for part in seen})
     digest = _combined_digest(digests)

@@ -20,7 +20,9 @@ TENSORS = {
     "attn_output": "self_attn.o_proj",
     "ffn_gate": "mlp.gate_proj", "ffn_up": "mlp.up_proj", "ffn_down": "mlp.down_proj",
 }  # fmt: skip
+"""Hugging Face names of a layer's tensors, by GGUF name."""
 TOP = {"token_embd": "model.embed_tokens", "output_norm": "model.norm", "output": "lm_head"}
+"""The same for the tensors outside the layers."""
 DIVISORS = "rope_freqs.weight"
 """Tensor by which llama.cpp divides the RoPE frequencies. GGUF files express Llama 3's RoPE scaling this way."""
 

@@ -23,6 +23,7 @@ log = logging.getLogger("dsdp.models")
 
 INDEX = "model.safetensors.index.json"
 WHOLE = "model.safetensors"
+"""The file of a model that is not sharded. `PART` matches the shards of one that is, and `INDEX` lists them."""
 PART = re.compile(r"(.+)-(\d+)-of-(\d+)\.safetensors")
 IDLE = re.compile(r".*\.(rotary_emb\.inv_freq|masked_bias|attn\.bias)")
 """Tensors in older checkpoints that the forward pass never reads, because their values are computed."""

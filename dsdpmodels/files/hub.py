@@ -39,6 +39,7 @@ HUGE = 50_000_000_000
 log = logging.getLogger("dsdp.models")
 
 Look = Callable[[HubName, Sequence[str], Listing], None]
+"""A check that runs before a download, given the name, the chosen files and the hub's listing. It raises to refuse."""
 
 
 def unseen(name: HubName, files: Sequence[str], listing: Listing) -> None:

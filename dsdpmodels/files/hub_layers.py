@@ -1,7 +1,8 @@
 """Download only some layers of a hub model, into an ordinary model folder whose weight files are sparse.
 
 The folder is in the data directory, because other programs expect complete files in the hub's cache. Its metadata file
-(*mark*) records the downloaded byte ranges, so that downloads can resume and more layers can be added.
+(*mark*) records each file's downloaded byte ranges under "held", so that downloads can resume and more layers can be
+added. `begin` creates the folder with only the headers, and `complete` downloads a `part`, a range of layers.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Nodes call such a model by the name of its file or folder, and `dsdp models` lists it by its path. Both work everywhere
 on this machine. A client finds the tokenizer by that name and the digest of its vocabulary, wherever the folder is.
+
+Built-in names (`PULLABLE`), hub names and the test model tm-1 need no record. The suffix `Q4` names a model's four-bit
+copy, which has the same tokenizer.
 """
 
 from __future__ import annotations

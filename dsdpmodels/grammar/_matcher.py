@@ -80,7 +80,10 @@ def text_of(grammar: bytes) -> str:
 
 
 class LibraryMatcher:
-    """See `dsdproto.sampling.grammar.GrammarMatcher`."""
+    """Tracks a token stream through a grammar. Implements `dsdproto.sampling.grammar.GrammarMatcher`.
+
+    Each call passes the whole stream of generated tokens, so a caller can discard rejected drafts by omitting them.
+    """
 
     def __init__(self, grammar: LLMatcher, size: int, stop_tokens: Sequence[int], digits: Digits | None = None) -> None:
         """`grammar`: a matcher in its initial state, which is not modified. `digits`: limits number lengths."""
@@ -96,6 +99,7 @@ class LibraryMatcher:
         """cached mask of the tokens that may follow `_stream`"""
 
     def _go(self, stream: Sequence[int]) -> None:
+        """Move the matcher to the end of `stream`: roll back to the common prefix, then consume the rest."""
         common = min(len(self._stream), len(stream))
         if self._stream[:common] != list(stream[:common]):
             common = next(at for at in range(common) if self._stream[at] != stream[at])
@@ -118,6 +122,7 @@ class LibraryMatcher:
             raise GrammarStuck(f"{place}: {why}")
 
     def allowed(self, stream: Sequence[int]) -> np.ndarray:
+        """Return the mask of the tokens that may follow `stream`, bool [size]."""
         self._go(stream)
         if self._mask is None:
             bits = np.frombuffer(self._matcher.compute_bitmask(), np.uint8)
@@ -134,6 +139,7 @@ class LibraryMatcher:
         return self._mask
 
     def forced(self, stream: Sequence[int]) -> list[int]:
+        """Return the next tokens for which the grammar leaves no choice, at most `MAX_FORCED`."""
         whole, begin = list(stream), len(stream)
         first, known = self._known
         if first <= begin < len(known) and known[:begin] == whole:

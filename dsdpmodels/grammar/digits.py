@@ -36,6 +36,8 @@ class Digits:
                 break
         else:
             return
+        # `_more` marks tokens that start with a digit, and `_strange` those that cannot follow a number. If one of the
+        # latter is allowed, the digits are inside a string, where no limit applies.
         others = allowed & ~self._more
         ends = others.any()
         others[list(stops)] = False

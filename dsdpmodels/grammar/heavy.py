@@ -29,7 +29,9 @@ BESIDE = (
     "minItems", "maxItems", "pattern", "format", "minLength", "maxLength", "minimum", "maximum", "exclusiveMinimum",
     "exclusiveMaximum",
 )  # fmt: skip
+"""Sibling keywords that make such an intersection expensive."""
 ALWAYS = ("multipleOf", "patternProperties")
+"""Keywords that are blamed wherever they occur."""
 MANY = {"properties": 200, "oneOf": 50, "type": 7}
 """Entry counts above which compile time grows faster than the schema."""
 PATTERNS = 100
@@ -37,7 +39,9 @@ PATTERNS = 100
 
 
 def try_heavy(kind: int, text: str, source: str = "", limits: Mapping[str, Any] | None = None) -> None:
-    """Raise GrammarError for an invalid grammar, and OverBudget for one that takes too much time or memory.
+    """Test-compile a grammar in a worker process, for a vocabulary of single bytes.
+
+    Raises GrammarError for an invalid grammar, and OverBudget for one that takes too much time or memory.
 
     `source` and `limits` are ignored; programs written for version 0.3.0 pass them.
     """

@@ -8,6 +8,9 @@ Each session is a single sequence (a *chain*), and a draft tree is computed one 
   in cell order: before the cache fills up, the window is moved to its front.
 
 To roll back further, a session restores a state checkpoint, called a *mark* in the code (see :class:`Checkpoints`).
+A session's `marks` also record the shortest length that truncation can reach (`floor`), where the window was last
+moved (`packed`), and two positions that always get a checkpoint: near the end of the prompt (`prompt`), and where the
+sequence diverged before (`fork`). `firm` is the number of committed positions, which no rejected draft can undo.
 """
 
 from __future__ import annotations
@@ -165,6 +168,7 @@ class ChainEngine(Engine):
         behind, window = start - marks.before(start), context.model.window
         used = min(marks.packed, window) + start - marks.packed
         full = window > 0 and used + max(rows, DRAFT_CELLS if start <= firm else 0) > context.window_cells
+        # Whether the drafts in this pass, if any, can be undone without a checkpoint.
         undone = not context.model.recurrent or start + rows <= firm or (start < firm and rows <= context.snapshots + 1)
         pinned = any(start - behind < at < start + self._forward.least for at in (marks.prompt, marks.fork))
         if behind and (

@@ -123,7 +123,10 @@ class HeadedContext(_HiddenStateContext):
         return len(rows) - 1
 
     def guess(self, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
-        """See `Guesses`."""
+        """Return up to `count` draft tokens that follow `prefix`. See `Guesses`.
+
+        `choose` picks each token from the head's logits and the drafts so far, or returns None to stop.
+        """
         count, guesses = min(count, MAX_GUESSES, self.positions - len(prefix)), list[int]()
         if count < 1 or len(prefix) < 2 or (len(prefix) - 2, prefix[-2]) not in self._heard:
             return guesses

@@ -1,5 +1,8 @@
 """Startup probe for llama.cpp: tests batch invariance at every batch size, and rollback of the recurrent state.
 
+A model is batch-invariant if a row's logits are bit-identical whatever else is in the batch. The recurrent state rolls
+back through checkpoints (*marks*), which we copy out, or *snapshots*, which llama.cpp keeps for the last batch's rows.
+
 The probe takes a minute for a large model, so its result is cached. The first forward pass still runs at every start,
 and a digest of its logits is part of the cache key.
 """
@@ -91,6 +94,7 @@ class _TreeProbe:
         self._known: dict[tuple[int, ...], bytes] = {(t,): row.tobytes() for t, row in zip(self._tokens, self.first)}
 
     def _forward(self, twigs: Sequence[int], chain: Sequence[int]) -> np.ndarray:
+        """Return the logits of `twigs`, tokens that each follow the prefix, then of `chain`, and undo the pass."""
         rows = [Row(token, PREFIX, (leaf,), True) for leaf, token in enumerate(twigs, 1)]
         rows += [Row(token, position, (0,), True) for position, token in enumerate(chain, PREFIX)]
         for leaf in range(1, len(twigs) + 1):

@@ -64,6 +64,7 @@ def _is_autoregressive(library: ctypes.CDLL, keys: Mapping[str, str | list[str]]
         path = Path(folder) / "keys.gguf"
         path.write_bytes(_header(keys))
         handle = library.llama_model_load_from_file(bytes(path), params)
+    # Discard the errors that the library logged, so that a later exception does not report them.
     complaint()
     if not handle:
         return None

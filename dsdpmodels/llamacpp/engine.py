@@ -1,4 +1,9 @@
-"""Compute the uncached rows of draft trees in llama.cpp, using only batch sizes that give bit-identical logits."""
+"""Compute the uncached rows of draft trees in llama.cpp, using only batch sizes that give bit-identical logits.
+
+A `Row` is one token to compute, and is *wanted* if its logits are needed. A session's cached tokens, its *chain*, are
+llama.cpp's sequence 0. The deepest branch of a tree (the *trunk*) extends the chain and stays cached. The other nodes
+(*twigs*) use one temporary sequence per leaf; see :mod:`.trees`.
+"""
 
 from __future__ import annotations
 
@@ -127,6 +132,7 @@ class Engine:
         return [self._score(session, request, nodes) for session, request, nodes in zip(sessions, requests, wanted)]
 
     def _read(self, key: Hashable, prefix: Sequence[int], have: int, end: int) -> None:
+        """Prefill the positions of `prefix` from `have` up to `end`."""
         (session,) = self._sessions.reserve({key: end + self._forward.least})
         last = len(prefix) - 1  # the next request needs this position's logits
         self._extend(key, session, have, [Row(int(prefix[at]), at, (0,), at == last) for at in range(have, end)])
@@ -167,6 +173,7 @@ class Engine:
     def _part(
         self, session: Session[Context], request: TreeRequest, nodes: Sequence[int], wanted: Collection[int]
     ) -> dict[int, np.ndarray]:
+        """Compute a subtree whose leaves each get a sequence, and return the logits of its wanted nodes."""
         layout, end = lay_out(request.parents, nodes), len(request.prefix) - 1
         chain = [*map(int, request.prefix), *(int(request.tokens[node - 1]) for node in layout.trunk[1:])]
         asked = {end + depth for depth, node in enumerate(layout.trunk) if node in wanted}

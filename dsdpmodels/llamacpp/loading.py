@@ -1,4 +1,9 @@
-"""Load a .gguf file as a target or draft backend, and determine its batch sizes and numeric profile."""
+"""Load a .gguf file as a target or draft backend, and determine its batch sizes and numeric profile.
+
+A target should be batch-invariant: a row's logits must not depend on the rest of the batch. A startup probe finds the
+*floor*, the smallest batch size from which that holds, and smaller batches are padded to it. The *numeric profile*
+identifies everything that the exact logits depend on, so that nodes can tell whether they compute the same results.
+"""
 
 from __future__ import annotations
 
@@ -207,6 +212,7 @@ def _engine(
 
     sessions = Sessions(opens, room.cells, counters, room.sessions, room.context + memory.ROOM)
     shared = (sessions, forward, size, room.context, counters, room.cells // CELLS_PER_POSITION)
+    # With checkpoints (marks), trees run one branch at a time. A target computes only those that it `walks` into.
     return ChainEngine(*shared, marks=room.marks, walks=found is not None) if room.marks else Engine(*shared)
 
 

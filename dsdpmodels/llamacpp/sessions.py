@@ -18,6 +18,7 @@ from ._checkpoints import Checkpoints
 
 STEP = 256  # cells; the library rounds up to it
 LEAST = 512
+"""Cells that a new cache starts with, if memory allows."""
 
 
 class Cache(Protocol):

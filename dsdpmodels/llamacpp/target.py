@@ -1,4 +1,8 @@
-"""The llama.cpp target model backend."""
+"""The llama.cpp target model backend, which scores draft trees for a verifier.
+
+Some files include a draft head (multi-token prediction). A session's context is then a `HeadedContext`, whose `read`
+lets the head catch up with the target, so that it can propose draft tokens (*guesses*).
+"""
 
 from __future__ import annotations
 
@@ -67,7 +71,7 @@ class LlamaCppTarget:
         return computed
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
-        """See `Guesses`."""
+        """Return up to `count` tokens from the draft head, each picked by `choose`; none without one. See `Guesses`."""
         if not isinstance(context := self._engine.context_of(key), HeadedContext):
             return []
         count = min(count, self.max_context - len(prefix))

@@ -3,6 +3,10 @@
 With a long context, attention is memory-bound. So each key and value is loaded once for as many queries as can use it:
 for query heads that share a KV head, or else for a *bundle*, a run of adjacent rows whose paths share a prefix. A row's
 result is bit-identical either way, since only the order between rows changes.
+
+A row is one token of the batch, and its *path* lists the cache slots that it attends to. The functions here generate
+LLVM IR through an `Emitter`, `e`, on vectors of `LANES` (8) floats. `shape.together` query heads are processed at once.
+`wide` is the work buffer with each row's queries; `ldw`, `lds` and `ldp` are the row strides of it, scores and paths.
 """
 
 from __future__ import annotations

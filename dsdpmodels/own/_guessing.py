@@ -1,4 +1,8 @@
-"""Draft tokens ("guesses") with a target's built-in draft head: catch up its KV cache, then chain predictions."""
+"""Draft tokens ("guesses") with a target's built-in draft head: catch up its KV cache, then chain predictions.
+
+`key` identifies a session. A *path* lists the KV cache slots of a sequence by position, and the head uses the same slot
+numbers as the target. The engine flags a slot as `unread` from when the target computes it until the head has too.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class DraftHeadRunner:
         self._compute(prefix, path, self._unread(path))
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
-        """Return up to `count` draft tokens that follow `prefix`; see `Guesses`."""
+        """Return up to `count` draft tokens after `prefix`. `choose` picks each from its logits, or None to stop."""
         engine, known = self._engine, len(prefix) - 1
         count, computed = min(count, MAX_GUESSES, engine.model.max_context - len(prefix)), engine.path(key, prefix[:-1])
         if count < 1 or not 0 < len(computed) == known:

@@ -71,9 +71,11 @@ def pack_planes(bits: int, weights: Sequence[Matrix], allocate: Allocate) -> np.
 
 
 class Planes(Kind):
-    """The kernel for `bits`-bit weights and 8-bit activations.
+    """The kernel for `bits`-bit weights and 8-bit activations, emitted as LLVM IR. See `panels.Kind`.
 
-    A row's block has the layout of `Nibbles` plus two words: the zero-point correction for each 16 products.
+    A *panel* is eight output columns of packed weights. `rounding` quantizes a row of activations, and `tile`
+    multiplies a few such rows by a few panels. `record` is the size in words of a row's block of 32 k. It has the
+    layout of the 4-bit kernel, `Nibbles`, plus two words: the zero-point correction for each 16 products.
     """
 
     block, record = BLOCK, RECORD + 2

@@ -1,5 +1,8 @@
 """Choose each four-bit group's scale and offset by weighted least squares.
 
+A group is 32 consecutive weights of a row, stored as `step` * q + `low` with q from 0 to 15; those 16 values are its
+*grid*. The kernels that search for `step` and `low` are generated as LLVM IR.
+
 A few input channels carry most of the energy of a model's activations, so the errors of their weights matter most. The
 search alternates between rounding and refitting, from several starting grids, one in each vector lane. The order of
 all operations is fixed: every processor finds the same weights, and so has the same numeric profile.

@@ -1,4 +1,9 @@
-"""The attention block: Llama attention with optional partial RoPE and an optional sigmoid gate on the output."""
+"""The attention block: Llama attention with optional partial RoPE and an optional sigmoid gate on the output.
+
+A `Kind` names a block's tensors and emits its CPU kernel as LLVM IR. The kernel reads the normalized input `e.normed`
+and adds its result to the residual stream `e.x`. It gets its arguments as named values (`Words`): `e.own` reads those
+of one block, such as the cache addresses from `of_block`, and `e.common` those of the pass, from `of_forward`.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,9 @@ it is in the L1 cache: a state is read from memory once, and written only where 
 
 The steps of a forward pass arrive as a table (see `_states`). The *tape* stores each row's input projections, and the
 convolution reads earlier rows from it.
+
+The kernel is generated as LLVM IR, on vectors of `LANES` (8) floats. `wide` is its work buffer, with one row per token.
+Each phase is a `Part`, a function over a range of steps, strips or rows, which `share` divides among the threads.
 """
 
 from __future__ import annotations

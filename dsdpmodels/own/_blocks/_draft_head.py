@@ -51,7 +51,10 @@ class DraftHead:
     def forward(
         self, tokens: np.ndarray, before: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
     ) -> np.ndarray:
-        """See `_guessing.ComputesGuesses`."""
+        """Return the head's hidden state for each row. See `_guessing.ComputesGuesses`.
+
+        `before` holds each row's preceding hidden state, `slots` its cache slot, and `paths` the slots it attends to.
+        """
         halves = map(self._normed, (floats(self._model.embedding[tokens]), before), self._norms)
         rows = self._merge.logits(np.concatenate([*halves], axis=1))
         return self._normed(self._forward(self._model.team, rows, Rows(Route(), positions, slots, paths)), self._final)

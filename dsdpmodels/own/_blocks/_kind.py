@@ -1,5 +1,8 @@
 """The interface for a kind of block, and the framework in which its kernel is emitted.
 
+A *block* is half a layer, such as attention or an MLP. Its kernel is generated as LLVM IR. It normalizes the residual
+stream `x` into `normed`, computes in the work buffer `wide`, and adds the result to `x`. Each has one row per token.
+
 A kernel takes two records of 64-bit words and a thread team. Its *own* record has the addresses of one block's weights
 and memory. The *common* record describes the forward pass. A kernel requests words by name, which defines the layout.
 """
@@ -34,7 +37,11 @@ _GEMM = ir.FunctionType(ir.VoidType(), [*PRODUCT, i64p])
 
 
 class Rows(NamedTuple):
-    """The rows of one forward pass. The arrays are as in `ComputesRows.forward`."""
+    """The rows of one forward pass. The arrays are as in `ComputesRows.forward`.
+
+    Each row has a position, a KV cache slot, and a path: the slots that it attends to. `route` tells recurrent blocks
+    which states to start from and to save.
+    """
 
     route: Route
     positions: np.ndarray

@@ -3,6 +3,9 @@
 A mixture groups the rows of a forward pass by expert, so each expert's weights are read once. An expert's output for a
 row does not depend on its other rows. Each row then sums its experts' outputs in order of score, with ties going to the
 lower index. Results are therefore bit-identical for any batch and any number of threads.
+
+Each block is a `Kind`, which emits its kernel as LLVM IR. The kernel reads `e.normed`, computes in the work buffer
+`e.wide`, and adds to the residual stream `e.x`. A `Part` is a function over a range that `share` divides among threads.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""A model made of blocks, with the interface of `Llama`."""
+"""A hybrid or mixture-of-experts model for the built-in engine, with the interface of `Llama`.
+
+Each layer is two *blocks*: attention or a recurrent layer, then an MLP. A machine may hold only some layers. A pipeline
+then calls `begin` on the first stage, `through` on the others, and `end` on the result; `forward` does it all at once.
+Each row is one token, with its position, its KV cache slot and its *path*, the slots that it attends to.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +36,7 @@ class StackModel(Llama):
 
     more_kernels = (KERNEL_CLASS,)
     trail: Trail | None
+    """The cache of recurrent states, or None without recurrent layers. It plans each forward pass as a `Route`."""
 
     def _load(self, weights: Mapping[str, Matrix], place: Place | None) -> None:
         c, layers = self.config, planned(self.config, weights, self.q4, self.version)
@@ -68,11 +74,11 @@ class StackModel(Llama):
         return quantising(self.version) if self.q4 else closest_packing([weight])
 
     def forward(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
-        """See `Llama`."""
+        """Return the final hidden state of each token, for an unsplit model."""
         return self.end(self._along(tokens, positions, slots, paths))
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
-        """See `Llama`. Each returned row has `width` floats."""
+        """Embed the tokens and run this stage's layers. Each returned row has `width` floats."""
         advice = None if self.trail is None else self.trail.advice
         rows = self._along(tokens, positions, slots, paths)
         return rows if self.trail is None else Advice.behind(rows, advice)
@@ -80,14 +86,14 @@ class StackModel(Llama):
     def through(
         self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, layers: int | None = None
     ) -> np.ndarray:
-        """See `Llama`. Each row has `width` floats."""
+        """Run this stage's layers, or the first `layers` of them, on an earlier stage's rows of `width` floats."""
         rows, told = np.split(given, [self.config.hidden], axis=1)
         if self.trail is not None:
             self.trail.advice = Advice.told(told, self.slots)
         return np.column_stack([self._along(rows, positions, slots, paths, layers), told])
 
     def end(self, given: np.ndarray) -> np.ndarray:
-        """See `Llama`."""
+        """Return what `forward` would, given the rows that the last stage returned."""
         return super().end(given[:, : self.config.hidden])
 
     def _along(

@@ -1,4 +1,10 @@
-"""Build a model's blocks from its configuration, and run a forward pass through a range of them."""
+"""Build a model's blocks from its configuration, and run a forward pass through a range of them.
+
+Each layer has two blocks: attention or Gated DeltaNet, then an MLP. Blocks of the same `Kind` share one compiled
+kernel. Loading first plans each matrix's `Packing` (weight format), then packs the weights into a `Place` (storage).
+A kernel gets its arguments as two records of named values (`Words`): the block's *own*, and one that is *common* to all
+blocks of its kind in a forward pass.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +56,7 @@ class Planned:
     matrices: Mapping[str, Packed]
     """The matrices, in the order in which a forward pass reads them."""
     exact: Sequence[str]
+    """Names of the matrices that are never quantized to four bits."""
 
 
 def quantising(version: int) -> Packing:

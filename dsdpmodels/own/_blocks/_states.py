@@ -1,4 +1,9 @@
-"""Assign memory to recurrent states for a forward pass: convert a `_trail.Route` to the kernel's table of steps."""
+"""Assign memory to recurrent states for a forward pass: convert a `_trail.Route` to the kernel's table of steps.
+
+A *step* advances the state by one token, from its parent's cache slot to its own; with a draft tree, steps branch. The
+route lists the steps, the checkpoints (*marks*) to start from, and those to fill in. All other states are temporary.
+The *tape* keeps the inputs of recent steps, for the convolution and for replaying steps from a checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +61,7 @@ class States(Memory):
         return {"number": number}
 
     def of_forward(self, rows: Rows) -> Words:
+        """Return the kernel's arguments for one pass: the step table, its length, and a buffer for prepared steps."""
         route, sizes = rows.route, self._sizes
         if len(self._prepared) < len(route.steps):
             self._prepared = aligned((len(route.steps), sizes.taped), np.float32)
@@ -64,6 +70,7 @@ class States(Memory):
         free = [Place(first + number * each, 0, sizes.strip) for number in reversed(range(len(route.steps)))]
         known = {slot: (self._place(mark.states[ALL][0]), mark.states[ALL][1]) for slot, mark in route.starts.items()}
         last_child, table = {step.parent: step.slot for step in route.steps}, []
+        # `taken` is the step's tape entry. A step without a row is replayed, so its entry is already filled.
         for slot, parent, row, taken in route.steps:
             if row is not None:
                 taken[ALL] = np.empty((self._blocks, sizes.taped), np.float32)

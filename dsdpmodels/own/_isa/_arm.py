@@ -1,5 +1,9 @@
 """ARM64 backends: baseline NEON, the dot product extension (Raspberry Pi 5, Apple M1), and i8mm.
 
+The methods emit LLVM IR for the integer dot products of a quantized matmul: `word_sums` for 16-bit weights, `byte_sums`
+for 8-bit, `nibble_sums` for 4-bit and `small_sums` for K-quants. Weights are stored in *panels* of eight output
+columns, a *row* holds one token's activations, and k indexes the input dimension.
+
 A register holds four 32-bit words, so an eight-column panel needs two registers, called its *sides*.
 """
 

@@ -1,4 +1,9 @@
-"""Portable integer dot products for the matmul kernels. Each instruction set overrides those it can do faster."""
+"""Portable integer dot products for the matmul kernels. Each instruction set overrides those it can do faster.
+
+The methods emit LLVM IR through an `Emitter`. Weights are stored in *panels* of eight output columns, a *row* holds one
+token's quantized activations, and a *tile* multiplies a few rows by a few panels. k indexes the input dimension, and a
+*block* is a run of k whose products are summed as integers before they are scaled.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """The WebAssembly SIMD backend, for 4-bit weights. Integer sums are exact, but floats differ from the native results.
 
+It emits LLVM IR for a matmul *tile*: a few rows of quantized activations times a few *panels*, each eight output
+columns of weights. k indexes the input dimension, and a *block* is 32 k that share their scales.
+
 A register holds four words, so a panel needs two, called its *sides*. A browser on x86 has fifteen registers and does
 not reorder instructions. So a tile processes one panel at a time, in an order that LLVM is not allowed to change.
 """

@@ -1,5 +1,9 @@
 """x86 backends: AVX2, AVX-512 and VNNI.
 
+They emit the integer dot products of a quantized matmul: `word_sums` for 16-bit weights, `nibble_sums` for 4-bit and
+`small_sums` for K-quants. A *tile* multiplies up to `tallest` rows of activations by a few *panels*, each eight output
+columns of weights. k indexes the input dimension, and a *block* is a run of k that share their scales.
+
 Eight-bit weights are widened to 16 bits even with VNNI. Their activations have 16 bits, so four k would need two
 `vpdpbusd` instructions, no fewer than with `vpdpwssd`, which LLVM selects automatically.
 """
