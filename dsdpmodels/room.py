@@ -1,4 +1,7 @@
-"""Check whether models fit in this machine's memory before loading them, from their headers or a hub listing."""
+"""Check whether models fit in this machine's memory before loading them, from their headers or a hub listing.
+
+The estimate depends on the engine that will run a model: the built-in one (`OWN`), PyTorch or llama.cpp.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +51,7 @@ class Wanted:
     typed: str
     """The model name as the user typed it."""
     option: str = "--model"
+    """The command-line option that named the model."""
     compute: Compute = DEFAULT
     in_part: bool = False
     """Whether only some layers will be loaded, which were chosen by the memory they need."""
@@ -82,11 +86,11 @@ class Wanted:
         return int((1 - self.choice().on_gpu) * llama_cpp_bytes(self.files, self.weights))
 
     def engine(self) -> str:
-        """Raises what :func:`~dsdpmodels.choice.choose` raises."""
+        """Return the name of the engine that will run the model. Raises as `choice` does."""
         return self.choice().engine if self.weights else OWN
 
     def choice(self) -> Choice:
-        """Raises what :func:`~dsdpmodels.choice.choose` raises."""
+        """Return the engine and device placement. Raises what :func:`~dsdpmodels.choice.choose` raises."""
         return choose(self.files, self.compute, self.weights, self.in_part)
 
 

@@ -1,4 +1,8 @@
-"""List, describe and remove the models that are stored on this machine."""
+"""List, describe and remove the models that are stored on this machine.
+
+Models are in the Hugging Face cache (`hub`) or in dsdp's data directory. The latter holds the downloads of models with
+short names (`PULLABLE`) and folders derived from other models, whose JSON metadata (*mark*) names their source.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The test model TM-1 split into a pipeline head and stages, for testing pipeline parallelism without a real model."""
+"""The test model TM-1 split into a pipeline head and stages, for testing pipeline parallelism without a real model.
+
+TM-1's hidden state is one 64-bit integer per position. After the last layer it is the *context* that determines the
+logits. `held` describes a machine's layer range to the others, and `slots` is its cache size in positions.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from .tm1 import MAX_CONTEXT, Tm1Target, parse_options
 
 
 class _Ends:
-    """See `ComputesEnds`; the last layer's rows are the model's contexts."""
+    """The head's local steps before and after the remote stages (`ComputesEnds`). There is nothing to do after."""
 
     def __init__(self, part: range, slots: int, max_context: int) -> None:
         self.slots, self.max_context, self._layers = slots, max_context, Layers(part, slots)
@@ -40,7 +44,7 @@ class _Logits:
 
 
 class Tm1Head:
-    """See `ComputesHead`."""
+    """The first machine of the pipeline, with the first `layers` layers and the output head (`ComputesHead`)."""
 
     def __init__(self, options: str, layers: int, slots: int | None = None, max_context: int | None = None) -> None:
         """`options`: the part of the model name after "tm-1:". Raises BadRequest and ModelError."""
@@ -48,7 +52,7 @@ class Tm1Head:
         self.held = held_of(self._model, range(layers), slots, max_context or MAX_CONTEXT)
 
     def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TreeTarget:
-        """See `ComputesHead`."""
+        """Return the whole target model, whose other layers run on `parts` remote stages that `ask` reaches."""
         model, ends = self._model, _Ends(self.held.part, slots, max_context)
         profile: NumericProfile = Tm1Target(model).profile
         split = SplitModel(ends, parts, ask)
@@ -56,7 +60,7 @@ class Tm1Head:
 
 
 class Tm1Stage(LayersStage):
-    """See `ComputesPart`."""
+    """A later machine of the pipeline, which runs the layers in `part` for the head (`ComputesPart`)."""
 
     def __init__(self, options: str, part: range, slots: int | None = None, max_context: int | None = None) -> None:
         """`options`: the part of the model name after "tm-1:". Raises BadRequest and ModelError."""

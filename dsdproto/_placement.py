@@ -1,4 +1,8 @@
-"""Which parts of a PEER_REPORT a peer's certificate allows it to assert (spec/placement.md)."""
+"""Which parts of a PEER_REPORT a peer's certificate allows it to assert (spec/placement.md).
+
+Nodes exchange these reports to decide which machine runs which model. A peer whose certificate limits its roles may
+report only what concerns those roles, and its own addresses but not those of other nodes.
+"""
 
 from __future__ import annotations
 

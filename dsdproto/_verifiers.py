@@ -1,6 +1,8 @@
 """Serve several target models from one node's verifier role. Leaders see one verifier with several model offers.
 
 Each model has its own :class:`Verifier`, called a *member*. This module routes events and effects between them.
+A ``Key`` is (link, channel). A *seat* is a pipeline stage's assignment to some layers, which ``Vacate`` ends. The
+``Show`` effect announces the node's model offers to its peers.
 """
 
 from __future__ import annotations
@@ -60,6 +62,7 @@ class Verifiers:
     """verifiers by member number. Member 0's keys have no :class:`MemberTag`, so it may have run alone before"""
     offers: dict[int, tuple[ModelOffer, ...]] = field(default_factory=dict)
     _owners: dict[Key, int] = field(default_factory=dict)
+    """member number by channel"""
     _count: int = 0
 
     def add(self, verifier: Verifier, offers: tuple[ModelOffer, ...], now: float) -> tuple[int, list[Effect]]:
@@ -118,6 +121,7 @@ class Verifiers:
         return Show(tuple(offer for offers in self.offers.values() for offer in offers))
 
     def _receiver(self, event: Received) -> int:
+        """Return the member that a message is for. ASSIGN and SEAT bind their channel to a member by model name."""
         key, message = (event.link, event.channel), event.message
         if isinstance(message, Assign) and key not in self._owners:
             self._owners[key] = self._serving(message)

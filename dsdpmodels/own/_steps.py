@@ -1,4 +1,8 @@
-"""Emit the per-row operations between matrix multiplications (RoPE, activations, norms) as parallelizable work."""
+"""Emit the per-row operations between matrix multiplications (RoPE, activations, norms) as parallelizable work.
+
+The functions here generate LLVM IR through an `Emitter`. A `Part` is an emitted function that one thread runs on its
+share of the rows, `first` up to `last`. A row is one token position, and a slot is that position's KV cache entry.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from .team import Part
 def _rope(module: ir.Module, shape: Shape, short: bool) -> ir.Function:
     """Rotate and scale queries in place, rotate keys into their slot (halves convention), copy values into it.
 
-    With `short`, slots hold bfloat16.
+    With `short`, slots hold bfloat16. Only the first `shape.turned` dimensions of each head are rotated.
     """
     width, half, queries = shape.head_dim, shape.turned // 2, shape.heads * shape.head_dim
     cell = i16p if short else f32p

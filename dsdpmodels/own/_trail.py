@@ -1,5 +1,6 @@
 """A cache for recurrent layer states that lets a row continue from any slot, as it can with a KV cache.
 
+A *slot* is the KV cache entry of one token position, and a row's *path* lists the slots from position 0 up to its own.
 Since every position applies the same step, a recurrent state is a function of a row's path, and nothing ever needs to
 be rolled back. The cached data only saves time, and any of it may be evicted:
 

@@ -47,12 +47,13 @@ Plan = Sequence[tuple[Packing, Sequence[Matrix]]]
 
 @dataclass
 class Kept:
-    """A `Place` for `Layers` that hands out the packed matrices of a mapped file in order."""
+    """A mapped cache file, which hands out its packed matrices in order as the model loads. Implements `Place`."""
 
     layers: np.ndarray
     head: np.ndarray
     """The packed output head for the whole vocabulary."""
     taken: int = 0
+    """Offset in `layers` of the next matrix."""
 
     def matrix(self, packing: Packing, parts: Sequence[Matrix]) -> np.ndarray:
         begin, self.taken = self.taken, self.taken + packing.size_of(parts)
@@ -127,6 +128,7 @@ class Form:
                 place.unlink()
 
     def _seen(self) -> Seen:
+        """Return the cached digest entry, which saves hashing the file again while it is unchanged."""
         return Seen(self.models / CHECKED, [self.folder / FILE])
 
     def _is_whole(self) -> bool:

@@ -4,8 +4,8 @@ A column of weights is w = 2^-s * q with q in 16 bits, which preserves most bflo
 activations are quantized to 14 bits per block of 192 k. A block's sums fit in 32 bits for any activations (`pack`
 ensures that), so they are exact in any order. Only the block results are added as floats, in a fixed order.
 
-Layout of 8 columns: K/2 vectors of eight 32-bit words, a column per lane, each holding q of k = 2j in its low half and
-of 2j + 1 in its high half; then the vector of 2^-s as float32.
+Layout of a *panel* (8 columns): K/2 vectors of eight 32-bit words, a column per lane, each holding q of k = 2j in its
+low half and of 2j + 1 in its high half; then the vector of 2^-s as float32.
 """
 
 from __future__ import annotations
@@ -84,7 +84,11 @@ def _round_columns(weight: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 
 
 class Words(Kind):
-    """The kernel for 16-bit integer weights and activations."""
+    """The kernel for 16-bit integer weights and activations.
+
+    It emits the format-specific LLVM IR for the shared matmul loop in `panels`: `rounding` quantizes a row, and `tile`
+    multiplies a few rows by `together` panels. `place` and `panel` give an offset in a panel and its size, in words.
+    """
 
     name = "i16"
     block, record = BLOCK, RECORD

@@ -3,8 +3,8 @@
 In a group of 32 along k, a weight is d * q with q in -128..127 and d in float16. A row's activations are quantized to
 16 bits per group, so a group's sum is an exact integer. Only the scaled group results are added as floats, in order.
 
-Layout of 8 columns: for each 32 k, sixteen vectors of sixteen bytes, with two consecutive k of a column adjacent;
-after all of those, the scale d for each 32 k and column.
+Layout of a *panel* (8 columns): for each 32 k, sixteen vectors of sixteen bytes, with two consecutive k of a column
+adjacent; after all of those, the scale d for each 32 k and column.
 """
 
 from __future__ import annotations
@@ -70,7 +70,11 @@ def _fill(panels: np.ndarray, q: np.ndarray, step: np.ndarray) -> None:
 
 
 class Bytes(Kind):
-    """The kernel for 8-bit weights and 16-bit activations."""
+    """The kernel for 8-bit weights and 16-bit activations.
+
+    It emits the format-specific LLVM IR for the shared matmul loop in `panels`: `rounding` quantizes a row, and `tile`
+    multiplies a few rows by `together` panels. `place` and `panel` give an offset in a panel and its size, in words.
+    """
 
     name = "i8"
     block, record = BLOCK, RECORD

@@ -1,4 +1,8 @@
-"""Load a model for the built-in engine: open its files, size the KV cache and pack the weights without extra copies."""
+"""Load a model for the built-in engine: open its files, size the KV cache and pack the weights without extra copies.
+
+To *pack* weights is to convert them to the format that the matmul kernels read. Large results are cached on disk: a
+`Form` names the cache entry, and `kept` is its mapped file. `Compute` holds the user's settings, such as the threads.
+"""
 
 from __future__ import annotations
 
@@ -135,6 +139,7 @@ def build(
     version = 1 if files.kind == "draft" else version_in_effect(c, opened.weights, q4, _packing_version(compute))
     (layers, head), context = _by_layer(c, opened.weights, q4, version), min(room[1], c.max_positions)
     part = range(c.layers) if opened.part is None else opened.part
+    # `number` is the bytes per KV cache element, and `cell_bytes` the cache bytes per position.
     number = number_bytes([*chain(*layers), *head])
     matrices = [*chain(*layers[part.start : part.stop]), *(head if part.start == 0 else [])]
     size, sessions = size_of(matrices), 0

@@ -1,4 +1,7 @@
-"""Pipeline parallelism for the built-in engine: describe a machine's layer range, and build the first stage."""
+"""Pipeline parallelism for the built-in engine: describe a machine's layer range, and build the first stage.
+
+Machines exchange a `Held` record (layer range, weight digests, cache size) to check that they run the same model.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,7 @@ from .scoring import TreeTarget
 from .target import profile_of
 
 MAX_ROWS = 256
+"""Maximum token positions in one forward pass."""
 
 
 def held(name: str, model: Llama, opened: Opened) -> Held:
@@ -38,7 +42,11 @@ class LlamaHead:
         self._draft_head = open_draft_head(name, model, opened.draft_head)
 
     def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TreeTarget:
-        """See `ComputesHead`. Raises ModelError."""
+        """Return the whole target model, whose other layers run on `parts` remote stages. Raises ModelError.
+
+        `digests` are those layers' weight digests, and `ask` runs hidden states through one stage. `slots` is the KV
+        cache size, in positions, that all machines have.
+        """
         model, c = self._model, self._model.config
         others = {str(layer): digest.hex() for layer, digest in enumerate(digests, model.part.stop)}
         weights = function_digest(c, {}, joined({**self._opened.digests, **others}, range(c.layers)))

@@ -1,6 +1,7 @@
 """Memory budgeting for a machine that holds some of a model's layers.
 
 Weights and KV cache compete for memory: more layers per machine need fewer machines, fewer layers allow more context.
+Here `part` is the machine's range of layers, and a *cell* is everything that it caches for one token position.
 """
 
 from __future__ import annotations
@@ -67,7 +68,10 @@ def cache_tokens(c: LlamaConfig, part: range, number: int, size: int, context: i
 
 
 def places(positions: int, part: range) -> int:
-    """Return how many positions these layers must allocate so that the first stage can use `positions`."""
+    """Return how many positions these layers must allocate so that the first stage can use `positions`.
+
+    Later pipeline stages allocate more, because the first stage leaves some of their cache unused as headroom.
+    """
     return offered(positions) if part.start else positions
 
 

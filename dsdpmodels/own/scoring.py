@@ -96,6 +96,7 @@ class TreeTarget:
         self.profile = profile
         self._picks = head if isinstance(head, ComputesSome) else None
         self.has_head = draft_head is not None
+        # Whether `score` can reuse the hidden states from `prefill`, without another forward pass.
         self.remembers = self.has_head or not isinstance(model, TakesRows)
         self._engine, self._head = Engine(model, vocab_size, max_rows, self.has_head), head
         self._guessing = draft_head and DraftHeadRunner(self._engine, draft_head, self.head_logits)

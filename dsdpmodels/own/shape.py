@@ -23,10 +23,12 @@ class Shape:
 
     @property
     def turned(self) -> int:
+        """Leading dimensions of each head that RoPE rotates."""
         return self.head_dim - self.unturned
 
     @property
     def qkv(self) -> int:
+        """Width of a row of concatenated queries, keys and values."""
         return (self.heads + 2 * self.kv_heads) * self.head_dim
 
     @property

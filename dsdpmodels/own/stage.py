@@ -1,4 +1,9 @@
-"""A later pipeline stage: runs a range of a model's layers for a first stage on another machine."""
+"""A later pipeline stage: runs a range of a model's layers for a first stage on another machine.
+
+The first stage sends *rows* (hidden states), each with its KV cache slot and the slot of the preceding position, its
+*parent*. `Places` records these links, from which the slots that a row attends to (its *path*) are rebuilt. `Held`
+describes this stage's layers to other machines.
+"""
 
 from __future__ import annotations
 
@@ -54,12 +59,12 @@ class LlamaStage:
         self._places = Places(model.slots, model.max_context)
 
     def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
-        """See `ComputesPart`."""
+        """Replace the KV cache with an empty one of `slots` positions, for the layers in `part` (None: all)."""
         self._model.make_room(slots, max_context, part)
         self._places = Places(slots, self._model.max_context)
 
     def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes) -> bytes:
-        """See `ComputesPart`."""
+        """Run the layers on float32 `rows`, and return their output rows. Raises BadRequest or ContextFull."""
         model, size = self._model, 4 * self._model.width * len(slots)
         if len(rows) != size:
             raise BadRequest(f"got {len(rows)} bytes for {len(slots)} rows, which take {size} bytes")
@@ -69,7 +74,7 @@ class LlamaStage:
         return model.through(given, positions, own, paths).astype("<f4", copy=False).tobytes()
 
     def state(self, slots: Sequence[int]) -> bytes:
-        """See `GivesState`."""
+        """Export the keys and values in `slots`, layer by layer."""
         if self._model.recurs:
             raise BadRequest("these layers have recurrent states, which cannot be exported")
         pool = self._model.pool

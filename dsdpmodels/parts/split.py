@@ -1,4 +1,8 @@
-"""The head's view of a split model: run the first layers locally, and send the rows through the remote stages."""
+"""The head's view of a split model: run the first layers locally, and send the rows through the remote stages.
+
+The *head* is the first machine of the pipeline, and `part` is the index of a later stage. A *row* is the hidden state
+of one token position, a *slot* is its KV cache entry, and its *path* lists the slots from position 0 up to its own.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ PIECE = 256
 """Maximum rows per request when rebuilding the KV cache of a replacement stage."""
 
 Ask = Callable[[RowsWanted], RowsGiven]
+"""Sends rows to a stage and blocks for its output, an error, or the news that the stage was replaced (`renewed`)."""
 
 
 class PartMissing(BackendError):
@@ -57,7 +62,7 @@ class SplitModel:
         self._renewed = [False] * parts
         """by stage: whether its machine has been replaced"""
         self._heard = [0] * parts
-        """by stage: the turn number of the latest replacement seen"""
+        """by stage: the sequence number (`turn`) of the latest replacement seen"""
 
     def forward(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Return the final hidden states; see `Llama.forward`. Raises PartMissing."""
@@ -81,6 +86,7 @@ class SplitModel:
         paths: np.ndarray,
         wanted: bool = True,
     ) -> np.ndarray:
+        """Run rows through one stage, first replaying any that it lacks. If not `wanted`, return the input rows."""
         sent = self._sent[part]
         if sent is None:
             sent = self._sent[part] = np.empty((self.slots, rows.shape[1]), rows.dtype)

@@ -2,6 +2,9 @@
 
 A row's sums then run in slot order, which depends on earlier drafts and on other sessions. So this attention is not
 batch-invariant.
+
+A row is one token position, and its *path* lists the cache slots that it attends to. In shapes, `share` is the number
+of query heads per key head, and `width` the number of slots read.
 """
 
 from __future__ import annotations
@@ -56,8 +59,9 @@ class Span:
     ) -> Tensor:
         """[at least rows, key heads, share, size] -> [rows, key heads, share, size of a value].
 
-        `sinks`: [heads], or [at least rows, heads]; `chosen`: bool [at least rows, longest], by position; `bias`: [at
-        least rows, heads, distances].
+        `pools` holds the layer's cached keys and values. `sinks`: [heads], or [at least rows, heads]. `chosen`: the
+        positions that sparse attention selected, bool [at least rows, longest]. `bias`: [at least rows, heads,
+        distances].
         """
         keys, values = (pool[self._places].transpose(0, 1) for pool in pools)  # [key heads, width, size]
         rows, (groups, share) = self.rows, queries.shape[1:3]

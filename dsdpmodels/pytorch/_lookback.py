@@ -1,6 +1,8 @@
 """Patches for family-specific modules that read earlier positions by other means than attention or `_recurrent`.
 
 The modules' own code still runs. Each receives a row's path in the draft tree where it expects the preceding rows.
+`Recurrence.windows` calls a function on the last few inputs along each row's path, and `Plan` holds the paths and KV
+cache of one forward pass. In each patch, `theirs` is the original method from transformers.
 """
 
 from __future__ import annotations

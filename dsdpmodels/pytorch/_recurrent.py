@@ -3,7 +3,8 @@
 transformers has one function for each, with the same name in all families. Each is replaced by a step per position: the
 chunked forms (64 positions at once) sum in a different order, so their bits depend on where a batch begins.
 
-Only the modules of one model are patched, so other users of transformers in this process are unaffected.
+Only the modules of one model (`whole`) are patched, so other users of transformers in this process are unaffected.
+A `Route` lists the steps of one forward pass, parents first, and the state checkpoints to start from and to save.
 """
 
 from __future__ import annotations

@@ -30,6 +30,7 @@ from .model import PathModel
 from .quiet import quietly
 
 ANY = Compute()
+"""Default compute settings: the device is chosen automatically."""
 COLUMNS = 32  # columns of a hollow matrix that a matmul reads
 DISTINCT = 1 << 18  # maximum distinct rows of a hollow matrix
 WORDS = 256  # vocabulary size of the test sequence
@@ -46,7 +47,9 @@ class _Sizes:
     attention: int
     """Bytes of keys and values per position."""
     position: int
+    """Bytes per position in total: `attention` plus the stored hidden state."""
     session: int
+    """Maximum bytes for the recurrent states of one session."""
 
 
 def refusal(config: Mapping[str, Any]) -> str:
@@ -86,6 +89,7 @@ def _sizes(config: Mapping[str, Any], compute: Compute) -> tuple[_Sizes, int]:
 
 @lru_cache(maxsize=64)
 def _dry_run(text: str) -> _Sizes | str:
+    """Run the load-time check on a hollow model of this config.json. Return its sizes, or why it is unsupported."""
     try:
         with TemporaryDirectory() as folder:  # transformers treats a file differently from a mapping
             Path(folder, "config.json").write_text(text, "utf-8")

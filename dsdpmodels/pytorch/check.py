@@ -1,4 +1,8 @@
-"""Load-time checks: that a model computes draft tree paths correctly, and from which batch size it is invariant."""
+"""Load-time checks: that a model computes draft tree paths correctly, and from which batch size it is invariant.
+
+`whole` is the transformers model, and `PathModel` is our wrapper that runs it on draft trees. A *probe* compares a
+row's logits bit for bit across batches. It finds the *floor*: the smallest batch size from which they all agree.
+"""
 
 from __future__ import annotations
 
@@ -93,6 +97,7 @@ def chains(model: PathModel, depth: int) -> ComputesChains:
     """Return a probe function that computes logits for chains of up to `depth` tokens after a fixed context."""
     held = np.arange(HELD, dtype=np.int32)
     context = np.resize(held, max(1, min(CONTEXT, model.max_context - depth)))
+    # `trail` caches the states of recurrent layers. Have it save a checkpoint (mark) where the context ends.
     if model.trail is not None:
         model.trail.advice = Advice(np.full(HELD, context[-1] + 1), np.zeros(HELD, bool))
     model.forward(held, held, held, np.tile(held, (HELD, 1)))

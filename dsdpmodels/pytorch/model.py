@@ -1,4 +1,8 @@
-"""Adapt a causal language model in transformers to compute draft tree rows, and logits from hidden states."""
+"""Adapt a causal language model in transformers to compute draft tree rows, and logits from hidden states.
+
+A *row* is one token position, a *slot* is its KV cache entry, and its *path* lists the slots that it attends to. For
+models with recurrent layers, a `Trail` caches state checkpoints and plans each pass's `Route` from them.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +108,7 @@ class PathModel:
         return session_bytes(*self._recurrence.sizes)
 
     def forward(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
-        """Compute rows (see `ComputesRows`)."""
+        """Return the hidden states, float32 [rows, hidden]. `paths` is [rows, longest]; the others are [rows]."""
         return self._along(self._forward, tokens, positions, slots, paths)
 
     @torch.inference_mode()

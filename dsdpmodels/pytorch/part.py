@@ -159,10 +159,11 @@ class PartModel(PathModel):
         self._hook = self._own[part.stop - 1].register_forward_hook(self._leaves)
 
     def _leaves(self, _: Any, __: Any, left: Any) -> None:
+        """Forward hook that saves the output of the last local layer."""
         self._left = left[0] if isinstance(left, tuple) else left
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
-        """See `ComputesEnds`."""
+        """Run the embedding and the head's layers, and return the rows to send on: float32 [rows, width]."""
         advice = None if self.trail is None else self.trail.advice
         self.forward(tokens, positions, slots, paths)
         left = self._numpy(self._left[0, : len(tokens)])
@@ -186,7 +187,7 @@ class PartModel(PathModel):
 
     @torch.inference_mode()
     def end(self, given: np.ndarray) -> np.ndarray:
-        """See `ComputesEnds`."""
+        """Apply what follows the last layer, such as the final norm, to the rows from the last stage."""
         rows = self._rows(given[:, : self._plain])
         self._after[0].given = rows
         setattr(self._decoder, self._name, self._after)
@@ -253,14 +254,14 @@ def digests_of(whole: Any, part: range) -> tuple[tuple[bytes, ...], bytes]:
 
 
 class TorchHead:
-    """See `ComputesHead`."""
+    """The first machine of a pipeline (`ComputesHead`). `held` describes its layers to the other machines."""
 
     def __init__(self, model: PartModel, held: Held, profile: NumericProfile, rows: int) -> None:
         """`profile`: this part's profile, with the digest of the non-layer tensors. `rows`: maximum batch size."""
         self._model, self.held, self._profile, self._rows = model, held, profile, rows
 
     def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TreeTarget:
-        """See `ComputesHead`.
+        """Return the whole target model, whose other layers run on `parts` remote stages that `ask` reaches.
 
         Other stages may use different kernels, which may change again when a stage is replaced. So the output is not
         guaranteed to be bit-identical, and the profile is unique to this group: no other verifier resumes its sessions.
@@ -276,7 +277,7 @@ class TorchHead:
 
 
 class TorchStage:
-    """See `ComputesPart`."""
+    """A later machine of a pipeline (`ComputesPart`), which runs its layers on the rows that the head sends."""
 
     def __init__(self, model: PartModel, held: Held, rows: int) -> None:
         """`rows`: maximum batch size."""
@@ -284,13 +285,13 @@ class TorchStage:
         self.make_room(held.slots, held.max_context)
 
     def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
-        """See `ComputesPart`."""
+        """Replace the KV cache with an empty one of `slots` positions, for the layers in `part` (None: all)."""
         self._model.take(part or self.held.part)
         self._model.reserve(slots)
         self._places = Places(slots, max_context)
 
     def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes) -> bytes:
-        """See `ComputesPart`."""
+        """Run the layers on float32 `rows`. Each has a cache slot, and `parents` gives the preceding position's."""
         size = 4 * self._model.width * len(slots)
         if len(rows) != size:
             raise BadRequest(f"got {len(rows)} bytes for {len(slots)} rows, which take {size} bytes")

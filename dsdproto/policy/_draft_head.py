@@ -31,7 +31,10 @@ class DraftHeadStats:
     """fraction of the correct guesses that no drafter also proposed"""
 
     def observe(self, depth: int, score: int, right: bool, alone: bool) -> None:
-        """Record the outcome of the guess at ``depth``, from 0, whose predecessors were accepted."""
+        """Record the outcome of the guess at ``depth``, from 0, whose predecessors were accepted.
+
+        ``score`` is the head's confidence in it, and ``alone`` is whether no drafter proposed the same token.
+        """
         self.acceptance.observe(score, right, first=True)
         self._by_depth[depth].observe(right, DECAY)
         if right:

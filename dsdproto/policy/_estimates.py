@@ -8,16 +8,21 @@ from math import sqrt
 from dsdproto.policy.lag import LagEstimator
 
 PRIOR_ACCEPTANCE = 0.7
+"""Assumed probability that a drafter's first choice is the target's token, until it is measured."""
 PRIOR_SECOND = 0.3
+"""Assumed probability that its second choice is right when the first is wrong."""
 PRIOR_TRIALS = 3.0
+"""Weight of a prior, as a number of trials."""
 PRIOR_STEP = 0.1
 """Assumed time of a draft step until one is measured, as a fraction of the target's forward pass."""
 PRIOR_PREFILL = 0.25
 """Assumed time for a drafter to prefill one token until it is measured, as a fraction of its draft step."""
 PRIOR_UNIQUE = 0.5
+"""Assumed accepted tokens per round that only this drafter proposed (*unique* tokens)."""
 MIN_UNIQUE, RETRY_UNIQUE = 0.12, 0.3
 """Unique tokens per round below which a drafter pauses, and the value at which its aging estimate resumes it."""
 EXPLORATION_SHARE = 0.01
+"""Fraction of the generation time that is credited to the exploration budget."""
 INITIAL_BUDGET, MAX_BUDGET = 2.0, 8.0
 """Initial and maximum exploration budget, in forward passes of the target."""
 

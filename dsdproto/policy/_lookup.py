@@ -10,6 +10,7 @@ PRIORS = {12: 0.85, 6: 0.7, 4: 0.55, 3: 0.45, 2: 0.3}
 """Prior probability that a match continues as it did before, by n-gram length, longest first."""
 MAX_DRAFTS = 12
 MIN_REACH = 0.1
+"""A chain ends before the probability that all of its drafts are accepted falls below this."""
 
 
 class Lookup:

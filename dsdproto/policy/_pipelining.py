@@ -1,6 +1,7 @@
 """Assign layers to machines for the pipelined prefill of a long prompt.
 
-Chunks pass through the machines in sequence, so the slowest machine determines the throughput.
+Chunks pass through the machines in sequence, so the slowest machine determines the throughput. *Helpers* are other
+machines that assist the session's verifier. A ``Holding`` is one machine's layer range, with its time per layer.
 """
 
 from __future__ import annotations

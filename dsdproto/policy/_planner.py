@@ -1,4 +1,9 @@
-"""Choose where a session's drafts come from, by applying the cost model to what was measured (clauses L-19, L-21)."""
+"""Choose where a session's drafts come from, by applying the cost model to what was measured (clauses L-19, L-21).
+
+The planner picks the :class:`Mode` with the best expected speedup. Now and then it runs another mode for a few rounds
+(a *trial*) to measure it, and charges the expected loss to an exploration budget. Throughout, ``rounds[k]`` is the
+duration of a round that verifies ``k`` draft tokens.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,7 @@ SWITCH_MARGIN = 1.02
 CONCURRENT_MARGIN = 1.1
 """Speedup over taking turns that justifies running side by side, which keeps more cores busy."""
 NEAR_RTT_S = 0.01
+"""Round-trip time below which a remote drafter always counts as nearby."""
 TRIAL_ROUNDS = 4
 TRIAL_MARGIN = 1.08
 """Speedup over the current mode that another must be able to reach to get a trial."""

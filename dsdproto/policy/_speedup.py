@@ -12,7 +12,9 @@ from typing import NamedTuple
 
 MAX_DEPTH = 15
 MIN_REACH = 0.05
+"""A chain is not extended once the probability that all of its drafts are accepted (its *reach*) is below this."""
 MAX_ROUNDS_BEHIND = 32
+"""Decoding alone while a drafter catches up is considered only if it can do so within this many rounds."""
 
 
 class Plan(NamedTuple):

@@ -22,6 +22,7 @@ from typing import Generic, Protocol, TypeVar
 IDLE_AFTER = 10.0
 """Seconds without a request after which a session may be evicted to admit another."""
 GAIN = 0.1
+"""Weight of a new sample in the moving average of session durations."""
 
 
 class Tenant(Protocol):

@@ -21,6 +21,8 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Following:
+    """The policy for when a session gets a follower, and which verifier that is."""
+
     least_seconds: float = 0.5
     """minimum prefill time of a session, in seconds, that justifies a follower"""
     most_busy: float = 0.75

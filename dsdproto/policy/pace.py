@@ -54,10 +54,13 @@ class Pace:
     """
 
     resting: bool = False
+    """whether the drafters should be paused"""
     judged: bool = False
     """whether drafters are paused because the target is faster alone, and not just to time it"""
     drafted: Mean | None = None
+    """seconds per token with drafts"""
     alone: Mean | None = None
+    """seconds per token of the target alone"""
     left: int = TRIAL_ROUNDS
     """rounds until the next decision"""
     rest: int = LEAST_REST

@@ -31,6 +31,8 @@ class Stay:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
+    """The thresholds that a migration must pass."""
+
     gain: float = 1.25
     """minimum ratio of the current round time to the candidate's"""
     patience: float = 5.0

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Transferring:
+    """The download policy. Local prefill continues from the start of the prefix while its last blocks are fetched."""
+
     least: int = 256
     """minimum number of missing positions that justifies a download"""
     most_bytes: int = 1 << 28

@@ -15,7 +15,10 @@ TRIAL, LITTLE, LEAST_REST, LONGEST_REST = 12, 0.1, 48, 768
 
 @dataclass(slots=True)
 class Worth:
-    """Call :meth:`observe` for each round in which the drafter runs beside others, and :meth:`rested` for the rest."""
+    """Tracks how many accepted tokens one drafter adds to those of the others, and whether it is paused (``resting``).
+
+    Call :meth:`observe` for each round in which it runs beside others, and :meth:`rested` for each while it is paused.
+    """
 
     resting: bool = False
     rounds: int = 0

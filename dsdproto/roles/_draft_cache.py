@@ -1,4 +1,8 @@
-"""A drafter's prefix cache: the verifier's policy, applied to the draft model (clause RM-6)."""
+"""A drafter's prefix cache: the verifier's policy, applied to the draft model (clause RM-6).
+
+Only sessions in the same *cache domain* may reuse each other's prefixes. ``Memory`` indexes the cached prefixes, and
+queues the KV cache operations (*errands*) for the model's next job.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ class DraftSession(Protocol):
     tokens: tuple[int, ...]
     cache_domain: bytes | None
     cached: int
+    """number of leading ``tokens`` that are in the KV cache"""
 
     @property
     def size(self) -> int: ...
@@ -33,6 +38,7 @@ class DraftCache:
 
     memory: Memory = field(default_factory=Memory)
     _ended: list[Key] = field(default_factory=list)
+    """sessions whose KV cache was retained since the last job"""
 
     def start(self, session: DraftSession, running: Iterable[DraftSession]) -> None:
         """Start a new session from the longest prefix that is already computed in its cache domain."""

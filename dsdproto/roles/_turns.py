@@ -1,4 +1,7 @@
-"""Events by which a leader schedules the drafter of its own node. They never reach the wire."""
+"""Events by which a leader schedules the drafter of its own node. They never reach the wire.
+
+A drafter that shares cores with the target can take turns with it: it drafts one step at a time between forward passes.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ class Turn:
 
     channel: int
     nodes: int | None
-    """number of nodes to expand in one step before replying with :class:`TurnDone`; 0: wait; None: run freely"""
+    """draft tree nodes to expand in one step before replying with :class:`TurnDone`; 0: wait; None: run freely"""
 
 
 @dataclass(frozen=True, slots=True)

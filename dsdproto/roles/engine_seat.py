@@ -29,6 +29,7 @@ from dsdproto.wire.messages import Assign, Assigned, Contract, Error, ModelOffer
 METHODS = (Method.COUPLED, Method.OWN)
 """Accepted verification methods. The engine samples by itself, and the session's client knows by which method."""
 UNKNOWN_MARGIN = 0
+"""Reported as a verdict's ``margin``, the winning token's lead over the runner-up, which the engine does not expose."""
 
 
 @dataclass(slots=True)
@@ -62,6 +63,7 @@ class EngineSeats:
     _applied: dict[bytes, bytes | None] = field(default_factory=dict)
     """parameters of a contract that the engine applies by itself, by session"""
     _seats: dict[bytes, _EngineSession] = field(default_factory=dict)
+    """the sessions that the leader has assigned here (*seats*), by session id"""
     _by_key: dict[Key, bytes] = field(default_factory=dict)
 
     # ------------------------------------------------------------ the engine's side

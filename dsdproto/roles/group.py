@@ -89,6 +89,7 @@ class Group(Speaker):
     _forwards: dict[Any, Forward] = field(default_factory=dict)
     """pending forward passes by job, in request order"""
     _alarm: float | None = None
+    """time for which the timeout timer is set"""
     _rests: float = 0.0
     """end of the backoff during which no seats are requested, because another head may want them"""
     _luck: float = 0.0
@@ -294,11 +295,13 @@ class Group(Speaker):
         self._go_on(now)
 
     def _go_on(self, now: float) -> None:
+        """Advance each pending forward pass that has no rows in flight."""
         for forward in list(self._forwards.values()):
             if not forward.results:
                 self._ask(forward, now)
 
     def _ask(self, forward: Forward, now: float) -> None:
+        """Send a pass's rows in chunks if its part is ready, unless the model must first learn of a new stage."""
         part = forward.part
         if part.lost is not None:
             if self.given_up:
@@ -345,6 +348,7 @@ class Group(Speaker):
                 self._give(forward, RowsGiven(b"".join([each or b"" for each in piece.of])))
 
     def _give(self, forward: Forward, given: RowsGiven) -> None:
+        """Resume the model's blocked forward pass with a result."""
         del self._forwards[forward.job]
         self.out.append(Compute(forward.job, replace(given, forward=forward.number)))
 

@@ -37,11 +37,13 @@ class Head(Verifier):
     group: Group = field(kw_only=True)
     complete: Callable[[Layout], VerifierConfig] = field(kw_only=True)
     watch: Stopwatch = field(default_factory=Stopwatch)
+    """measures the time that forward passes spend on this machine"""
     _cut: bool = False
     """whether the layout is known"""
     _offered: bool = False
     """whether the model was announced, which happens once all stages have accepted their layers"""
     _given_up: bool = False
+    """whether layers have been missing for so long that new sessions are refused"""
     _told: float = float("-inf")
     """time of the last PROGRESS to sessions that wait for missing layers"""
 
@@ -92,13 +94,14 @@ class Head(Verifier):
             self.watch.ended(event.job, event.result.rows if scores else 0)
 
     def stopped(self) -> bool:
-        """See :class:`VerifierState`."""
+        """Return whether all jobs in flight are waiting for remote stages, so that the model can start another."""
         return self.config.forwards > 1 and self.group.ready and self.running.keys() <= self.group.asked
 
     def abreast(self, rows: Sequence[int]) -> int:
-        """See :class:`VerifierState`."""
+        """Return the number of forward passes to keep in flight, given the ``rows`` of each session."""
         stages, total = self.group.stages, sum(rows)
         returns = [each.returns for each in self.sessions.values() if each.returns is not None]
+        # Time per round in which no machine computes: stage round trips, and the wait for the next VERIFY.
         away = sum([stage.away for stage in stages]) + sum(returns) / max(len(returns), 1)
         machines = [cost.curve(total) for cost in (self.watch.cost, *[stage.cost for stage in stages])]
         return min(abreast(len(rows), total, machines, away), self.config.forwards)

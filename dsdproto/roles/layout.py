@@ -1,6 +1,7 @@
 """Layout of a split model, and checks that a stage's layers belong to that model (SPEC.md, LY-1 and LY-9).
 
 The *head* is the verifier that holds the first layers. In this module, ``own`` is the offer that describes them.
+*Stages* are the machines that compute the later layers, and a ``Holding`` is the range assigned to one of them.
 """
 
 from __future__ import annotations

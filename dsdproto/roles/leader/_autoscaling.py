@@ -1,4 +1,8 @@
-"""Collect verifier measurements and report how many workers the load needs (:mod:`dsdproto.policy._autoscaling`)."""
+"""Collect verifier measurements and report how many workers the load needs (:mod:`dsdproto.policy._autoscaling`).
+
+``leader.needs`` holds a capacity model for each target model. A *seat* is a verifier's state in one session; its
+``place`` is the session's position in that verifier's queue, or 0. In a load report, ``room`` counts free sessions.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +53,7 @@ def waits(leader: LeaderState, session: Session, link: int) -> None:
 
 
 def _need(leader: LeaderState, session: Session) -> CapacityModel:
+    """Return the capacity model of the session's target, creating it if needed."""
     name = _target(leader, session)
     if name not in leader.needs:
         if len(leader.needs) >= MAX_TARGETS:

@@ -1,4 +1,8 @@
-"""Request tokens (*guesses*) from a verifier's draft head and add them to the draft trie (spec/guesses.md)."""
+"""Request tokens (*guesses*) from a verifier's draft head and add them to the draft trie (spec/guesses.md).
+
+A draft head is a small predictor built into the target model. A ``Neighbour`` is the leader's record of a connected
+peer, and a ``VerifierSeat`` is that verifier's state in one session.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Apply the draft planner to sessions: feed it measurements, and turn its decisions into credit (L-19, L-21)."""
+"""Apply the draft planner to sessions: feed it measurements, and turn its decisions into credit (L-19, L-21).
+
+*Credit* is the number of draft tokens that a drafter may have outstanding; with none, it is paused (``rests``). A
+*seat* is one worker's state in one session, and its ``key`` is (link, channel). ``LOCAL_NEAR`` is the link to the
+leader's own node. A *guest* is a user's device that drafts only for that user's sessions. A *trial* runs a drafting
+mode for a few rounds only to measure it. Targets whose forward pass is faster than ``QUICK`` are not planned for.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +40,7 @@ REPLAN_ROUNDS = 4
 WARM_UP_PASSES = 24
 """Until then estimates move quickly, and every round is planned."""
 MAX_TRIAL_ROUNDS = 16
-"""Length of a trial whose remote drafters are still reading the text."""
+"""Length of a trial whose remote drafters are still prefilling."""
 MAX_SHARED_SLOWDOWN = 1.1
 """By how much one session's drafter may lengthen the forward passes of a verifier that has other sessions too."""
 
@@ -226,7 +232,7 @@ def _options(session: Session) -> list[Option]:
 
 
 def _needs_stand_in(session: Session, planner: DraftPlanner, decision: Decision, tokens: int) -> bool:
-    """Return whether the node's own drafter should take turns while the remote ones are reading, or silent."""
+    """Return whether the node's own drafter should take turns while the remote ones are prefilling, or silent."""
     if decision.mode is not Mode.REMOTE or any(len(each.lag.unanswered) < REPLAN_ROUNDS for each in _working(session)):
         return False
     turns = [option for option in _options(session) if option.mode is Mode.TURNS]

@@ -1,7 +1,8 @@
 """Measure the node's own paused drafter on the last response, while the leader is idle.
 
 The response is replayed to the drafter token by token, on a channel of the local link. That costs no forward pass of
-the target, and a new session cancels it.
+the target, and a new session cancels it. Each proposed token is one *trial* for the drafter's acceptance rate.
+``LOCAL_NEAR`` is the local link, and a drafter that ``rests`` is paused.
 """
 
 from __future__ import annotations

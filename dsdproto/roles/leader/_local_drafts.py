@@ -1,4 +1,9 @@
-"""Drafts from the leader's own node: its draft model, one step at a time between forward passes, or n-gram lookup."""
+"""Drafts from the leader's own node: its draft model, one step at a time between forward passes, or n-gram lookup.
+
+A drafter that shares cores with the target takes *turns*: the leader requests a draft step, and verifies only when
+another step would not pay. A *seat* is one worker's state in one session. A drafter that ``rests`` is paused, and
+``unread`` counts the tokens that it has yet to prefill. ``LOCAL_NEAR`` is the link to the leader's own node.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +53,10 @@ def take_turn(leader: LeaderState, session: Session, seat: VerifierSeat, now: fl
 
 
 def _nodes_worth_expanding(session: Session, seat: VerifierSeat, drafter: DrafterSeat) -> int:
+    """Return how many draft tree nodes the next step should expand, or 0 if verifying now is better.
+
+    A node's ``reach`` is the probability that it is accepted.
+    """
     state, costs = session.drafting, drafter.costs
     assert state.planner is not None and state.decision is not None
     if not len(session.trie):

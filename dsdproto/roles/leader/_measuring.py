@@ -1,4 +1,8 @@
-"""Measure drafters from normal traffic. Drafts are scored against the output, even if they were never verified."""
+"""Measure drafters from normal traffic. Drafts are scored against the output, even if they were never verified.
+
+A *seat* is one drafter's state in one session, and ``seat.costs`` collects its acceptance rate and step time for the
+planner. ADVANCE tells a drafter the newly verified tokens, which the leader keeps in ``session.chain``.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,7 @@ def proposal(session: Session, seat: DrafterSeat, message: Propose, parents: Seq
         return
     if message.position < session.chain.position:
         seat.costs.acceptance.observe(message.tokens[0] == session.chain.tokens_from(message.position)[0])
+    # `asked` is when the ADVANCE was sent. The delay is not a step time if it includes a prefill (`reading`).
     asked = seat.lag.unanswered.get(message.position)
     timed_by_turns = seat.takes_turns or (seat.key[0] == LOCAL_NEAR and seat.costs.step.samples)
     if asked is not None and not seat.lag.reading and not timed_by_turns:
@@ -28,6 +33,7 @@ def proposal(session: Session, seat: DrafterSeat, message: Propose, parents: Seq
 
 def verified(session: Session, tokens: Sequence[int]) -> None:
     """Score each drafter's drafts against newly verified tokens. Call it before the trie moves its root."""
+    # `seat.known` maps the trie nodes that a drafter proposed to (its node number, score, whether first choice).
     for seat in session.drafters.values():
         children, unread = session.trie.children(None), len(tokens)
         for token in tokens:
@@ -44,4 +50,5 @@ def verified(session: Session, tokens: Sequence[int]) -> None:
             if not right[0]:
                 seat.costs.second.observe(any(right[1:2]))
             children = children[token].children if token in children else {}
+        # A drafter that is paused or waits for its turn will have to prefill the tokens that it did not draft.
         seat.unread = seat.unread + unread if seat.rests or seat.takes_turns else 0

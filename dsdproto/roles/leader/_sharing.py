@@ -1,4 +1,8 @@
-"""Share the work of sessions among the verifiers that the leader prefers (``LeaderState.preferred``)."""
+"""Share the work of sessions among the verifiers that the leader prefers (``LeaderState.preferred``).
+
+``session.held`` gives the prompt positions that each verifier has cached. The rest (*unread*) need a prefill, whose
+duration ``cost.reading`` estimates. A client that allows no followers (standby verifiers) allows only one verifier.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,7 @@ from dsdproto.roles.leader.session import Session
 from dsdproto.roles.leader.state import LeaderState
 
 EXPECTED_ROUNDS = 64
+"""Assumed length of a response, in rounds."""
 ROWS_PER_SESSION = 3
 """Rows in a typical round: one token and two drafts."""
 

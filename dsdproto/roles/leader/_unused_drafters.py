@@ -37,6 +37,7 @@ def _vocabularies(peer: Neighbour, role: Role) -> set[tuple[int, bytes]]:
 
 
 def _reason(peer: Neighbour, share: Share | None, targets: set[tuple[int, bytes]]) -> str | None:
+    """Return the reason code for one drafter, or None. ``share`` holds its token counters, if a session used it."""
     offered, paused = _vocabularies(peer, Role.DRAFTER), peer.worth is not None and peer.worth.resting
     if offered and targets and not offered & targets:
         return "vocabulary"

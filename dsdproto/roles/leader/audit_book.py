@@ -91,9 +91,12 @@ class Tally:
 
 @dataclass(slots=True)
 class AuditBook:
+    """All audit state of one leader."""
+
     seen: int = 0
     """number of responses that were eligible for an audit"""
     drawn: int = 0
+    """number of those that were randomly selected"""
     left_out: int = 0
     """number of sampled parts that were dropped before a verifier had time for them"""
     waiting: list[Part] = field(default_factory=list)

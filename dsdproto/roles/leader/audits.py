@@ -1,6 +1,7 @@
 """Audits: a second verifier (the *judge*) recomputes a random sample of the responses (SPEC.md, clauses L-22, V-25).
 
-::
+A *part* is the span of a response that one verifier produced (``said_by``). The *book* holds the queued and running
+audits and their results. ``answers`` identifies the target model and its numeric profile. A part goes through::
 
     session ends --sampled--> WAITING --ASSIGN audit--> RUNNING --FOLLOWED: same tokens---> counted
                                  ^                         |  '---differs---> a third verifier checks that token
@@ -27,11 +28,13 @@ from dsdproto.wire.messages import Assign, Assigned, Error, Followed, Progress, 
 AUDIT = "audit"
 """Timer: check whether a verifier has time for an audit."""
 LOOK_EVERY = 1.0
+"""Seconds between those checks."""
 ASK_AGAIN = 10.0
 """Seconds before an overloaded verifier may be asked again."""
 LONGEST = 600.0
 """Seconds after which an audit times out and is given to another verifier."""
 WHOLE = 1 << 16
+"""The value of ``busy`` in a verifier's load report that means 100% utilization."""
 
 
 # ---------------------------------------------------------------- sampling

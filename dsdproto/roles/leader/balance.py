@@ -1,4 +1,9 @@
-"""Load balancing: migrate running sessions to a less loaded verifier (SPEC.md, clause L-17)."""
+"""Load balancing: migrate running sessions to a less loaded verifier (SPEC.md, clause L-17).
+
+The destination (``session.moves_to``) first joins as a *follower*, a standby verifier that builds the session's KV
+cache, and takes over between two rounds. A *seat* is one verifier's state in one session. ``placement`` holds the
+thresholds, and ``balance.uneven`` the first and latest time at which each link's verifier was found too slow.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +19,7 @@ LOOK_EVERY = 1.0
 LEAST_LEFT = 64
 """Minimum number of remaining tokens expected of a session, if its limit allows."""
 WHOLE = 1 << 16
+"""The value of ``busy`` in a verifier's load report that means 100% utilization."""
 LONGEST = 30.0
 """Seconds after which a migration is canceled, so that another session can migrate."""
 

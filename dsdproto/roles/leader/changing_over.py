@@ -1,6 +1,8 @@
 """Switch a session to a follower, a hot standby verifier that keeps its KV cache (SPEC.md, clauses L-4, L-16, L-17).
 
-A follower is *abreast* when it is nearly caught up with the verified prefix.
+A follower is *abreast* when it is nearly caught up with the verified prefix. A *seat* is one verifier's state in one
+session: ``told`` counts the positions sent to it, ``computed`` those that it has computed, ``step`` the tokens in the
+last FOLLOW message, and ``owed`` its outstanding replies.
 """
 
 from __future__ import annotations
@@ -135,6 +137,7 @@ def dismiss(leader: LeaderState, session: Session, seat: VerifierSeat) -> None:
 
 
 def forget(leader: LeaderState, session: Session, seat: VerifierSeat) -> None:
+    """Remove a follower from the session without notifying it, and cancel any migration to it."""
     if session.moves_to == seat.key[0]:
         session.moves_to = None
     session.followers.pop(seat.key, None)

@@ -1,4 +1,8 @@
-"""Select a session's verifier and drafters, and validate the verifier's ASSIGNED (SPEC.md, "Leader")."""
+"""Select a session's verifier and drafters, and validate the verifier's ASSIGNED (SPEC.md, "Leader").
+
+A ``Neighbour`` is a connected peer. ``Answers`` identifies a target: its model name and *numeric profile*, a digest of
+everything that determines its exact logits. ``session.answers`` is the target that the session began with.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """The leader's side of the `quorum` commit profile: form a voter group, take over, run votes (SPEC.md, section 16).
 
-A *view* is the period in which one voter leads a session. The *founder* is the leader of view 0.
+A *view* is the period in which one voter leads a session. The *founder* is the leader of view 0. A ``Ballot`` is the
+voting state of one view. The leader first *enlists* the group's members, each of which promises the view and reports
+its log. With a majority it *adopts* the best log, and then proposes blocks of tokens for a vote.
 """
 
 from __future__ import annotations
@@ -148,6 +150,7 @@ def from_voter(leader: LeaderState, session: Session, key: Key, message: object,
 
 
 def _adopt(leader: LeaderState, session: Session, ballot: Ballot, now: float) -> None:
+    """Continue from the best log that the majority reported, and propose its uncommitted tokens again."""
     base = session.chain.position
     culprit = ballot.best
     try:

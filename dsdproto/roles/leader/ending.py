@@ -1,4 +1,8 @@
-"""End sessions and release their verifiers, drafters and voters (SPEC.md, clauses L-13 and Q-37)."""
+"""End sessions and release their verifiers, drafters and voters (SPEC.md, clauses L-13 and Q-37).
+
+A `solo` session is committed by its leader alone. A `quorum` session is committed by a group of voters, and has a
+``ballot`` with their voting state. ``leader.seats`` maps each channel to its session and the peer's role in it.
+"""
 
 from __future__ import annotations
 

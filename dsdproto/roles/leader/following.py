@@ -6,6 +6,9 @@ This module selects followers, sends them verified tokens and handles their repl
       ^                           |                     |  '----------------------+
       |  refused, lost            +---------------------+--- the verifier is lost, silent, full or draining:
       +---------------------------+                          FOLLOW with the rest, then VERIFY immediately
+
+A *seat* is one verifier's state in one session: ``told`` counts the positions sent to it, ``owed`` its outstanding
+FOLLOWED replies, and ``reads`` marks the destination of a migration while it prefills.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ from dsdproto.wire.messages import Assigned, Capacity, Error, Followed, ModelOff
 GATHER, GATHER_SECONDS = 16, 1.0
 """Tokens to batch into one FOLLOW, and the maximum seconds to wait for them."""
 WHOLE = 1 << 16
+"""The value of ``busy`` in a verifier's load report that means 100% utilization."""
 ASK_AGAIN = 10.0
 """Seconds before a verifier that had no capacity for a session may be tried again."""
 

@@ -72,6 +72,7 @@ class Neighbour:
         return self.load is not None and self.load.leaving_ms is not None
 
     def does(self, role: Role) -> bool:
+        """Return whether the peer has a role."""
         return role in self.up.peer.roles
 
     def has(self, feature: int) -> bool:

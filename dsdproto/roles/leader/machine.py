@@ -18,6 +18,9 @@ A running session proceeds in rounds. A round waits for a drafter only if that i
 
 The next round starts without waiting for the block to be stored; only delivery waits for that. Under the `quorum`
 profile storing is a vote of the session's group: see :mod:`dsdproto.roles.leader.commit`.
+
+A ``Key`` is (link, channel), and a *seat* is a peer's part in one session on such a channel. The leader's fields come
+from ``LeaderState``, by way of ``OldNames``, which adds the attribute names of earlier releases.
 """
 
 from __future__ import annotations
