@@ -2,7 +2,7 @@
 
 The forms are HOST:PORT, ``dns:NAME:PORT`` (every address that the name resolves to), and ``wss://HOST`` or
 ``ws://HOST`` (a node behind a WebSocket proxy). In a (host, port) pair the host keeps its prefix, so any code that
-dials a pair supports all forms.
+dials a pair supports all forms. The code calls that prefix the address's ``way``.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import re
 
 HIGHEST_PORT = (1 << 16) - 1
 EACH = "dns:"
+"""Prefix of a name for which each resolved address is dialed."""
 TUNNELS = {"wss://": 443, "ws://": 80}
 """WebSocket URL prefixes and their default ports."""
 TUNNEL_PATH = "/dsdp/link"

@@ -1,4 +1,7 @@
-"""State of a split model's remote layer ranges and pending forward passes, for :mod:`dsdproto.roles.group`."""
+"""State of a split model's remote layer ranges and pending forward passes, for :mod:`dsdproto.roles.group`.
+
+A *stage* is another machine that computes some of the layers. It is sent *rows*, one hidden state per token.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,7 @@ class Part:
     lost: float | None = None
     """time since which some of its layers have been unavailable; None if all are available"""
     why: str = ""
+    """description of the last stage failure, for messages"""
     turn: int = 0
     """generation number, incremented whenever a stage is lost"""
     renewed: int = 0

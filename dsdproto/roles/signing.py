@@ -18,7 +18,10 @@ class Notary(Protocol):
         ...
 
     def sign(self, stretch: bytes) -> tuple[int, bytes]:
-        """Return the current Unix time in seconds, and the signature of a statement with ``stretch`` and that time."""
+        """Return the current Unix time in seconds, and the signature of a statement with ``stretch`` and that time.
+
+        :param stretch: the encoded description of the span of output that this verifier produced.
+        """
         ...
 
 

@@ -8,6 +8,9 @@ The *head* is the verifier that owns the model. It reserves the stage with SEAT,
 
 The head picks the KV cache slot of each position, so a stage has no sessions and does no lookups. It only checks that
 the predecessors of each position are present.
+
+A *row* is one token's hidden state. PASSED returns the output rows. A head that only borrows the stage for a prefill
+also asks for the rows' KV state, which is sent in KEPT messages.
 """
 
 from __future__ import annotations
@@ -79,6 +82,7 @@ class Stage(Speaker):
     offers: tuple[ModelOffer, ...]
     counters: StageCounters = field(default_factory=StageCounters)
     tenant: _Reservation | None = None
+    """the current reservation; a stage serves one head at a time"""
     _nodes: dict[int, bytes] = field(default_factory=dict)
     """peer's node id, by link"""
     _parts: dict[int, int] = field(default_factory=dict)

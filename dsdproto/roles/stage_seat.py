@@ -1,6 +1,7 @@
 """Client-side state of one pipeline stage: its queue of rows and its response times (SPEC.md, LY-5, LY-7 and LY-8).
 
-The *head*, the verifier that owns the model, keeps one :class:`StageSeat` for each stage that it has reserved.
+The *head*, the verifier that owns the model, keeps one :class:`StageSeat` for each stage that it has reserved. The
+stage confirms with SEATED. The head then sends hidden states, one *row* per token, in ROWS, and PASSED returns them.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ UNKNOWN = 10.0
 SEATING = 60.0
 """Seconds that a stage may take to allocate memory and send SEATED."""
 GAIN = 0.2
+"""Weight of the latest sample in the moving average of the round-trip time."""
 FIXED = 8
 """Approximate fixed cost of a message, in rows."""
 

@@ -20,6 +20,7 @@ from dsdproto.wire.parameters import BIAS_ZERO, PENALTY_ZERO, Q16, Parameters
 UNIT_SHIFT = fixed.FRACTION_BITS - 16
 """Left shift that converts units of 1/65536 to units of 2^-24."""
 MOST = fixed.LOGIT_MAX << fixed.FRACTION_BITS
+"""Largest magnitude of an adjusted logit, in units of 2^-24."""
 MASKED = np.float32(-np.inf)
 Masked = Callable[[int, np.ndarray], np.ndarray | None]
 """Function from a tree node and a mask, bool [vocabulary], to the node's logits with -inf where the mask is False. It
@@ -166,6 +167,7 @@ class Adjuster:
         return tuple(self.matcher.forced([*self._stream, last])[:most])
 
     def _penalised(self, row: np.ndarray) -> np.ndarray:
+        """Return a copy of ``row`` with bias and penalties. ``units`` holds the affected logits in units of 2^-24."""
         bias, counts = self._bias, self._counts
         touched = np.zeros(len(row), np.bool_) if bias is None else bias != 0
         if counts is not None:

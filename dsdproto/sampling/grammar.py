@@ -61,8 +61,10 @@ class GrammarEngine(Protocol):
 # ---------------------------------------------------------------- the toy engine
 
 STATE_BYTES = 5
+"""Bytes per state in a table: a bit mask of the allowed residues, then the next state for each residue."""
 MAX_STATES = 51
 RESIDUES = 4
+"""A token's *residue* is its id modulo this number."""
 COMPLETE = 1 << RESIDUES
 """Flag in a state's first byte: the output may end in this state."""
 

@@ -1,4 +1,8 @@
-"""Compute token log probabilities in fixed-point arithmetic (SPEC.md, clause S-SAMP-15)."""
+"""Compute token log probabilities in fixed-point arithmetic (SPEC.md, clause S-SAMP-15).
+
+The result is a *cost*, -log2 p in units of 1/4096 bit. Integer arithmetic makes it the same on every machine. The
+suffixes q24 and q40 give a value's number of fractional bits.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +26,11 @@ def logprob_of(row: np.ndarray, token: int, likeliest: int) -> Logprob:
     :param likeliest: number of top-ranked tokens to include.
     """
     logits = fixed.logit_q24_array(row)
+    # A token's drop is how many bits less likely it is than the best token, so its softmax weight is 2^-drop.
     drops = fixed.drop_q24_array(logits.max() - logits, FACTOR)
     drops[row == -np.inf] = fixed.DROP_MAX
     mass = int(fixed.weight_q40_array(drops).sum(dtype=np.uint64))
+    # Take log2 of the total weight. log2_q24 accepts at most 36 bits, so shift out the rest and add it back after.
     surplus = mass.bit_length() - 36
     total = fixed.log2_q24(mass >> surplus) + ((surplus - 40) << fixed.FRACTION_BITS)
 

@@ -39,7 +39,9 @@ class Transfer:
 
     names: tuple[bytes, ...]
     until: int
+    """flow control limit: total bytes that the taker has granted"""
     heard: float
+    """time of the taker's last message"""
     digests: list[bytes] = field(default_factory=list)
     """digests computed so far, in the order of ``names``"""
     sent: int = 0

@@ -18,6 +18,7 @@ WINDOW = 4 << 20
 PORTION = 16 << 20
 """Approximate total bytes of the blocks in one FETCH."""
 ABSENT = bytes(DIGEST_BYTES)
+"""The all-zero digest, which marks a block that the holder does not have."""
 
 
 @dataclass(slots=True)
@@ -30,6 +31,7 @@ class Portion:
     size: int
     """bytes per block"""
     until: int = field(default_factory=lambda: WINDOW)
+    """flow control limit: total bytes granted to the holder"""
     received: int = 0
     due: list[tuple[int, bytes]] | None = None
     """(index, digest) of the outstanding blocks, in arrival order; None until HELD arrives"""

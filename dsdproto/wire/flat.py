@@ -48,7 +48,9 @@ class FlatField(NamedTuple):
     high: int
     """bounds of the integer, or of the string's length in bytes"""
     unpack: Callable[[bytes], Any] | None
+    """converts a byte string to the field's value; None if no conversion is needed"""
     put: Callable[[Any, Any], None]
+    """the field's slot setter, ``put(message, value)``"""
     optional: bool
 
 

@@ -1,4 +1,9 @@
-"""Build the summary of ``dsdp status`` from status documents: health, and what each machine contributes. No I/O."""
+"""Build the summary of ``dsdp status`` from status documents: health, and what each machine contributes. No I/O.
+
+A status document is the JSON that a node reports about itself, read through the tolerant :class:`StatusView`. Its
+``up`` section describes automatic placement by ``dsdp up``. For a model that is split across machines, ``group``
+describes the whole pipeline (``whole``: no layers are missing), and ``stage`` the layers held for another machine.
+"""
 
 from __future__ import annotations
 
@@ -99,6 +104,7 @@ class Overview:
         return [f"All is well, as far as the queried machines can tell: {state}."]
 
     def _troubles(self) -> Iterator[str]:
+        """Yield one line for each problem that the nodes report or that their documents imply."""
         yield from self._errors
         # Every machine reports the same cluster-wide problem, so only the first one is quoted.
         senders = {each.document["up"]["trouble"].text: each.name for each in reversed(self._machines)}
@@ -166,6 +172,7 @@ class Overview:
         return rows
 
     def _part(self, machine: _Machine, share: str) -> Iterator[str]:
+        """Yield phrases for what a machine does. ``share`` is the formatted fraction of the text that it drafted."""
         document, group, stage = machine.document, machine.document["group"], machine.document["stage"]
         if "leader" in machine.roles:
             yield "accepts requests"

@@ -11,6 +11,7 @@ from reference_nodes.plain import plain
 
 COLOUR = re.compile(r"(\x1b\[\d*m)")
 BAR = 24
+"""Width of the bar, in characters."""
 REDRAW_SECONDS = 0.1
 LOG_SECONDS = 15.0
 """Seconds between progress lines for one stage, when the output is not a terminal."""

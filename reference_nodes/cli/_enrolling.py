@@ -1,4 +1,8 @@
-"""Join a cluster automatically with the token in ``$DSDP_TOKEN``, for unattended machines."""
+"""Join a cluster automatically with the token in ``$DSDP_TOKEN``, for unattended machines.
+
+A *fleet* is a group of machines that join with one reusable token and get short-lived certificates. The *first machine*
+is the one that holds the cluster's certificate authority.
+"""
 
 from __future__ import annotations
 

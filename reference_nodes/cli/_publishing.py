@@ -1,4 +1,9 @@
-"""Changes the revocation list while connected to the cluster, and reports which machines confirmed the change."""
+"""Change the revocation list while connected to the cluster, and report which machines confirmed the change.
+
+The list is signed by the cluster's certificate authority, and a peer confirms it by sending it back. The trust store's
+``editions`` are the signed lists in force, and its ``entries`` are the nodes and fleets that they revoke. A *fleet* is
+a group of machines that joined with one reusable token, which records a *seat* for each of them.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,7 @@ from reference_nodes.trust.revoked import EPOCH_FILE
 COLLECT_S = 2.0
 """Seconds to find nodes and receive their revocation lists, before a new list is signed."""
 CONFIRM_S = 3.0
+"""Seconds to wait for confirmations."""
 POLL_S = 0.05
 
 
@@ -101,6 +107,7 @@ async def publish(args: argparse.Namespace, cluster: Cluster, change: Callable[[
         with trio.move_on_after(CONFIRM_S if online else 0):
             while True:
                 await trio.sleep(POLL_S)
+                # If another list has arrived since signing, apply the change on top of it and confirm again.
                 if store.editions != signed:
                     changed, signed, confirmed = change() or changed, store.editions, set()
                     revocation.enforce()

@@ -1,4 +1,7 @@
-"""Format a receipt for ``dsdp check``: every signed field that affects the response."""
+"""Format a receipt for ``dsdp check``: every signed field that affects the response.
+
+A receipt is the verifiers' signed record of a response and its *contract*: the prompt and the sampling parameters.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,10 @@ CONSTRAINT_LABELS = {
 
 
 def content_of(receipt: Receipt, vocabulary: Vocabulary, forced: int) -> dict[str, Any]:
-    """Return the receipt's fields for ``--json``. Text is decoded from the signed tokens with the local tokenizer."""
+    """Return the receipt's fields for ``--json``. Text is decoded from the signed tokens with the local tokenizer.
+
+    ``forced`` is the number of tokens that a grammar forced. ``bound_by`` in the result lists the active constraints.
+    """
     contract, tokens, sampling = receipt.contract, receipt.tokens, receipt.contract.sampling
     asked = parameters_of(contract) or Parameters()
     finish = finish_at(contract, len(contract.prompt) + len(tokens), tokens[-1], NO_LIMIT)

@@ -60,6 +60,7 @@ class Options:
         self._command += "" if args.home is None else f" --home {quoted(str(args.home))}"
         self._cluster, self._runs = _cluster_of(self._directory), _is_running(self._directory)
         self._taken = False
+        """whether :meth:`took` was called"""
         args.typed = _typed(args)
         self._typed = {
             key: self._lay(key, getattr(args, action.dest), Path())
@@ -67,6 +68,7 @@ class Options:
             if action.dest in args.typed
         }
         self._anew = "all" in args.forget
+        """whether ``--forget all`` discards every saved option"""
         found = {} if self._anew else self._saved()
         self._dropped = [self._to_forget(name, found) for name in args.forget if name != "all"]
         self._dropped += [one for pair in CONFLICTS for one, other in (pair, pair[::-1]) if other in self._typed]
@@ -77,6 +79,7 @@ class Options:
             for key, value in found.items()
             if key not in self._typed and key not in self._dropped
         }
+        """the saved options that still apply: neither overridden nor dropped"""
         self._check(check)
         shown = self._shown(self._earlier | self._typed)
         shown |= {old: shown[new] for old, new in RENAMED.items() if new in shown}

@@ -68,6 +68,7 @@ async def talk_to_node(args: argparse.Namespace, settings: UpSettings, directory
 
 
 async def _request(settings: UpSettings, directory: Path, limited: bool) -> Source:
+    """Request a model through a file that the node deletes on acceptance. Return the model's name and location."""
     if limited:
         raise NotChanged(f"{LIMITED_ROLES_ERROR}.")
     compute = settings.compute if recall(directory).keeps else None
@@ -86,10 +87,12 @@ async def _request(settings: UpSettings, directory: Path, limited: bool) -> Sour
 
 
 def _report(node: Node, node_id: bytes) -> NodeReport | None:
+    """Return the latest placement report of the node ``node_id``, as received by the client ``node``."""
     return next((x.report.node for x in node.reports.peers() if x.hello.node_id == node_id and x.report), None)
 
 
 async def _wait_for(node: Node, node_id: bytes, source: Source) -> None:
+    """Wait until the cluster serves ``source``. Raises :class:`NotChanged` if the node rejects it or is unreachable."""
     began = heard = trio.current_time()
     doing = ""
     with still(f"waiting for {source.name}", lambda text: say_in_silence(f"{text}: {doing}" if doing else text)):
@@ -107,6 +110,7 @@ async def _wait_for(node: Node, node_id: bytes, source: Source) -> None:
                     )
                 continue
             offered = any((x.role, x.name) == (Role.VERIFIER, source.name) for peer in peers for x in peer.hello.models)
+            # A split model is available only once its machines together have loaded every layer.
             if offered and answers(*machines_of(Machine(""), 1, peers, desired)):
                 return
             heard, doing = trio.current_time(), await _activity(node, node_id)

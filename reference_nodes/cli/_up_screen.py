@@ -46,7 +46,13 @@ def tell_ready(
     rows: dict[str, str],
     guest_url: str | None,
 ) -> None:
-    """Print the start screen, or the ``ready`` event. Apart from URLs and the token, it should fit 80 by 24."""
+    """Print the start screen, or the ``ready`` event. Apart from URLs and the token, it should fit 80 by 24.
+
+    :param side: the running HTTP server, if any.
+    :param place: this machine's membership; ``place.cluster`` is set only if it holds the certificate authority.
+    :param advice: what the model is good for, and a larger model to suggest.
+    :param rows: additional rows, by label.
+    """
     names = role_names(part.roles)
     page = side and (side.address if args.unattended else side.page)
     where = announced_hosts(node.config)

@@ -1,4 +1,9 @@
-"""Start ``dsdp up``: create or join the cluster, choose this machine's roles, and run the node."""
+"""Start ``dsdp up``: create or join the cluster, choose this machine's roles, and run the node.
+
+A :class:`Place` is this machine's membership in the cluster. Its ``cluster`` is set only on the *first* machine, which
+holds the certificate authority. A ``part`` is the roles and models that the :class:`Controller` assigns to this
+machine. ``recall`` and ``keep`` load and save the state that persists between starts.
+"""
 
 from __future__ import annotations
 
@@ -79,6 +84,7 @@ def _is_running(directory: Path) -> bool:
 async def _up(
     args: argparse.Namespace, settings: UpSettings, http: HttpOptions | None, took: Callable[[], None]
 ) -> int:
+    """Enter the cluster, choose roles and serve. Return the exit code."""
     place = await enter(home_of(args), args.name, args.token)
     for note in place.notes:
         say(note)
@@ -108,6 +114,7 @@ async def _up(
         tell_ready(node, side, part, place, args, advice, rows, guest_urls.first)
 
     async def beside(node: Node) -> None:
+        """Run the background tasks that last as long as the node."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(controller.run, node)
             nursery.start_soon(maintain_addresses, node, place.identity.directory, args.peer, args.interface)

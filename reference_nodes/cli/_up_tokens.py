@@ -1,4 +1,7 @@
-"""Prints the join tokens of ``dsdp up``, and each machine that joins."""
+"""Print the join tokens of ``dsdp up``, and each machine that joins.
+
+This runs only on the machine that holds the certificate authority, which is ``place.cluster``.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +55,7 @@ async def issue_join_tokens(place: Place, args: argparse.Namespace, node: Node, 
             print(f"joined   {admitted.name} from {admitted.address}", flush=True)
 
     assert place.cluster is not None and node.presence is not None
+    # Tokens contain this machine's addresses: the advertised ones, or else the node's current ones, which may change.
     if node.config.advertised:
         await keep_inviting(place.cluster, node.config.advertised, on_token=show, on_joined=greet)
     else:

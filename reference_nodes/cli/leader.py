@@ -61,7 +61,9 @@ class Leader:
     link: Link
     vocabulary: Vocabulary
     offered: tuple[str, ...]
+    """names of the target models to choose from"""
     quorum: bool
+    """whether voters replicate the response, so that it survives the loss of the leader"""
 
     async def answer(self, prompt: Prompt) -> dict[str, Any]:
         """Stream a response, print its statistics unless they are disabled, and return the ``--json`` report.

@@ -1,4 +1,8 @@
-"""``dsdp revoke``: remove a machine or a fleet from the cluster."""
+"""``dsdp revoke``: remove a machine or a fleet from the cluster.
+
+A *fleet* is a group of machines that joined with one reusable token, which records a *seat* for each of them.
+``publish`` distributes the changed revocation list, and returns a ``Delivery`` that says which machines confirmed it.
+"""
 
 from __future__ import annotations
 

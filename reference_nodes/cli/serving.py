@@ -28,6 +28,7 @@ FAILED = 70
 """Exit code after an internal error in the node."""
 
 Ready = Callable[["Node", "HttpSide | None"], None]
+"""Callback for a node that has started, with its HTTP server's address and key if it runs one."""
 
 
 def json_ready(node: Node, side: HttpSide | None, **more: Any) -> None:
@@ -87,6 +88,7 @@ async def serve(
     call, calls = trio.open_memory_channel[int](0)
 
     async def end_on_signal() -> None:
+        """Wait for a stop request, let the node hand off its sessions, then cancel everything."""
         await farewell(calls, lambda: running[0] if running else None, say)
         logging.getLogger("dsdp.serve").info("leaving")
         nursery.cancel_scope.cancel()

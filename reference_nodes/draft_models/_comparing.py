@@ -30,8 +30,10 @@ def speedups(planner: DraftPlanner, costs: DrafterCosts, current: str, known: Se
             acceptance = HitRate(max(1.0 - misses, 0.0) * MIN_TRIALS, MIN_TRIALS)
             step = Duration(costs.step.seconds * _work(other) / _work(own), 1)
             found[other.name] = replace(costs, acceptance=acceptance, step=step)
+    # The models would share the target's cores, so each is rated as taking turns with it.
     return {name: planner.speedup(Option(Mode.TURNS, each), planner.rounds()) for name, each in found.items()}
 
 
 def _work(candidate: Candidate) -> float:
+    """Return the relative cost of a draft token: weight bytes read, times ``WRITING`` if it must be retokenized."""
     return 0.0 if candidate.size is None else candidate.size.read * (1.0 if candidate.same_words else WRITING)

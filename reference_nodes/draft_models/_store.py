@@ -32,6 +32,7 @@ RESTORED_SAMPLES = 4
 """Weight of a stored time. It is low, because the thread count or the device may have changed."""
 
 Planners = dict[tuple[bytes, str], DraftPlanner]
+"""By the verifier's node id and the target's name, the measured times of that target and of its drafters."""
 
 
 async def persist(machine: NodeMachine, directory: Path) -> None:
@@ -55,6 +56,7 @@ async def persist(machine: NodeMachine, directory: Path) -> None:
 
 
 def _passes(planners: Planners) -> int:
+    """Count the timed forward passes, to detect new measurements. Targets too fast to time reliably are ignored."""
     return sum(each.forward.passes for each in planners.values() if each.forward.single_row >= QUICK)
 
 
@@ -66,6 +68,7 @@ def _write(path: Path, data: bytes) -> None:
 
 
 def encode(planners: Planners) -> bytes:
+    """Serialize the measurements. ``second`` is the hit rate of a drafter's second choice where its first was wrong."""
     targets = [
         {
             "verifier": verifier.hex(),

@@ -1,4 +1,8 @@
-"""List candidate draft models for a target: local models, small models of its family, and universal fallbacks."""
+"""List candidate draft models for a target: local models, small models of its family, and universal fallbacks.
+
+Models are compared by their ``published`` (Hugging Face) name. ``text_of`` returns a model's local files, which may be
+only its configuration and tokenizer. TM-1 is the protocol's synthetic test model.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +63,7 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
     found: dict[str, Candidate] = {}
 
     def add(name: str, its: Size | None, **more: bool) -> None:
+        """Add a model of size ``its``, unless it is already listed or too large to speed up the target."""
         itself = published(name) == published(served or target)
         if its is None or published(name) in map(published, found) or not _small(its, size, itself):
             return
@@ -66,6 +71,7 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
         right = acceptance(its, size, same_words=candidate.same_words, itself=itself)
         found[name] = _with_estimates(candidate, size, AGREEMENT.get((published(served or target), name), right))
 
+    # The target's own 4-bit copy can draft for it, if the built-in engine can quantize it.
     if not options and served in ("", target) and text is not None and judged(text).kind == "llama":
         add(target + Q4, size_of(target + Q4), fetched=is_here(target))
     for name in map(as_drafter, relatives(text)):

@@ -1,4 +1,8 @@
-"""Estimate the speedup of a draft model that has not been benchmarked, from model sizes and measured model pairs."""
+"""Estimate the speedup of a draft model that has not been benchmarked, from model sizes and measured model pairs.
+
+``FOUR_BITS``, ``HALF`` and ``WHOLE`` are the bits per weight of 4-bit, 16-bit and float32 models. ``same_words`` says
+whether a draft model has the target's vocabulary, and ``shared`` whether it runs on the target's machine.
+"""
 
 from __future__ import annotations
 

@@ -104,9 +104,12 @@ CHANGED: dict[ModuleType, tuple[Callable[..., Any], ...]] = {
     commit: (form_group,),
     following: (lost_link, seat_of),
 }
+"""For each module, the functions whose parameters changed in other ways too, and so have their own wrapper here."""
 
 
 def _leader(peers: Mapping[int, LinkUp], config: LeaderConfig | None = None) -> LeaderState:
+    """Return a temporary leader state with these links, for old signatures that took no leader."""
+
     def open_channel(link: int) -> int:
         raise LocalError(f"cannot open a channel on link {link}: this leader runs without a node")
 

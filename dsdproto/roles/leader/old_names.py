@@ -1,4 +1,8 @@
-"""Leader attributes and methods from earlier releases, implemented on top of ``links`` and ``seats``."""
+"""Leader attributes and methods from earlier releases, implemented on top of ``links`` and ``seats``.
+
+``links`` holds one :class:`Neighbour` per connected peer, with what the leader has measured about it. ``seats`` maps
+each channel to its role and session. Earlier releases had a separate dictionary for each field and each role.
+"""
 
 from __future__ import annotations
 
@@ -60,10 +64,12 @@ class OldNames(LeaderState):
 
     @property
     def paces(self) -> MutableMapping[int, Pace]:
+        """By link, the estimate of whether drafting speeds up that verifier."""
         return Column(self.links, "pace")
 
     @property
     def worths(self) -> MutableMapping[int, Worth]:
+        """By link, the estimate of how much that drafter adds to the others."""
         return Column(self.links, "worth")
 
     @property
@@ -92,6 +98,7 @@ class OldNames(LeaderState):
 
     @property
     def fronts(self) -> SharedPrefixes:
+        """The index of the prefixes that each verifier has cached."""
         return self.shared_prefixes
 
     @fronts.setter

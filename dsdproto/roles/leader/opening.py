@@ -1,4 +1,8 @@
-"""Start sessions, either on a client's OPEN or by taking over from a failed leader (SPEC.md, L-1 and Q-45)."""
+"""Start sessions, either on a client's OPEN or by taking over from a failed leader (SPEC.md, L-1 and Q-45).
+
+A session's *contract* fixes its prompt, sampling and commit profile. Its ``answers`` identify the target model that
+generates it. A channel is addressed by a ``key``, (link, channel number), and its *seat* records its role and session.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,7 @@ from dsdproto.wire.messages import Contract, Open
 
 
 def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> None:
+    """Handle OPEN: create the session, and assign its verifier and drafters. Raises PeerError to refuse it."""
     contract = message.contract
     if key in leader.seats:
         raise PeerError(ErrorCode.SESSION_EXISTS, "S-1", "this channel holds a session already")

@@ -1,4 +1,8 @@
-"""Collect the verifiers' signatures of a session into a receipt for its client (SPEC.md, clause S-24)."""
+"""Collect the verifiers' signatures of a session into a receipt for its client (SPEC.md, clause S-24).
+
+A receipt is a list of *stretches*: consecutive spans of the output, each signed by the verifier that produced it.
+A verifier's signature covers its whole span so far, so it replaces that verifier's previous one.
+"""
 
 from __future__ import annotations
 

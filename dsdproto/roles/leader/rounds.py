@@ -2,6 +2,9 @@
 
 These functions update a :class:`~dsdproto.roles.leader.session.Session` and return the results. Sending messages is
 left to :mod:`dsdproto.roles.leader`.
+
+Drafters' proposals are merged into the session's trie, so a *node* here is a draft token. A *seat* is the state of one
+drafter or verifier in the session, and a drafter's *credit* is the number of nodes that it may have in the trie.
 """
 
 from __future__ import annotations
@@ -30,7 +33,9 @@ from dsdproto.wire.logprobs import unpack_logprobs
 from dsdproto.wire.messages import Advance, Block, Propose, Verdict, Verify
 
 OVERHEAD_GAIN = 0.2
+"""Weight of the latest round in the moving average of the time spent outside the forward pass."""
 HELP_GAIN = 0.1
+"""Weight of the latest round in the moving average of a drafter's accepted tokens."""
 AS_GOOD = 0.8
 """Ratio for comparing drafters: this share of another's accepted tokens is as good, less of its lag is faster."""
 MAX_ADVANCE = MAX_NODES + 1
@@ -269,6 +274,7 @@ def take_verdict(
 
 
 def _block(session: Session, tokens: tuple[int, ...], path: list[int], logprobs: bytes | None) -> Block:
+    """Return the BLOCK for ``tokens``. If the client asked for origins, name the drafter of each accepted token."""
     if not session.origins:
         return Block(position=session.chain.position, tokens=tokens, logprobs=logprobs)
     origins = bytearray(len(tokens))
@@ -362,6 +368,7 @@ def advance_for(
     :param limits: the new credit and window.
     """
     tokens, along = outcome.block.tokens, outcome.along
+    # The drafter knows the tokens up to its deepest accepted node, so send that node's number (``ref``) and the rest.
     known = [depth for depth, node_id in enumerate(along, start=1) if node_id in seat.known]
     depth = known[-1] if known else 0
     ref = seat.known[along[depth - 1]][0] if depth else 0

@@ -170,6 +170,7 @@ class DrafterSeat:
     busy: bool = False
     """a step from before it took turns may still be running, so its next turn cannot be timed"""
     takes_turns: bool = False
+    """whether it shares the verifier's cores, and so drafts only between forward passes"""
     step: Step | None = None
     exhausted_at: int = -1
     """position at which a step yielded no draft"""
@@ -262,6 +263,8 @@ class InFlight:
 
 @dataclass(slots=True)
 class Session:
+    """One generation request, from OPEN or a takeover until its stream ends."""
+
     id: bytes
     client: Key | None
     """the channel of the client that opened the session; None if there is no such client on this leader"""

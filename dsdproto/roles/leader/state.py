@@ -37,6 +37,7 @@ class Balance:
     """State of load balancing between a leader's verifiers."""
 
     looked: float = 0.0
+    """time of the last check for imbalance"""
     uneven: dict[int, tuple[float, float]] = field(default_factory=dict)
     """by link, the first and the latest time at which its rounds were clearly slower than elsewhere"""
     began: float = 0.0
@@ -54,7 +55,9 @@ class Replay:
     key: Key | None = None
     """None until the replay starts"""
     scored: int = 0
+    """number of ``tokens`` that the drafter's predictions have been compared with"""
     asked: float = 0.0
+    """time at which the next prediction was requested"""
 
 
 @dataclass(slots=True)
@@ -68,6 +71,7 @@ class LeaderState(Speaker):
     sessions: dict[bytes, Session] = field(default_factory=dict)
     """running sessions by id"""
     links: dict[int, Neighbour] = field(default_factory=dict)
+    """connected peers, by link number"""
     seats: dict[Key, Seat] = field(default_factory=dict)
     """the role and session of each channel"""
     met: dict[bytes, Hello] = field(default_factory=dict)
@@ -75,6 +79,7 @@ class LeaderState(Speaker):
     totals: Totals = field(default_factory=Totals)
     """counters of the sessions that have ended"""
     turnover: Turnover = field(default_factory=Turnover)
+    """estimates when a refused client should retry"""
     finished: int = 0
     refused: int = 0
     balance: Balance = field(default_factory=Balance)

@@ -1,4 +1,8 @@
-"""Handle sessions that are queued at a verifier or waiting for their prefill (SPEC.md, clauses L-20 and S-21)."""
+"""Handle sessions that are queued at a verifier or waiting for their prefill (SPEC.md, clauses L-20 and S-21).
+
+A ``seat`` is the state of a session's verifier. Its ``place`` is the session's position in that verifier's queue, or 0
+if it is not queued.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ def progress(leader: LeaderState, session: Session, seat: VerifierSeat, message:
     if message.place:
         _autoscaling.waits(leader, session, seat.key[0])
         session.full_verifiers[seat.key[0]] = now
+        # A follower (hot standby) that has caught up can take over at once, so switch to it instead of waiting.
         if changing_over.abreast(session) is not None:
             changing_over.leave(leader, session, seat, now)
             leader.mark_due(session)

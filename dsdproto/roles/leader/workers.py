@@ -1,4 +1,8 @@
-"""Attach, time out, replace and release a session's workers: its verifier and drafters (SPEC.md, "Leader")."""
+"""Attach, time out, replace and release a session's workers: its verifier and drafters (SPEC.md, "Leader").
+
+A *seat* is the state of one worker in one session. A *guest* is a user's device that drafts only for its own sessions.
+A *follower* is a hot standby verifier; ``changing_over`` switches a session to one when its verifier is lost.
+"""
 
 from __future__ import annotations
 

@@ -13,6 +13,7 @@ from dsdproto.effects import Key
 from dsdproto.policy._bounds import largest_holder
 
 KEPT_SECONDS = 600.0
+"""Seconds that the prefix of a released session is cached."""
 RETURN_SECONDS = 10.0
 """Seconds that a prefix is cached after a lost link, for the same session only (clause V-12)."""
 LEAST = 64

@@ -17,6 +17,7 @@ SPAN = 4.0
 STEP = 1 / 8
 """Minimum change in utilization that is reported."""
 WHOLE = 1 << 16
+"""Fixed-point value of ``busy`` in CAPACITY for a fully utilized verifier."""
 
 
 @dataclass(slots=True)
@@ -35,6 +36,7 @@ class CapacityAnnouncer:
     """seconds of computing since :attr:`_since`"""
     _since: float | None = None
     _told: Capacity | None = None
+    """the last report that was sent"""
 
     def worked(self, seconds: float) -> None:
         """Record compute time spent on active sessions, as opposed to followed ones."""
@@ -62,6 +64,7 @@ class CapacityAnnouncer:
             effects.append(SetTimer(CAPACITY, self.looks))
 
     def _look_back(self, now: float) -> None:
+        """Fold the compute time since the last call into :attr:`busy`."""
         passed = now - (now - EVERY if self._since is None else self._since)
         if passed > 0:
             share = min(1.0, self._worked / passed)

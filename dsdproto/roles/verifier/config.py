@@ -63,7 +63,9 @@ class VerifierCounters:
     prefills: int = 0
     verdicts: int = 0
     rows: int = 0
+    """token positions computed in forward passes for active sessions"""
     nodes: int = 0
+    """draft tokens verified"""
     refused: int = 0
     followed: int = 0
     """positions computed as a hot standby for other verifiers' sessions"""

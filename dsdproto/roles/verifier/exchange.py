@@ -7,7 +7,9 @@ The *taker* downloads blocks of a prefix, last block first, from a *holder* that
                                     +------------------+-----------------+--- fails: the next source, or none
     holder:  FETCH --> digests --> HELD --> PART ... --> DONE
 
-Nothing blocks on a transfer. The taker prefills from the start of the prefix in the meantime.
+Nothing blocks on a transfer. The taker prefills from the start of the prefix in the meantime, until it meets the
+downloaded blocks. It requests blocks by content-derived name, in batches (*portions*) with one channel each. HELD lists
+the digests of those that the holder has, PART carries their bytes, and GRANT extends the flow control window.
 """
 
 from __future__ import annotations

@@ -30,6 +30,7 @@ SHARE = 16
 QUIET = 0.25
 """Seconds without a VERIFY after which the verifier counts as idle."""
 MOST_OWED = 2
+"""Maximum FOLLOWED responses that may be outstanding for one session."""
 CHECK_EVERY = 4
 """One in this many FOLLOW messages is verified like a draft instead of only prefilled (clause V-21)."""
 
@@ -54,6 +55,8 @@ S = TypeVar("S", bound=Reader)
 
 @dataclass(slots=True)
 class Follower(Generic[S]):
+    """A followed or audited session, and the progress of checking its tokens."""
+
     session: S
     owed: list[int]
     """positions for which FOLLOWED is due, ascending"""
@@ -164,12 +167,14 @@ class Followers(Generic[S]):
 
     @staticmethod
     def _works(follower: Follower[S]) -> bool:
+        """Return whether a follower has tokens to check or prefill."""
         return follower.check is not None or (follower.session.missing > 0 and not follower.audit)
 
     @staticmethod
     def judged(follower: Follower[S], walk: Walked, position: int) -> None:
         """Record the result of checking another verifier's tokens against this target (clauses V-21 and V-25).
 
+        :param walk: the scoring result; ``accepted`` is the number of checked tokens that this target also chose.
         :param position: length of the session's token sequence.
         """
         session, check = follower.session, follower.check

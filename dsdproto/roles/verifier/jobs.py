@@ -1,4 +1,9 @@
-"""Continuous batching: when the model finishes a job, build the next one from all sessions that are waiting."""
+"""Continuous batching: when the model finishes a job, build the next one from all sessions that are waiting.
+
+A job scores a batch of VERIFY requests and prefills at most one chunk (*piece*) of a prompt. It may instead export a KV
+block to another verifier, or work on a *follower*, a standby copy of another verifier's session. *Gathering* is a short
+delay before a job that lets more requests join its batch. The sessions ``inside`` are those admitted to the KV cache.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ def gather(verifier: VerifierState, now: float) -> None:
     """Delay the next batch for the sessions that just got a verdict, if waiting for them is worthwhile."""
     if len(verifier.sessions) < 2:
         return
+    # ``together`` caps the batch size while a split model runs several forward passes at once.
     room = None if verifier.together is None else verifier.together - len(verifier.requests)
     if room is not None and (room <= 0 or verifier.gathering.open):
         return
@@ -35,6 +41,7 @@ def gather(verifier: VerifierState, now: float) -> None:
 
 
 def begin(verifier: VerifierState, now: float) -> None:
+    """Submit the next job, unless the model is busy, the batch is still being gathered, or there is no work."""
     running = verifier.running
     if running and not (verifier.requests and verifier.stopped()):
         return
@@ -80,6 +87,7 @@ def _begin_concurrent(verifier: VerifierState, now: float) -> None:
 
 
 def _export(verifier: VerifierState, now: float) -> Task | None:
+    """Return a task that exports a KV block for an upload, if one is needed and its time budget allows."""
     if not verifier.exchange.holder.transfers:
         return None
     served = bool(verifier.requests) or now < verifier.followers.asked + QUIET
@@ -88,6 +96,7 @@ def _export(verifier: VerifierState, now: float) -> Task | None:
 
 
 def _choose(verifier: VerifierState, now: float) -> Task | None:
+    """Return the next task, skipping blocked sessions. If none can run yet, set timers for when one can."""
     inside, waiting = verifier.queue.admission.inside, set[Key]()
     if verifier.config.shares:
         followed = [follower.session for follower in verifier.followers.all.values()]
@@ -140,6 +149,7 @@ def _trim_prefix_cache(verifier: VerifierState, now: float) -> None:
 
 
 def _submit(verifier: VerifierState, task: Task, now: float) -> None:
+    """Turn a task into a Compute effect, together with the pending KV cache operations."""
     prefill, follower = task.prefill, task.follower
     for session in task.batch:
         verifier.requests.remove(session)

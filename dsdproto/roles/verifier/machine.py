@@ -25,6 +25,9 @@ Sessions that do not fit into the KV cache are queued, before ASSIGNED or mid-st
 A session's KV state can be downloaded from another verifier (:mod:`dsdproto.roles.verifier.exchange`). Stages and idle
 verifiers help to prefill long prompts (:mod:`dsdproto.roles.verifier._pipeline`), and this verifier does the same for
 others (:mod:`dsdproto.roles.verifier._assistant`).
+
+Those features are components of :class:`VerifierState`: ``followers``, ``queue``, ``exchange``, ``pipeline`` and
+``assistant``. ``announcer`` reports the load to leaders. This module routes each event to the component that owns it.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 This module only does the accounting. The resulting cache operations are queued for the model's next job
 (:meth:`Memory.errands`). Drafters use it too, through the methods that take keys.
+
+Prefixes are reused only within a cache *domain*, and only if enough tokens match: ``LEAST`` to take one over or to
+share a running session's, and ``FEW`` to fork a cached one.
 """
 
 from __future__ import annotations
@@ -28,8 +31,11 @@ class Memory:
     reused: int = 0
     """total positions reused instead of recomputed"""
     release: list[Key] = field(default_factory=list)
+    """sequences whose KV state is to be freed"""
     adopt: list[tuple[Key, Key]] = field(default_factory=list)
+    """(old key, new key) of sequences that a new session takes over"""
     share: list[tuple[Key, Key, int]] = field(default_factory=list)
+    """(source, new key, length) of prefixes to fork"""
     overlap: Overlap = field(default_factory=Overlap)
     """positions that forked sequences share, so that they are counted once"""
     _timer: float | None = None

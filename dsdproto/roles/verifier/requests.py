@@ -1,4 +1,9 @@
-"""Handle requests from leaders: ASSIGN (up to the ASSIGNED response), VERIFY and FOLLOW."""
+"""Handle requests from leaders: ASSIGN (up to the ASSIGNED response), VERIFY and FOLLOW.
+
+ASSIGN opens a session in one of three modes. A *served* session is verified here, one draft tree per VERIFY. A
+*followed* session is a hot standby: FOLLOW brings the tokens that another verifier produced, and a VERIFY promotes it
+to a served one. An *audit* recomputes another verifier's output to check it.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,7 @@ from dsdproto.wire.messages import Assign, Assigned, Follow, Verify
 
 
 def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -> None:
+    """Handle ASSIGN: validate it, then admit, queue, follow or audit the session. Raises PeerError to refuse it."""
     drop(verifier, key)  # Defensive: the connection already ensures that a channel is opened only once.
     audit, longest = assign.audit, verifier.config.offer.max_context
     check_target(assign, verifier.config.offer, Method.COUPLED)
@@ -123,6 +129,7 @@ def _accept(verifier: VerifierState, session: Session, now: float) -> None:
 
 
 def take_verify(verifier: VerifierState, key: Key, verify: Verify, now: float) -> None:
+    """Handle VERIFY: validate it and queue it for the next batch. Raises PeerError."""
     session = verifier.sessions.get(key)
     if session is None:
         raise PeerError(
@@ -138,6 +145,7 @@ def take_verify(verifier: VerifierState, key: Key, verify: Verify, now: float) -
         )
     check_verify(verify, session, verifier.config.max_nodes, verifier.config.offer.max_context)
     verifier.followers.asked = now
+    # A follower is promoted, and must now pass admission like any other session.
     if verifier.followers.all.pop(key, None) is not None:
         session.idle_since, session.entered = None, now
         verifier.queue.come_back(session, now, verifier.out)
@@ -152,6 +160,7 @@ def take_verify(verifier: VerifierState, key: Key, verify: Verify, now: float) -
         session.verifies_from = verify.position
     if session.idle_since is not None:
         session.idle_since = None
+        # A session that was evicted while idle must be admitted again.
         if session.away:
             session.away, session.since = False, now
             verifier.queue.come_back(session, now, verifier.out)
@@ -177,6 +186,7 @@ def take_follow(verifier: VerifierState, key: Key, follow: Follow, now: float) -
     if len(follower.owed) >= MOST_OWED:
         text = f"{len(follower.owed)} FOLLOWED responses are already outstanding for this session"
         raise PeerError(ErrorCode.OVERLOADED, "V-15", text)
+    # Spot-check the other verifier: score some FOLLOW messages like drafts instead of only prefilling them.
     if verifier.config.checks and not session.missing and not follower.told % CHECK_EVERY:
         follower.check = session.chain.position
     follower.told += 1

@@ -1,4 +1,8 @@
-"""A verifier's admission queue, and PROGRESS reports for waiting sessions (SPEC.md, clauses V-9, V-17 and V-18)."""
+"""A verifier's admission queue, and PROGRESS reports for waiting sessions (SPEC.md, clauses V-9, V-17 and V-18).
+
+:class:`Admission` decides which sessions fit in the KV cache (``inside``) and which are queued (``waiting``). This
+module adds the limits on waiting, and keeps leaders informed. A ``guest`` here is any session that seeks admission.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +61,7 @@ class AdmissionQueue(Generic[S]):
     max_waiting: int
     max_wait: float
     turnover: Turnover = field(default_factory=Turnover)
+    """estimates waiting times and retry delays from the durations of past sessions"""
     features: dict[int, frozenset[int]] = field(default_factory=dict)
     """negotiated features by link"""
     displaced: int = 0
@@ -153,6 +158,7 @@ class AdmissionQueue(Generic[S]):
             effects.append(SetTimer((READ, guest.key), guest.entered + SOONEST))
 
     def _hears(self, guest: S) -> bool:
+        """Return whether the session's leader supports PROGRESS."""
         return Feature.PROGRESS in self.features.get(guest.key[0], ())
 
     def _tell(self, guest: S, now: float, effects: list[Effect]) -> None:

@@ -16,6 +16,7 @@ from dsdproto.wire.messages import Contract, Verify
 from dsdproto.wire.parameters import Parameters
 
 RETURN_GAIN = 0.25
+"""Weight of the latest sample in the moving average :attr:`Session.returns`."""
 
 
 @dataclass(slots=True)
@@ -45,10 +46,12 @@ class Session:
     assigned: bool = False
     """ASSIGNED was sent"""
     entered: float = 0.0
+    """time of its first admission"""
     away: bool = False
     """whether it was evicted while idle"""
     idle_since: float | None = None
     told: tuple[float, int, int] = (0.0, 0, 0)
+    """(time, queue position, computed positions) of its last PROGRESS"""
     domain: bytes | None = None
     sources: bytes | None = None
     """node ids of verifiers that may have its state"""
@@ -138,6 +141,7 @@ class Session:
 
     @property
     def rows(self) -> int:
+        """Token positions that the forward pass for its pending VERIFY must compute."""
         return self.missing + 1 + (len(self.pending.tokens) if self.pending else 0)
 
 

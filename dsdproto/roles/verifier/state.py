@@ -53,6 +53,7 @@ class VerifierState(Speaker):
     last_prefill: Key | None = None
     """the session that was prefilled last"""
     gathering: Gathering = field(default_factory=Gathering)
+    """the short delay before a forward pass that lets more requests join its batch"""
     forward: float = 0.0
     """seconds that the last forward pass took"""
     together: int | None = None
@@ -66,6 +67,7 @@ class VerifierState(Speaker):
     node_ids: dict[int, bytes] = field(default_factory=dict)
     """peer's node id, by link"""
     assistant: Assistant = field(default_factory=Assistant)
+    """computes layers for another verifier's prefill while this one is idle"""
 
     def __post_init__(self) -> None:
         config = self.config

@@ -1,4 +1,7 @@
-"""Choose the next task for a verifier's model. The choice has no side effects; ``jobs`` submits it."""
+"""Choose the next task for a verifier's model. The choice has no side effects; ``jobs`` submits it.
+
+Active sessions come first. A *follower* is a standby copy or an audit of a session that another verifier serves.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,7 @@ class Task:
     follower: Follower[Session] | None = None
     """the follower, if the task only prefills (``prefill``) or checks (``check``) a followed session"""
     check: Verify | None = None
+    """a synthetic VERIFY with the other verifier's tokens, to test whether this target chooses the same"""
     export: ExportItem | None = None
     """KV block to export for another verifier"""
 
