@@ -46,6 +46,7 @@ log = logging.getLogger("dsdp.renewal")
 LOOK_EVERY = 60.0
 """Maximum seconds between certificate checks."""
 ASK_AGAIN = 3600.0
+"""Maximum seconds before an unanswered renewal request is repeated."""
 STEPS = 16
 """Minimum number of checks during a certificate's renewal window."""
 NOT_ANEW = timedelta(days=1)

@@ -46,7 +46,12 @@ class Upkeep(Protocol):
 
 
 class Node:
-    """A running node, made by :func:`open_node`."""
+    """A running node, made by :func:`open_node`.
+
+    :param hello: what it announces to each peer, including its ID, roles and models.
+    :param host: runs its role state machines.
+    :param book: its open client sessions.
+    """
 
     def __init__(self, config: NodeConfig, hello: Hello, host: Host, book: SessionBook) -> None:
         self.config = config

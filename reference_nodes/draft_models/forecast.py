@@ -30,6 +30,7 @@ from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, Size
 ROWS = (2, 4, MOST_DRAFTS)
 """Numbers of extra rows that are measured. Others are interpolated."""
 LOOKS = 5
+"""Number of timed passes per measurement, after one warm-up pass."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +58,7 @@ def forecast(target: ModelFiles, size: Size | None, compute: Compute) -> Forward
         raise ModelError(f"{target.name}: cannot determine the model's size from its configuration")
     on_gpu = choice.on_gpu or float(compute.device not in PROCESSOR)  # try an explicit device, to report its error
     engine = OWN if choice.engine == LLAMA_CPP and not on_gpu else choice.engine  # the built-in engine needs no probe
-    four = size.bits < (FOUR_BITS + HALF) / 2 and engine != TORCH
+    four = size.bits < (FOUR_BITS + HALF) / 2 and engine != TORCH  # whether the dummy model gets 4-bit weights
     seconds = np.zeros(MOST_DRAFTS + 1)
     with tempfile.TemporaryDirectory(prefix="dsdp-", ignore_cleanup_errors=True) as folder:
         each = max(size.active - size.head, size.layers) // size.layers
@@ -67,6 +68,7 @@ def forecast(target: ModelFiles, size: Size | None, compute: Compute) -> Forward
             if share:
                 found = _measure(_load_dummy(files, replace(compute, engine=engine, device=device)))
                 seconds += share * found.seconds * np.array(found.rows)
+    # Scale by the bytes of weights read per token: `read` for the target, `computed` for the dummy model.
     read = replace(size, bits=min(size.bits, HALF)).read if on_gpu else size.read
     return Forward(float(seconds[0]) * read / computed, tuple((seconds / seconds[0]).tolist()))
 

@@ -1,4 +1,8 @@
-"""Look up which of a model's files are on this machine, and which other models share its vocabulary."""
+"""Look up which of a model's files are on this machine, and which other models share its vocabulary.
+
+A ``text`` is the part of a model that is needed to handle text: its tokenizer and configuration, perhaps without the
+weights. ``PULLABLE`` maps short aliases such as ``smollm2`` to Hugging Face repositories.
+"""
 
 from __future__ import annotations
 

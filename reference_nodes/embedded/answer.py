@@ -1,4 +1,7 @@
-"""A streaming response of the Python client, with synchronous and asynchronous iteration."""
+"""A streaming response of the Python client, with synchronous and asynchronous iteration.
+
+The request runs in the client node's background thread, which passes the output to the caller through a ``Mailbox``.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +55,7 @@ class _End:
 
 
 _Item = tuple[Part, ...] | _End | Exception | None
+"""A mailbox item: more output, or one of three endings: the final result, an error, or None after cancellation."""
 
 
 class Answer:

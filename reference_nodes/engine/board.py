@@ -48,7 +48,7 @@ def drafts_in(rows: np.ndarray, ends: np.ndarray, history: np.ndarray, most: int
         it matches the tokens sampled since its base position.
     """
     lengths = history.shape[1]
-    said = ends - rows[:, BASE]
+    said = ends - rows[:, BASE]  # tokens that the engine has sampled since the chain's base position
     known = (said >= 0) & (said <= lengths)
     said = np.where(known, said, 0)
     # Each row's window of `lengths` tokens before its next draft, and `most` from there on.

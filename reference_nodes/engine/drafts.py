@@ -1,4 +1,8 @@
-"""Engine-side client: sends sampled tokens to the node subprocess and reads drafts from shared memory. Never blocks."""
+"""Engine-side client: sends sampled tokens to the node subprocess and reads drafts from shared memory. Never blocks.
+
+Each request has a slot: a row of the shared table (``Board``) where the subprocess publishes its best chain of draft
+tokens. Slots are reused, so a serial number tells the current request from earlier ones.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +34,7 @@ MAX_BACKLOG = 1 << 25
 REFUSED = 3
 """Exit status of the subprocess for an unusable configuration. It has logged the reason, and a restart would fail."""
 BEGIN, SAID, END = 1, 2, 3
+"""Kinds of message to the subprocess: a request starts, tokens were sampled, a request ends."""
 HEAD = 16
 """Bytes before each message: kind and length of the rest, int64 each."""
 

@@ -2,6 +2,10 @@
 
 ``python -m reference_nodes.engine.process JSON`` reads the engine's messages from stdin and exits at EOF. If its
 configuration is unusable, it logs why and exits with :data:`reference_nodes.engine.drafts.REFUSED`.
+
+The engine, such as vLLM, reports the start of a request (``BEGIN``), the tokens that it sampled (``SAID``) and the end
+(``END``). It identifies a request by a reusable slot and a serial number. The node collects drafts from the cluster,
+and writes each session's best chain of draft tokens to that slot of the ``Board``, a table in shared memory.
 """
 
 from __future__ import annotations
@@ -59,7 +63,9 @@ class Service:
     sessions: dict[int, bytes] = field(default_factory=dict)
     """Session id by slot."""
     serials: dict[int, int] = field(default_factory=dict)
+    """Serial number of the request that currently uses each slot."""
     published: dict[int, tuple[int, tuple[int, ...]]] = field(default_factory=dict)
+    """The chain last written to each slot: its position in the sequence, and its tokens."""
 
     def take(self, kind: int, body: bytes, machine: NodeMachine, now: float) -> list[Effect]:
         """Handle one message from the engine."""
@@ -116,6 +122,7 @@ class Service:
             led = leader.sessions.get(session)
             if led is None:
                 continue
+            # The engine does not wait for the leader, so skip the tokens sampled since the last verdict.
             ahead = self.seats.ahead(session)
             base = led.trie.position + len(ahead)
             news = (base, drafts_after(led.trie, ahead, WIDTH))

@@ -12,6 +12,7 @@ from dsdproto.policy.splitting import gaps
 from reference_nodes.healing._machines import Room, Span
 
 Gaps = tuple[Span, ...]
+"""Half-open ranges of layers that no machine holds, in ascending order."""
 
 
 def fill(held: Collection[Span], rooms: Mapping[str, Room], layers: int) -> dict[str, Span] | None:
@@ -23,6 +24,7 @@ def fill(held: Collection[Span], rooms: Mapping[str, Room], layers: int) -> dict
     names = sorted(rooms, key=lambda name: (-rooms[name].stage, name))
     longest = max((last for first, last in held if not first), default=0)
     missing = tuple(gaps(0, layers, [span for span in held if span[0]]))
+    # The possible heads, in order of preference: the layer at which each ends, and its new assignment, if any.
     heads: list[tuple[int, dict[str, Span]]] = [(longest, {})] if longest else []
     for name in names:
         if (most := min(rooms[name].head, layers - 1)) > longest:

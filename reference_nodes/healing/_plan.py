@@ -3,6 +3,9 @@
 The plan prefers the current placement and does not depend on the order of the machines. So it stays the same while the
 machines apply their assignments one by one, and no machine has to change twice. A machine whose layers are redundant is
 released only once all layers are held again.
+
+A ``Machine`` reports the layers that it ``holds``, its memory capacity (``room``), its forward pass time (``seconds``)
+and whether it ``drafts``. One that ``keeps`` the model never unloads it, and a ``fixed`` one has user-pinned roles.
 """
 
 from __future__ import annotations
@@ -42,6 +45,8 @@ class Reason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Share:
+    """One machine's assignment: the half-open range of layers that it should hold, and why."""
+
     layers: Span
     reason: Reason
 

@@ -45,8 +45,11 @@ class Steward:
     due: float = field(default=inf, init=False)
     """earliest time of the next change, unless the machines' state changes"""
     _wanted: Span | None = None
+    """the layers that this machine should hold after the pending change; None for no layers"""
     _since: float | None = None
+    """when the plan began to ask for them; None while no change is pending"""
     _holders: set[str] = field(default_factory=set)
+    """the machines that held layers at the previous call"""
 
     def look(self, machines: Sequence[Machine], layers: int, quiet: bool, now: float) -> Change | None:
         """Return the change to apply now, if any. The caller must at once report the new share as held but not ready.

@@ -24,7 +24,7 @@ LINE = re.compile(r"\n([ \t]*)(?=[^\s])")
 
 
 class Infilling(Translated):
-    """Adapter for one ``/infill`` request."""
+    """Adapter for one ``/infill`` request, which it translates into a text completion with a suffix."""
 
     _infill = Infill("")
     _indent = 0

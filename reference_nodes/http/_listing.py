@@ -1,4 +1,8 @@
-"""The model list for the HTTP APIs. Listing or inspecting a model does not load it."""
+"""The model list for the HTTP APIs. Listing or inspecting a model does not load it.
+
+A ``Target`` is a model's name, tokenizer and context length. ``node.upkeep`` is the ``dsdp up`` controller, which loads
+models on demand; it is None under ``dsdp serve``, where they are fixed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Text generation endpoints. A response is streamed as it is generated, and stops when the client disconnects."""
+"""Text generation endpoints. A response is streamed as it is generated, and stops when the client disconnects.
+
+An ``Api`` adapter parses the request, which then runs on the cluster as an ``Answer``: an async iterator of events, of
+which ``Said`` carries new output. A ``Writer`` encodes that output in the client's API format.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,9 @@ from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
 
 Likely = Callable[[Sequence[Judged], Vocabulary], dict[str, Any]]
+"""Formats the logprobs of generated tokens for one API."""
 SHORT_BYTES = 1 << 15
+"""A larger body is parsed off the event loop."""
 HUGE_BYTES, HUGE_OBJECTS, HUGE_AT_ONCE = 1 << 20, 1 << 14, 2
 """A body with more bytes or objects takes tens of megabytes once parsed, so each endpoint limits their concurrency."""
 IGNORED = b"dsdp-ignored"

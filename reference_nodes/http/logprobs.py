@@ -1,4 +1,8 @@
-"""Parse logprobs requests and format logprobs for OpenAI's chat and text completion endpoints."""
+"""Parse logprobs requests and format logprobs for OpenAI's chat and text completion endpoints.
+
+The protocol carries a logprob as an integer ``cost``: -log2 of the probability, in 1/``UNITS`` of a bit. A ``Judged``
+is a generated token as (character offset, token id, its cost and those of the ``likeliest`` tokens at that position).
+"""
 
 from __future__ import annotations
 
@@ -74,4 +78,5 @@ def of_completion(found: Sequence[Judged], vocabulary: Vocabulary) -> dict[str, 
 
 
 def _natural(cost: int) -> float:
+    """Convert a cost to a natural-log probability. Adding 0.0 avoids a negative zero."""
     return round(-cost * math.log(2) / UNITS, DIGITS) + 0.0

@@ -40,6 +40,7 @@ KNOWN = (
 )  # fmt: skip
 """Fields for which a likely misspelling is rejected rather than ignored."""
 MOST_UNKNOWN = 32
+"""Maximum number of unknown fields in a request."""
 INLINE, APART = ("none", "raw"), ("auto", "deepseek", "parsed")
 """Values of ``reasoning_format`` in llama.cpp and Groq: reasoning inline in the text, or in its own field."""
 GIVEN = ("messages", "tools", "documents", "add_generation_prompt")
@@ -88,6 +89,11 @@ def _request(
     usual: int | None,
     logprobs: int | None,
 ) -> Request:
+    """Parse the fields that both endpoints share.
+
+    :param longest: the value of ``max_completion_tokens``, if given.
+    :param usual: the default token limit.
+    """
     found = Request(
         model=fields.take("model", str),
         messages=messages,
@@ -112,6 +118,7 @@ def _request(
         raise invalid("logprobs", 'cannot be combined with `commit`: "quorum", because voters do not store them.')
     if found.ignore_eos and found.shape is not None:
         raise invalid("ignore_eos", f"cannot be combined with `{found.shape.param}`, which ends the response.")
+    # Fields of other servers: LABELS never affect the output, and SAME_ANYWAY lists the no-op values of others.
     for label in LABELS:
         fields.raw(label)
     for name, harmless in SAME_ANYWAY.items():

@@ -18,7 +18,9 @@ from reference_nodes.http.forms import DONE, event
 from reference_nodes.text.request import Request
 
 MOST = 8
+"""Maximum value of ``n``."""
 DATA = b"data: {"
+"""Prefix of a server-sent event that carries a JSON object."""
 
 
 class Strand(Sender):

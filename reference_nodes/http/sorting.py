@@ -1,4 +1,7 @@
-"""Split an unknown model's output into reasoning, text and tool calls. Responses use ``text.parsing``. No I/O."""
+"""Split an unknown model's output into reasoning, text and tool calls. No I/O.
+
+The server's own responses are parsed by ``text.parsing`` instead.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,9 @@ class Sorter:
     """Incremental splitter that chains an optional reasoning parser and an optional tool call parser."""
 
     thoughts: ThoughtReader | None
+    """Separates a leading reasoning block from the text."""
     words: CallReader | None
+    """Extracts tool calls from the remaining text."""
 
     @property
     def calls(self) -> Sequence[Call]:

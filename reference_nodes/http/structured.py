@@ -1,4 +1,7 @@
-"""Parse structured output constraints under their OpenAI, vLLM, llama.cpp, SGLang and TGI field names. No I/O."""
+"""Parse structured output constraints under their OpenAI, vLLM, llama.cpp, SGLang and TGI field names. No I/O.
+
+The result is a ``Shape``: a grammar for constrained decoding, with the name of the field that it came from.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ TEXTS = {"regex": "regex", "guided_regex": "regex", "grammar": "grammar", "gramm
          "ebnf": "grammar", "guided_grammar": "grammar"}  # fmt: skip
 """Fields that hold a constraint as text, and its syntax."""
 SHAPES = ("response_format", "structured_outputs", "json_schema", "guided_json", "guided_choice", *TEXTS)
+"""All request fields that can constrain the output."""
 STYLE = ("disable_any_whitespace", "disable_additional_properties", "whitespace_pattern", "disable_fallback")
 """vLLM's JSON formatting options, which are accepted and ignored."""
 

@@ -36,6 +36,7 @@ def cluster_view(status: Mapping[str, Any], here: str) -> dict[str, Any]:
             "acceptance": round(_count(part["accepted"]) / drafted, 3) if drafted else None,
             "wrong": wrong.get(node["node"], 0),
         }
+    # A pace is the speed with one verifier, with drafts and without (alone). It is resting while drafting is paused.
     pace = next((pace for pace in leader["paces"] if pace["tokens_per_s"].number), StatusView(None))
     return {
         "leader": _id(document),

@@ -78,7 +78,7 @@ async def invite(
     with kept.held(), trio.move_on_after(valid_for):
         on_token(token)
         while kept.directory.exists():
-            for seat in kept.seats(time.time()):
+            for seat in kept.seats(time.time()):  # the records of machines that have joined with this token
                 return Admitted(seat.name, seat.node_id, seat.certificate, seat.address)
             await trio.sleep(POLL_INTERVAL_S)
         raise OfferEnded(f"the token was invalidated after {MAX_WRONG} wrong secrets.", NEW_TOKEN_ADVICE)

@@ -97,8 +97,10 @@ class Gate:
         self._most, self._log, self._usual, self._guests = most, log, usual, guests
         self._visits: list[_PendingHandshake] = []
         self._budgets: dict[str, _TokenBucket] = {}
+        """the limit on failures, by address"""
         self._all = _TokenBucket(*GLOBAL_FAILURE_LIMIT)
         self._friends: dict[str, bool] = {}
+        """addresses that have completed a handshake, and so are exempt from the shared limit"""
         self._said: dict[int, tuple[float, int]] = {}
         """by log level: when the next line may be written, and how many were suppressed"""
 

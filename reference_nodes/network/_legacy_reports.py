@@ -2,6 +2,9 @@
 
 This is the only code that acts on the content of STATUS. It is used only on links whose peer is such a node. Its input
 must meet the field limits of PEER_REPORT, and passes the same check against the certificate's roles.
+
+STATUS is a node's JSON diagnostics document. PEER_REPORT is the typed message in which newer nodes send what model
+placement needs: their addresses, the models and layers that they hold, their free memory and their load.
 """
 
 from __future__ import annotations
@@ -86,6 +89,7 @@ def from_status(document: object) -> m.PeerReport:
 
 
 def _head(group: StatusView) -> m.HeadReport | None:
+    """Convert the report of a split model's head, the node with its first layers. None if the peer is not one."""
     if len(here := _numbers(group["here"])) != 2:
         return None
     return m.HeadReport(
@@ -110,6 +114,7 @@ def _load(status: StatusView) -> m.LeaderLoad | None:
 
 
 def _node(facts: StatusView) -> m.NodeReport | None:
+    """Convert ``up.facts``, the placement state of a ``dsdp up`` node. The inverse of :func:`to_facts`."""
     if not isinstance(facts.value, dict):
         return None
     wish, room, seconds = facts["wish"], facts["room"], facts["seconds"]

@@ -1,4 +1,4 @@
-"""Compose a node's PEER_REPORT from its links and role machines."""
+"""Compose a node's PEER_REPORT, the message that tells its peers what they need for discovery and model placement."""
 
 from __future__ import annotations
 
@@ -20,7 +20,12 @@ def own_report(
     leader: RoleMachine | None,
     member: m.NodeReport | None,
 ) -> m.PeerReport:
-    """Return the report of a node that listens at ``address``, cut to the bounds of its fields."""
+    """Return the report of a node that listens at ``address``, cut to the bounds of its fields.
+
+    :param wanted: models that a local client is waiting for.
+    :param verifiers: the state machines of its verifiers; ``leader`` is that of its leader role.
+    :param member: its placement state, if it runs under ``dsdp up``.
+    """
     neighbours = [m.Neighbour(node_id=link.peer_id, address=each) for link in links for each in link.listens]
     own = address if len((address or "").encode()) <= 64 else None
     return m.PeerReport(

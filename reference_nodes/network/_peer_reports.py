@@ -1,4 +1,8 @@
-"""Send this node's PEER_REPORT when it changes, and keep the latest report of each peer."""
+"""Send this node's PEER_REPORT when it changes, and keep the latest report of each peer.
+
+A report has a node's addresses, the models and layers that it holds or wants, and its load. Nodes use the reports to
+find each other and to decide which machine loads what.
+"""
 
 from __future__ import annotations
 
@@ -105,6 +109,7 @@ class PeerReports:
     def _send(self, links: Collection[Link]) -> float:
         """Send the report on the links where it has changed, and return the time of the next check."""
         now, first = trio.current_time(), self._compose()
+        # The load goes only into a link's first report. Later ones repeat the addresses only if they have changed.
         again, full, brief = now + RECHECK_S, replace(first, load=None), replace(first, load=None, addresses=None)
         self._sent = {link: sent for link, sent in self._sent.items() if link.up}
         for link in links:

@@ -12,6 +12,7 @@ import trio
 log = logging.getLogger("dsdp.accept")
 
 SHORT = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
+"""Errors that mean a temporary shortage of file descriptors or memory."""
 AGAIN_SECONDS = 0.1
 SAY_EVERY = 60.0
 """Seconds between warnings while a resource shortage lasts."""

@@ -1,4 +1,8 @@
-"""Recompute a receipt's response on a local target. The response is its own draft, so each pass checks many tokens."""
+"""Recompute a receipt's response on a local target. The response is its own draft, so each pass checks many tokens.
+
+A receipt is a signed record of a request (its ``contract``) and the response. Replay is exact only with the same
+numeric profile, which identifies the weights and the arithmetic that produced it.
+"""
 
 from __future__ import annotations
 
@@ -88,6 +92,7 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
         read = done.prefilled
 
     def judge(at: int, count: int) -> Walked:
+        """Verify up to ``count`` response tokens from index ``at`` as drafts, and return the model's own tokens."""
         prefix = prompt + said[:at]
         room = offer.max_context - len(prefix)
         drafts = said[at : at + min(count, room)]

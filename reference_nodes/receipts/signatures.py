@@ -1,4 +1,8 @@
-"""Verify a receipt's certificates against the cluster's certificate authority, and its signatures over the tokens."""
+"""Verify a receipt's certificates against the cluster's certificate authority, and its signatures over the tokens.
+
+A receipt is a signed record of a request (its ``contract``) and the response. Each of its ``stretches`` is one
+verifier's signature over a range of tokens, and covers the digest of the hash chain at the end of that range.
+"""
 
 from __future__ import annotations
 

@@ -32,6 +32,7 @@ class Recall:
     def __init__(self, answers: Sequence[Sequence[int]], size: int) -> None:
         self._text = np.array([token for answer in answers for token in (BEGIN, *answer)], np.int32)
         self._follows = (self._text[1:] != BEGIN) & (self._text[1:] < size)
+        """For each position, whether a token of the same response follows it and is within the vocabulary."""
 
     def mixed(self, answer: Sequence[int], found: Candidates) -> Candidates:
         """Return the candidates ``found`` for the token after the partial response ``answer``, boosted by votes."""
@@ -48,7 +49,7 @@ class Recall:
             ids = np.union1d(found.ids, tokens).astype(np.int32)
             logits, places = np.full(len(ids), -np.inf, np.float32), np.searchsorted(ids, tokens)
             logits[np.searchsorted(ids, found.ids)] = found.logits
-        certain = top + np.log(np.exp(found.logits - top).sum())
+        certain = top + np.log(np.exp(found.logits - top).sum())  # log-sum-exp: the logit that means probability 1
         chance = np.exp(logits[places] - certain) + PROBABILITY_FLOOR
         logits[places] = certain + np.log(chance + votes / VOTE_SCALE * chance ** (1 - BOOST_EXPONENT))
         return Candidates(ids, logits)

@@ -1,4 +1,8 @@
-"""The web UI's chat backend: renders responses as Markdown while they stream, and keeps them across page reloads."""
+"""The web UI's chat backend: renders responses as Markdown while they stream, and keeps them across page reloads.
+
+:class:`Heard` buffers one response, :func:`tell` streams that buffer to a browser, and :func:`markdown` is the endpoint
+that renders stored chats.
+"""
 
 from reference_nodes.http.chat.api import chat_routes, markdown, tell
 from reference_nodes.http.chat.heard import Heard

@@ -38,7 +38,7 @@ def _fit_or_advise(target: Target, request: Request, begun: str, thought: str) -
 
 
 def _fit(target: Target, request: Request, begun: str, thought: str) -> tuple[Request, dict[str, int]]:
-    prompt, left_out = fitted(target, request)
+    prompt, left_out = fitted(target, request)  # the prompt's tokens, and the number of old messages that were dropped
     if said := _response_prefix(target.vocabulary, prompt, thought, begun):
         prompt, left_out = _prompt_with_prefix(target, request, said)
         request = replace(request, messages=(), tools=(), prompt=tuple(prompt), thoughts="auto" if begun else "begun")
@@ -58,6 +58,7 @@ def _response_prefix(vocabulary: Vocabulary, prompt: list[int], thought: str, te
 
 
 def _prompt_with_prefix(target: Target, request: Request, begun: str) -> tuple[list[int], int]:
+    """Return the prompt's tokens followed by those of ``begun``, and the number of messages dropped to make room."""
     vocabulary, most = target.vocabulary, target.max_context
     try:
         vocabulary.encode(Prompt(begun, raw=True), most)  # stops early if the text is too long

@@ -1,4 +1,7 @@
-"""Estimate the size of a tree (see :mod:`~reference_nodes.http.chat.trees`) and detect lost text. No I/O."""
+"""Estimate the size of rendered Markdown, and detect source text that was lost in rendering. No I/O.
+
+A tree is a string or ``[tag, {attributes}, *children]`` (see :mod:`~reference_nodes.http.chat.trees`).
+"""
 
 from __future__ import annotations
 

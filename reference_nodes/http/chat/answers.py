@@ -1,4 +1,8 @@
-"""Keep web UI responses generating without a reader, so that a reloaded page or a woken phone can resume them."""
+"""Keep web UI responses generating without a reader, so that a reloaded page or a woken phone can resume them.
+
+Each response is buffered in a ``Heard``, which has its id (``name``), whether a browser is connected (``reading``) and
+when the last one left (``read``).
+"""
 
 from __future__ import annotations
 

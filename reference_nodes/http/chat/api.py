@@ -5,6 +5,9 @@ prompt and the number of messages ``left_out``. ``thought`` is more reasoning. `
 its drafter's short id (null: the target). Both carry the running counts ``tokens`` and ``accepted``, and ``pieces``
 also carries the changed ``units`` from a given index on (see :mod:`~reference_nodes.http.chat.growing`). The others are
 ``waiting``, ``interrupted``, ``resumed``, and finally ``done`` or ``error``.
+
+A unit is a fragment of rendered Markdown, such as a paragraph or a table row. Each response is generated into a buffer
+(``Heard``) that ``Answers`` stores by id, so a browser can disconnect and replay it later.
 """
 
 from __future__ import annotations
@@ -76,8 +79,8 @@ class Chatting(Answering):
         assert isinstance(api, PageApi)
         request, context = await fit(target, request, api.begun, api.thought)
         api.heard.note({"context": context})
-        await api.heard.go_on(api.begun)
-        with api.heard.seat():  # otherwise the next request could evict it before its first event is sent
+        await api.heard.go_on(api.begun)  # the Markdown parser needs the text that this response continues
+        with api.heard.seat():  # count as a reader, or the next request could evict it before its first event is sent
             self._answers.begin(api.heard, partial(super().answer, api, request, target, sender))
             await tell(api.heard, sender)
 

@@ -71,6 +71,7 @@ class _ParsedUnit:
     lead: str
     """Text to prepend so that the unit parses as part of its parent, such as a table header or code fence."""
     mark: str
+    """The bullet or delimiter if the unit is a list item, otherwise empty."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,6 +226,7 @@ def _find(tail: _Tail, whole: bool) -> list[_ParsedUnit]:
 
 
 def _parsed(source: Source, tail: _Tail, whole: bool) -> Iterator[_ParsedUnit]:
+    """Yield the units of a tail. Its first block joins the open parent element if tag and list marker match."""
     tokens = reader.parse(source.text, {UNFINISHED: not whole})
     blocks = [token for token in tokens if token.level == 0 and token.nesting >= 0]
     items = (token for token in tokens if token.type == "list_item_open" and token.level == 1)
@@ -271,7 +273,10 @@ def _holder(found: Sequence[_ParsedUnit], number: int) -> Holder | None:
 def _parts(
     tree: Any, block: Token, items: Iterator[Token], source: Source, goes_on: bool
 ) -> tuple[Tree | None, list[tuple[int, Tree, str]]]:
-    """Split a block into units. Return their parent element, and (offset, tree, text to prepend) for each."""
+    """Split a block into units. Return their parent element, and (offset, tree, text to prepend) for each.
+
+    :param goes_on: whether the block continues the parent element of earlier units.
+    """
     line = (block.map or (0, 0))[0]
     begin = source.line(line)
     match tree:

@@ -1,4 +1,9 @@
-"""Buffer one streamed response for any number of readers. Each reader gets all of it, whenever it connects."""
+"""Buffer one streamed response for any number of readers. Each reader gets all of it, whenever it connects.
+
+The readers are web UI pages. The buffer holds the reasoning, the text as pieces labeled with their drafter, the same
+text as fragments of rendered Markdown (``units``), and status events. More text may change units that were already
+sent, in which case readers get them again.
+"""
 
 from __future__ import annotations
 
@@ -114,12 +119,14 @@ class Heard:
         self._changed(await RUNNING.in_turn(self._markdown.push, text))
 
     def _changed(self, unit: int | None) -> None:
+        """Copy the parser's units from index ``unit`` on, and rewind the readers that are past it."""
         if unit is not None:
             self._units[unit:] = self._markdown.units[unit:]
             for seat in self._seats:
                 seat.units = min(seat.units, unit)
 
     def _tell(self) -> None:
+        """Wake all waiting readers."""
         self._change.set()
         self._change = trio.Event()
 

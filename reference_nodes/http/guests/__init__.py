@@ -2,8 +2,8 @@
 
 ::
 
-    owner's web UI --> Reception.invite --> one-time ticket --> Book.enter --> guest key
-    node's port    --> Visits --> the guest's own ASGI app: its chat, and the draft model chosen by Offering
+    owner's web UI --> Reception --> one-time ticket --> GuestRegistry.enter --> guest key
+    node's port    --> GuestDispatcher --> the guest's own ASGI app: its chat, and the draft model chosen by GuestModels
 
 A guest never reaches the application that serves the API. Its drafting link is handled by the node, not here.
 """

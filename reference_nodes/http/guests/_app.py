@@ -1,4 +1,8 @@
-"""The routes of one guest's ASGI application. A guest can reach nothing else."""
+"""The routes of one guest's ASGI application. A guest can reach nothing else.
+
+A guest is a browser that joined by scanning a QR code. It can chat, and can download a small draft model (the offer's
+``image``) in parts, to draft for its own requests.
+"""
 
 from __future__ import annotations
 

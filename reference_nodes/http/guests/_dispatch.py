@@ -1,4 +1,7 @@
-"""Dispatch HTTP requests on the node's own port to the sending guest's application, and limit their concurrency."""
+"""Dispatch HTTP requests on the node's own port to the sending guest's application, and limit their concurrency.
+
+A guest is a browser that redeemed the one-time ticket in a QR code for a key, which it sends with each request.
+"""
 
 from __future__ import annotations
 

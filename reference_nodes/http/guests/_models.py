@@ -1,4 +1,7 @@
-"""Select the target model for guests, and a matching draft model that is small enough for a browser."""
+"""Select the target model for guests, and a matching draft model that is small enough for a browser.
+
+A guest is an invited browser that chats and drafts for its own requests.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,8 @@ SEARCH_RETRY_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Offer:
+    """The draft model offered to guests. ``image`` is that model packaged for a browser; None if there is none."""
+
     image: Image | None = None
     why: str = ""
     """User-facing reason why there is no draft model; empty while the search is running."""

@@ -1,4 +1,9 @@
-"""Guest management for the node's owner: invite, list and remove guests."""
+"""Guest management for the node's owner: invite, list and remove guests.
+
+A guest is a browser, usually on a phone, that chats and drafts for its own requests. It joins by scanning a QR code
+with a one-time ticket, which it exchanges for a key. Each guest gets a separate ASGI application (``GuestApp``), and a
+``Visitor`` that limits its requests.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Translate a ``/v1/messages`` request body into a chat completion request. No I/O."""
+"""Translate a ``/v1/messages`` request body into a chat completion request. No I/O.
+
+The request is built in a ``Translation``: ``put`` sets a field, ``speak`` adds a message, ``give`` a tool result and
+``offer`` a tool. ``call`` only records the client's name for a field, so that error messages can use it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Translate ``/api/chat`` and ``/api/generate`` request bodies into chat completion requests. No I/O."""
+"""Translate ``/api/chat`` and ``/api/generate`` request bodies into chat completion requests. No I/O.
+
+These are Ollama's endpoints. The request is built in a ``Translation``: ``put`` sets a field and ``say`` adds a
+message. ``call`` only records the client's name for a field, so that error messages can use it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Translate a ``/v1/responses`` request body into a chat completion request. No I/O."""
+"""Translate a ``/v1/responses`` request body into a chat completion request. No I/O.
+
+The request is built in a ``Translation``: ``put`` sets a field, ``speak`` adds a message, ``give`` a tool result and
+``offer`` a tool. ``call`` only records the client's name for a field, so that error messages can use it.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,7 @@ HARMLESS = (
 """Ignored fields, which only concern execution or OpenAI's hosted tools."""
 LOGPROBS = "message.output_text.logprobs"
 KEPT_ELSEWHERE = ("previous_response_id", "conversation")
+"""Fields that refer to a conversation stored on the server, which are rejected."""
 CALLS = {"function_call": "arguments", "custom_tool_call": "input"}
 """Input item types that are tool calls, and the field that holds their arguments."""
 ROLES = ("user", "assistant", "system", "developer")
