@@ -1,6 +1,9 @@
 """The application's view of a session: an ordered stream of the items that the node's client role delivers.
 
 This module does not depend on a node. :mod:`reference_nodes.client` opens sessions on one.
+
+A session's *contract* is its request: the prompt, sampling parameters and limits. Under the commit profile `solo`, one
+leader runs the session. Under `quorum`, a group of voters replicates it, so that it survives the loss of its leader.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from dsdproto.wire.messages import Contract, DrafterEntry
 from reference_nodes.errors import NodeError
 
 Item = Started | Committed | Interrupted | Resumed | Completed
+"""A stream event: the session was accepted, tokens became final, the stream stalled, it resumed, or it ended."""
 
 
 def _timed_out(reason: str) -> bool:

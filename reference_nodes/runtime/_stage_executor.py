@@ -1,4 +1,8 @@
-"""Runs the work of a pipeline stage, for the stage role and for a verifier that assists with a prefill."""
+"""Runs the work of a pipeline stage, for the stage role and for a verifier that assists with a prefill.
+
+`SeatWork` assigns the stage to a pipeline and allocates its KV cache, and `VacateWork` releases it. In between, each
+`LayersWork` runs *rows* (one hidden state per token) through the stage's layers. A *slot* is a KV cache position.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,7 @@ class StageExecutor:
     """Runs some layers for a remote head, the node with the first layers. A failure is returned as a message string."""
 
     def __init__(self, backend: ComputesPart, *, inline: bool = False) -> None:
+        """:param inline: the work is so short that the caller should run it without a worker thread."""
         self.backend, self.inline = backend, inline
 
     @overload

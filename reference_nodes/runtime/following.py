@@ -18,6 +18,7 @@ from dsdproto.sampling.grammar import GrammarEngine, GrammarError, GrammarMatche
 from dsdproto.wire.parameters import Parameters
 
 NOTHING = Candidates(np.zeros(0, np.int32), np.zeros(0, np.float32))
+"""No candidates, which ends this branch of the draft tree."""
 FEW = 8
 """If the grammar allows none of the drafter's candidates but at most this many tokens, those are drafted instead."""
 
@@ -49,7 +50,11 @@ class Followers:
         self._sessions.pop(session, None)
 
     def choosable(self, item: ExpandItem, path: Sequence[int], found: Candidates) -> Candidates:
-        """Return the candidates for the token after ``item.prefix`` + ``path``, with grammar and penalties applied."""
+        """Return the candidates for the token after ``item.prefix`` + ``path``, with grammar and penalties applied.
+
+        :param item: a request to expand one session's draft tree. Its ``prompt`` is the prompt's length in tokens.
+        :param found: the draft model's token IDs and logits for that position.
+        """
         if item.parameters is None:
             return found
         known = self._sessions.get(item.session)
@@ -87,6 +92,7 @@ class Followers:
         return known
 
     def _read(self, known: _SessionConstraints, engine: GrammarEngine, stop_tokens: Sequence[int]) -> None:
+        """Compile the session's grammar and store its matcher in ``known``."""
         assert known.parameters.kind is not None and known.parameters.grammar is not None
         with contextlib.suppress(GrammarError):  # the target reports grammar errors; drafting continues unconstrained
             known.matcher = engine.open(known.parameters.kind, known.parameters.grammar, stop_tokens)

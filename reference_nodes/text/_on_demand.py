@@ -22,7 +22,10 @@ LOAD_TIMEOUT_S = 600.0
 
 
 async def model_states(node: Node) -> list[StatusView]:
-    """Return the state of the cluster's models, in the form of a status document's ``up`` section; empty if unknown."""
+    """Return the state of the cluster's models, in the form of a status document's ``up`` section; empty if unknown.
+
+    A node run by ``dsdp up`` asks its own controller (``node.upkeep``). Any other node uses its peers' reports.
+    """
     if node.upkeep is not None:
         return [StatusView(node.upkeep.document())]
     peers = await node.reports.gather()

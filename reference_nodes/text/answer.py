@@ -1,6 +1,6 @@
 """Send a request to the cluster and stream the response as text, with token origins, finish reason and usage.
 
-::
+Each `Said` event holds newly committed tokens and their text. A token's *origin* is the drafter that proposed it::
 
     async with open_answer(node, target, request) as answer:
         async for item in answer:
@@ -42,12 +42,17 @@ from reference_nodes.text.thoughts import is_thinking
 from reference_nodes.text.vocabulary import Vocabulary
 
 SHORT_CHARACTERS = 4000
+"""Requests up to this size that need no grammar are tokenized on the event loop, not in a worker thread."""
 FIGURES_SECONDS = 1.0
 """Seconds to wait for the leader's statistics after a response ends at a stop string."""
 
 
 class Answer(Reading):
-    """An async iterator over the events of one response. Created by :func:`open_answer`."""
+    """An async iterator over the events of one response. Created by :func:`open_answer`.
+
+    The base class :class:`Reading` consumes the session, detokenizes it, and records tokens and timings in ``done``.
+    This class adds the request's parsing of reasoning and tool calls, and statistics in the formats of the HTTP APIs.
+    """
 
     def __init__(
         self,
@@ -184,7 +189,7 @@ async def open_answer(
     """Send a request and yield its response. Leaving the block early ends the session.
 
     :param leader: node ID of the leader to use; None prefers one that runs the target itself.
-    :param spare: see :class:`~reference_nodes.text.reading.Reading`.
+    :param spare: seconds to wait for the leader's statistics after a stop string; None waits indefinitely.
 
     Raises :class:`RequestError` for a prompt that the target cannot accept; NoLeader, SessionFailed.
     """

@@ -1,4 +1,7 @@
-"""Build grammars that constrain tool calls to the format of the model's chat template. No I/O."""
+"""Build grammars that constrain tool calls to the format of the model's chat template. No I/O.
+
+A `Shape` is a grammar (a JSON schema, regex or Lark text) with the name of the request field that it came from.
+"""
 
 from __future__ import annotations
 
@@ -106,6 +109,7 @@ def _either(answer: Shape, tools: Sequence[tuple[str, str, str]], arguments: str
 
 
 def _bound(tool: Mapping[str, Any], wanted: Wanted) -> Mapping[str, Any]:
+    """Return the schema to enforce on a tool's arguments: its own, or one that allows any object."""
     parameters: Mapping[str, Any] = tool["function"]["parameters"]
     return parameters if wanted.demanded or _name(tool) in wanted.strict else ANY
 

@@ -1,4 +1,8 @@
-"""The target models that can be requested through a node, and their tokenizers."""
+"""The target models that can be requested through a node, and their tokenizers.
+
+Verifiers announce each of their models in an *offer*. A `Vocabulary` is a model's tokenizer and chat template.
+``node.upkeep`` is set only under ``dsdp up``, and ``meant`` resolves a name that a user typed to a known model name.
+"""
 
 from __future__ import annotations
 
@@ -72,6 +76,7 @@ class Catalogue:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._named: dict[str, Vocabulary] = {}
+        """Tokenizers of the locally configured models, by name."""
         self._known: dict[tuple[str, bytes], Vocabulary] = {}
         """Tokenizers by name and digest, because models with one vocabulary may have different chat templates."""
         self._missing: dict[tuple[str, bytes], tuple[str, float]] = {}

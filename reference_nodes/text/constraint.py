@@ -1,4 +1,8 @@
-"""Turn a request's output constraints into contract parameters: the grammar, its engine, and reasoning before it."""
+"""Turn a request's output constraints into contract parameters: the grammar, its engine, and reasoning before it.
+
+The *contract* is the request that a session sends to the cluster. A `Shape` is a grammar (a JSON schema, regex or Lark
+text) with the name of the request field that it came from.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +30,7 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 Part = TypeVar("Part")
 TOKEN = re.compile(r"<\[([0-9]{1,9})\]>")
+"""Matches a reference to a token ID in a Lark grammar."""
 
 
 def parameters_of(request: Request, target: Target, prompt: Sequence[int]) -> Parameters:
@@ -62,7 +67,7 @@ def bound(
 ) -> dict[str, Any]:
     """Return the parameter fields that constrain the response to ``prompt`` to ``shape``. Raises GrammarError.
 
-    :param words: see :func:`~reference_nodes.text.shapes.behind_thought`.
+    :param words: whether the response is text for the user; False for a tool-call grammar.
     """
     thinking = is_thinking(vocabulary, prompt)
     whole = shape if thinking is None else behind_thought(shape, thinking, vocabulary.dialect, words)

@@ -1,6 +1,7 @@
 """Rewrite or reject JSON Schema keywords that the grammar engine enforces only approximately. No I/O.
 
 The result may be stricter than the original schema: it may exclude some valid responses, but allows no invalid one.
+Throughout, ``given`` is the user's original schema, and ``asked`` is the copy that will be passed to the engine.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from reference_nodes.text.one_of import part_options
 NUMBERS = {"minimum": math.inf, "exclusiveMinimum": math.inf, "maximum": -math.inf, "exclusiveMaximum": -math.inf}
 """Numeric bound keywords, each with the direction that leads into the allowed range."""
 EXACT = 1 << 53
+"""The magnitude up to which a 64-bit float represents every integer exactly."""
 WIDEST = int(math.nextafter(1 << 63, 0))
 """The largest usable bound, because the engine converts bounds to 64-bit integers."""
 COUNTS = tuple(f"{end}{what}" for end in ("min", "max") for what in ("Length", "Items", "Properties"))

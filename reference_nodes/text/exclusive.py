@@ -26,6 +26,7 @@ DEPTH = 12
 Placed: TypeAlias = tuple[Any, Any]
 """A schema, and the document that its ``$ref``s point into."""
 Parts: TypeAlias = list[tuple[Mapping[str, Any], Any]]
+"""Schemas that a value must all match, each with its document."""
 
 
 class Exclusion:

@@ -1,4 +1,8 @@
-"""Run a session to completion, and return its tokens, text and statistics."""
+"""Run a session to completion, and return its tokens, text and statistics.
+
+The *contract* is the session's request: prompt, sampling parameters and limits. A `Reading` iterates over the session's
+events and records them in a `Generation`. Each `Said` event holds newly committed tokens and their text.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,10 @@ async def generate(
 ) -> Generation:
     """Run one session to its end. Raises NoLeader, SessionFailed; NoReceipt if a requested receipt is missing.
 
-    :param domain: passed to :func:`~reference_nodes.client.open_session`, as is ``followers``.
+    :param wait: seconds to wait for a leader.
+    :param patience: seconds without a token after which an interrupted session fails.
+    :param domain: sessions of the same domain may share a prefix cache.
+    :param followers: number of standby verifiers that can take over at once.
     :param enough: called after each block; the session ends once it returns true.
     :param stream: detokenizer, for ``say`` and :attr:`Generation.text`.
     :param stops: strings that end the text.

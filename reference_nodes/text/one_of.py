@@ -1,4 +1,8 @@
-"""Check ``oneOf``: grammar engines treat it as ``anyOf``, so it is rejected unless the two are equivalent. No I/O."""
+"""Check ``oneOf``: grammar engines treat it as ``anyOf``, so it is rejected unless the two are equivalent. No I/O.
+
+They are equivalent if no output can match two options. That holds if a discriminator property (a *tag*) tells the
+options apart, or if `Exclusion` can prove it within its budget of steps.
+"""
 
 from __future__ import annotations
 

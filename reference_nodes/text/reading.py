@@ -58,7 +58,8 @@ class Reading:
     :param stream: detokenizer; None produces no text.
     :param stops: strings that end the text and are not part of it. They also end the session.
     :param spare: seconds to wait for the leader's statistics after a stop string; None waits indefinitely.
-    :param reader: passed to :class:`~reference_nodes.text.pieces.Pieces`, as is ``specials``.
+    :param reader: separates reasoning and tool calls from text; None treats everything as text.
+    :param specials: the text of each special token, by ID.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class Reading:
         """Finish reason, ``stop`` or ``length``, once the response has ended."""
         self._node, self.session = node, session
         self._pieces = Pieces(stream or Mute(), stops, reader, specials)
+        """Converts tokens to text, reasoning and tool calls, and detects stop strings."""
         self._judged: list[tuple[int, Logprob]] = []
         """Tokens with their log probabilities, if those were requested."""
         self._spare = spare

@@ -33,6 +33,7 @@ from reference_nodes.trust.certificates import TrustError, certificate_file, cer
 USED = "the token was used already and admits only one node; ask for a new one"
 FOLDER = "tokens"
 TERMS, HELD = "terms.json", "held"
+"""Files in a token's folder: its policy, and the file that a single-use token's issuing command keeps locked."""
 FLEET_LIFETIME = timedelta(minutes=15)
 RETENTION_S = 30 * 86400
 """Open links outlive certificates, so expired fleets and outdated revocations stay listed for this long."""
@@ -70,7 +71,10 @@ class Enrollment:
 
 @dataclass(frozen=True, slots=True)
 class StoredToken:
-    """A stored token. Times are Unix timestamps. Methods that access files raise OSError and :class:`TrustError`."""
+    """A stored token. Times are Unix timestamps. Methods that access files raise OSError and :class:`TrustError`.
+
+    Each enrolled machine takes a *seat*: a ``.seat`` file that counts against the limit until its certificate expires.
+    """
 
     cluster: Cluster
     id: str

@@ -22,5 +22,9 @@ class NodeNotary:
         return self.identity.certificate.public_bytes(Encoding.DER)
 
     def sign(self, stretch: bytes) -> tuple[int, bytes]:
+        """Return the current Unix time, and the signature of ``stretch`` followed by that time.
+
+        :param stretch: the encoded statement of which range of a session's tokens this node verified.
+        """
         now = int(time.time())
         return now, sign(self.identity.key, RECEIPT_CONTEXT, stretch + now.to_bytes(8, "big"))

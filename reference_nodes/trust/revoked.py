@@ -1,4 +1,9 @@
-"""The certificate authority's side of revocation: sign each new edition of the list (clauses J-13, J-14, FL-5)."""
+"""The certificate authority's side of revocation: sign each new edition of the list (clauses J-13, J-14, FL-5).
+
+An *edition* is one numbered, signed version of the list, and `Cluster` is the certificate authority (CA). A *fleet* is
+the set of machines that joined with one multi-use token, and its *seats* are their enrollment records. Restoring the CA
+from a backup starts a new *epoch*.
+"""
 
 from __future__ import annotations
 

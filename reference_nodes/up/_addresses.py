@@ -47,6 +47,7 @@ class _AddressBook:
         self._written: KnownAddresses | None = None
 
     def _meet(self, link: Link, addresses: tuple[str, ...]) -> None:
+        """Remember where the peer of ``link`` listens, replacing any stale addresses for it."""
         known, name = self._known, node_id_text(link.peer_id)
         link.listens = addresses
         if addresses and addresses != known.nodes.get(name):

@@ -1,4 +1,9 @@
-"""Convert peers' reports into the placement policy's view of the cluster for the desired model. No I/O."""
+"""Convert peers' reports into the placement policy's view of the cluster for the desired model. No I/O.
+
+The policy sees each peer as a `Machine`. Its ``holds`` is the half-open range of layers that it has or is loading
+(`ALL` for the whole model), its ``room`` is how much of the model fits in its memory, and ``fixed`` means that it never
+takes over other layers. A *limited* peer has a certificate that restricts its roles, and its claims are trusted less.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +46,7 @@ def machines_of(me: Machine, layers: int, peers: Sequence[Peer], desired: Desire
 
 
 def _machine(peer: Peer, desired: DesiredModel) -> tuple[Machine, int]:
+    """Return a peer's placement state for the desired model, and the layer count that its report implies."""
     name, node = id_text(peer.hello.node_id), peer.report and peer.report.node
     theirs = node and desired_of(node)
     if not node or not theirs or theirs.model != desired.model:

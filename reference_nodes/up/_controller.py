@@ -1,4 +1,8 @@
-"""Connect the Reconciler to a real node: turn observations into events, and carry out the resulting actions."""
+"""Connect the Reconciler to a real node: turn observations into events, and carry out the resulting actions.
+
+The Reconciler is the I/O-free state machine of ``dsdp up`` that decides which models and roles the node should have.
+A `Part` is such a role assignment. `Memory` is the state that survives a restart: `recall` loads it, `keep` saves it.
+"""
 
 from __future__ import annotations
 
@@ -109,7 +113,7 @@ class Controller:
             self.runner.models.close()
 
     def document(self) -> dict[str, Any]:
-        """See :class:`~reference_nodes.running.Upkeep`."""
+        """Return the ``up`` section of the node's status document."""
         if self._document is None or trio.current_time() >= self._document[1]:
             assert self._node.placement is not None
             more = {"doing": next(iter(self.runner.activities.values()), None), "facts": to_facts(self._node.placement)}
@@ -117,7 +121,7 @@ class Controller:
         return self._document[0]
 
     async def wish(self, model: str) -> None:
-        """See :class:`~reference_nodes.running.Upkeep`."""
+        """Make ``model`` the cluster's desired model, without waiting for it to load. Raises ModelError."""
         if self._settings.limited:
             raise ModelError(LIMITED_ROLES_ERROR)
         state = self.state

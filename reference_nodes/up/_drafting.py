@@ -1,4 +1,10 @@
-"""The Reconciler's jobs that keep a draft model loaded for the target in use. No I/O."""
+"""The Reconciler's jobs that keep a draft model loaded for the target in use. No I/O.
+
+A job (`Steps`) is a generator that yields requests, such as `LoadDrafter`, and is resumed with their results. In the
+node's state, ``saved.wish`` is the model that the cluster should serve, and ``holds`` is the range of its layers that
+this machine should have. ``redraft`` is set until a draft model has been chosen for a new desired model, and
+``saved.found`` records the expected and measured speedup of each candidate.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +29,7 @@ def due_target(state: NodeState) -> ModelOffer | None:
         return None
     if not drafters or state.redraft:
         return offers.get(state.model or "") if state.serving_since is not None and _may_draft(state) else None
+    # Replace the loaded draft model only if a target has another vocabulary, and none that it suits is in use.
     matching = {name for name, offer in offers.items() if offer.vocabulary_digest == drafters[0].vocabulary}
     if len(matching) == len(offers) or not state.follows:
         return None
@@ -35,6 +42,7 @@ def due_target(state: NodeState) -> ModelOffer | None:
 
 
 def _may_draft(state: NodeState) -> bool:
+    """Return whether this machine should draft for the desired model, given its roles and the layers it holds."""
     if state.saved.pinned:
         return Role.DRAFTER in state.part.roles
     if not state.machine().drafts or state.having(Role.STAGE):
@@ -59,6 +67,7 @@ def draft_for(state: NodeState, offer: ModelOffer) -> Steps[None]:
 
 
 def _load(state: NodeState, name: str, target: str, fallback: str | None) -> Steps[str]:
+    """Load and serve the draft model ``name``, or ``fallback`` if it does not fit. Return the name that was loaded."""
     size, capacity, free = yield EstimateSize(name)
     if not (fits(state, size, capacity, Role.DRAFTER) if state.holds in (None, ALL) else size <= free):
         if fallback is None:

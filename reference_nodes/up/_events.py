@@ -1,4 +1,9 @@
-"""The events that the Reconciler takes, and the actions that it returns."""
+"""The events that the Reconciler takes, and the actions that it returns.
+
+The Reconciler is the I/O-free state machine of ``dsdp up`` that decides which models and roles a node should have.
+A `Part` is such a role assignment, and a `Span` is a half-open range of layers. `Found` holds the speedups of the draft
+models for one target, and `Memory` is the state that is saved for the next start.
+"""
 
 from __future__ import annotations
 
@@ -211,7 +216,9 @@ class Observed:
     active: frozenset[str] = frozenset()
     """targets that were in use since the last observation"""
     wanted: tuple[str, ...] = ()
+    """models that a local client is waiting for"""
     head: HeadReport | None = None
+    """the state of the pipeline, if this node holds the first layers of a split model"""
     initial: tuple[Model, ...] = ()
 
 

@@ -1,4 +1,8 @@
-"""Carry out the Reconciler's requests before the node opens: choose its initial roles, and download its models."""
+"""Carry out the Reconciler's requests before the node opens: choose its initial roles, and download its models.
+
+A `Part` is a role assignment: roles, models and layers. `Found` holds the speedups of the candidate draft models.
+`FOUNDER` is the set of roles of the machine that creates a cluster. ``settings.read_prompts`` is ``--assist-prefill``.
+"""
 
 from __future__ import annotations
 
@@ -63,6 +67,8 @@ async def _blocking(function: Callable[..., T], *arguments: Any, **keywords: Any
 
 @dataclass(frozen=True, slots=True)
 class Preparation:
+    """Runs the startup requests for one node, contacting the cluster at ``peers`` where necessary."""
+
     settings: UpSettings
     identity: NodeIdentity
     peers: tuple[str, ...]
@@ -83,6 +89,7 @@ class Preparation:
                 return await self._with_prefill(part), found
 
     async def _by_trial(self) -> tuple[Part, Found | None]:
+        """Choose a joining machine's roles: take layers that the cluster lacks, or else decide by benchmark."""
         settings, reach = self.settings, (self.identity, self.peers, self.interfaces)
         nodes = await _peers_in_reach(*reach)
         if stage := await _blocking(missing_part, nodes, settings.model, settings.compute, say):
@@ -97,6 +104,7 @@ class Preparation:
         return part, found
 
     async def _as_asked(self, default_model: str) -> tuple[Part, Found | None]:
+        """Use the roles from ``--roles``, or those of a cluster's first machine, and choose models for them."""
         settings, compute, reach = self.settings, self.settings.compute, (self.identity, self.peers, self.interfaces)
         roles, model = FOUNDER if settings.roles is None else settings.roles, settings.model or default_model
         if settings.limited and settings.model is None:

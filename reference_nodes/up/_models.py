@@ -2,6 +2,9 @@
 
 Model changes are announced on the existing links (clause C-18). Roles are declared only in HELLO, so a node that
 changes roles closes its links and reconnects as a new instance. Its process, HTTP server and stored votes are retained.
+
+Here, ``machine`` is the node's protocol state machine, which holds one state machine per role and returns *effects* for
+the runtime to perform. The effect `Show` announces a role's models to peers. A *head* has a split model's first layers.
 """
 
 from __future__ import annotations
@@ -131,6 +134,7 @@ class LoadedModels:
         return done
 
     def _take_roles(self, machine: NodeMachine, roles: set[Role], now: float) -> list[Effect]:
+        """Close all links, and update HELLO, the in-process link between the node's own roles, and the leader role."""
         node, numbers = self._node, tuple(sorted(map(int, roles)))
         node.peers.drop_all("this node is changing roles")
         node.config = replace(node.config, roles=tuple(sorted(roles)))
@@ -180,6 +184,7 @@ class LoadedModels:
         return effects + machine.perform(role, [Show((loaded.offer,))], now)
 
     def _leave_drafts(self, machine: NodeMachine, loaded: LoadedDraft, now: float) -> list[Effect]:
+        """Make the running drafter leave its sessions, and adopt the offer and capacity of ``loaded``."""
         drafter = machine.roles[Role.DRAFTER]
         assert isinstance(drafter, Drafter)
         room = capacity_of(loaded.backend), sessions_of(loaded.backend, self._node.config.max_drafted)

@@ -1,4 +1,7 @@
-"""``--assist-prefill``: a machine with spare memory loads some layers of the model to help prefill long prompts."""
+"""``--assist-prefill``: a machine with spare memory loads some layers of the model to help prefill long prompts.
+
+It serves them as a pipeline *stage*. A `Part` is a machine's role assignment: its roles, models and layers.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +39,7 @@ def share(total: int, held: Sequence[tuple[int, int]]) -> tuple[int, int]:
 
 
 def _is_free(part: Part) -> bool:
+    """Return whether the machine runs no layers of the target yet."""
     return not {Role.VERIFIER, Role.STAGE} & set(part.roles)
 
 

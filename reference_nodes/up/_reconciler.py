@@ -1,4 +1,10 @@
-"""The state machine of ``dsdp up``: events in, actions out. It does no I/O, so the simulator runs it too."""
+"""The state machine of ``dsdp up``: events in, actions out. It does no I/O, so the simulator runs it too.
+
+Machines agree on one desired model (``saved.wish``). On each, a placement controller (``steward``) decides which of its
+layers the machine should hold (``holds``, or its *share*), given its memory capacity (``room``). A split model has a
+*head* with the first layers, and *stages* with the rest. A *part* is a machine's role assignment. A job (`Steps`) is a
+generator that yields I/O requests, and is resumed with their results.
+"""
 
 from __future__ import annotations
 
@@ -56,11 +62,15 @@ class Reconciler:
         self._jobs: dict[str, _Job] = {}
         self.observed: e.Observed | None = None
         self._members: dict[bytes, tuple[Peer, float]] = {}
+        """the peers run by ``dsdp up``, each with the time at which its report expires; infinite while it is linked"""
         self._requested: e.Source | None = None
         self._published: e.Publish | None = None
         self._since: dict[str, float] = {}
+        """when each condition that :meth:`_lasted` tracks became true"""
         self._fetched: object = None
+        """the goal whose layers have been downloaded"""
         self._previous: str | None = None
+        """the model that was desired before the current one"""
         self._reason: Reason | None = None
         self._probed = self._draft_failed = -inf
 
@@ -112,6 +122,7 @@ class Reconciler:
                 self._request(self._requested)
 
     def _bridge_relinks(self) -> None:
+        """Update ``state.seen``, keeping peers whose link dropped less than :data:`RELINK_S` ago."""
         seen = self.observed
         assert seen is not None
         state, linked = self.state, {x.hello.node_id: (x, inf) for x in seen.peers if x.report and x.report.node}
@@ -145,6 +156,7 @@ class Reconciler:
                 self._step(lane)
 
     def _goal(self) -> object:
+        """Return a value that changes with the desired model or this machine's share, to detect outdated jobs."""
         return self.state.generation, self.state.holds
 
     def _lasted(self, name: str, condition: object, seconds: float) -> bool:

@@ -60,6 +60,11 @@ async def in_thread(function: Callable[..., T], *arguments: object) -> T:
 
 
 class Runner:
+    """Does the I/O for the state machine of ``dsdp up``: measures the machine, and downloads, loads and swaps models.
+
+    A newly loaded model is *staged*: it waits in memory until a `Switch` request starts serving it, or it is discarded.
+    """
+
     def __init__(self, node: Node, compute: Compute, say: Say) -> None:
         self._node, self._compute, self._say = node, compute, say
         self.models = LoadedModels(node)

@@ -19,6 +19,7 @@ class UpSettings:
     roles: tuple[Role, ...] | None = None
     """None means that roles are assigned automatically"""
     read_prompts: bool = False
+    """``--assist-prefill``: whether to load some layers to help other machines prefill long prompts"""
     compute: Compute = field(default_factory=Compute)
     typed: frozenset[str] = frozenset()
     """names of the options that were on the command line"""

@@ -1,4 +1,10 @@
-"""The Reconciler's first job, before the node opens: restore the saved role assignment or choose a new one. No I/O."""
+"""The Reconciler's first job, before the node opens: restore the saved role assignment or choose a new one. No I/O.
+
+The job is a generator that yields I/O requests and is resumed with their results. `Memory` is the state saved by the
+last run: ``part`` is its role assignment, ``wish`` the cluster's desired model, and ``asked`` its options. ``pinned``
+means that the operator chose the roles, and ``keeps`` that the machine never unloads the model. ``found`` has the
+speedups of the candidate draft models, and `WORTH` is the minimum that justifies using one.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +19,7 @@ from reference_nodes.up.found import WORTH
 from reference_nodes.up.memory import Memory
 
 HOLDING = {Role.VERIFIER, Role.STAGE}
+"""The roles that hold layers of the target model."""
 
 
 def changed_options(settings: UpSettings, saved: Memory) -> set[str]:

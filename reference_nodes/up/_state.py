@@ -31,9 +31,12 @@ class NodeState:
         self.now, self.deadline = 0.0, inf
         self.actions: list[Action] = []
         self.prepared = False
+        """whether startup has chosen the roles, so that the node can be opened"""
         self.seen: Observed
+        """the latest snapshot of the node and its peers"""
         self.models: list[Model] = []
         self.disk: Mapping[str, str] = {}
+        """locations of the models on this machine's disk, by name"""
         self.last_used: dict[str, float] = {}
         self.failures: dict[str, tuple[str, float]] = {}
         """by model: why it could not be loaded, and when to try again"""
@@ -55,10 +58,14 @@ class NodeState:
         self.holds = self.loaded_span()
         """the layers that it has loaded or is going to load"""
         self.urgent = self.evicted = self.stored = False
+        """whether the change to ``holds`` may interrupt responses; whether its share was unloaded to make space for
+        another model; whether the whole model is on its disk"""
         self.room: Room | None = None
+        """how much of the model fits in its memory; None until probed"""
         self.unfit = ""
         """why it cannot run the model at all"""
         self.layers, self.speed, self.steward = 1, Speed(), Steward(self.me)
+        """the model's layer count, this machine's measured speed, and the controller that decides its share"""
         self.serving_since: float | None = None
 
     def reached(self, time: float) -> bool:
@@ -110,6 +117,7 @@ class NodeState:
         return self.saved.sources.get(name) or self.disk.get(name) or name
 
     def having(self, *roles: Role) -> list[Model]:
+        """Return the loaded models that run in any of these roles."""
         return [model for model in self.models if model.role in roles]
 
     def share(self) -> Model | None:
@@ -134,6 +142,7 @@ class NodeState:
         return roles | {Role.LEADER} if self.settings.first or Role.VERIFIER in roles else roles
 
     def machine(self) -> Machine:
+        """Return this machine's input to the placement policy."""
         pinned, drafts = self.saved.pinned, self.redraft or self.draft_model is not None
         room, ready = Room() if self.model in self.failures else self.room, self.holds == self.loaded_span()
         seconds = 0.0 if pinned else self.speed.seconds
@@ -214,6 +223,7 @@ class NodeState:
         return not self.seen.busy and not any(report.busy for report in self.peer_members().values())
 
     def serving(self) -> bool:
+        """Return whether the desired model is offered, and the cluster has all of its layers loaded."""
         return self.model in self.offers() and answers(*self.machines())
 
     def measured_reason(self) -> Reason | None:

@@ -1,4 +1,8 @@
-"""Status text for a ``dsdp up`` machine: why it has its roles, and whether its cluster is healthy. No I/O."""
+"""Status text for a ``dsdp up`` machine: why it has its roles, and whether its cluster is healthy. No I/O.
+
+The text is derived from the placement policy. `plan` assigns each machine its *share* of the model's layers, `copies`
+counts the complete models that these form, and `survival` lists the machines whose loss would leave none.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,7 @@ from reference_nodes.up._events import ALL
 from reference_nodes.up._state import NodeState
 
 VOTERS = 3
+"""Minimum number of voters for a majority to remain after one of them fails."""
 Names = Callable[[str], str]
 """Returns the name of the machine with a node id."""
 

@@ -1,4 +1,9 @@
-"""The Reconciler's jobs that load and unload targets. No I/O."""
+"""The Reconciler's jobs that load and unload targets. No I/O.
+
+A job (`Steps`) is a generator that yields I/O requests, such as `Load` or `Switch`, and is resumed with their results.
+``state.model`` is the model that the cluster should serve, and ``state.holds`` is the range of its layers that this
+machine should have: its *share*, or `ALL`. Other targets are loaded on demand, when a request names them.
+"""
 
 from __future__ import annotations
 

@@ -26,6 +26,7 @@ SLOWEST = 0.25
 SHARE = 0.6
 """Fraction of the free memory that a recommended model may fill. Its KV cache and a draft model need the rest."""
 PROBE = 1 << 23
+"""Number of float64 values that are read to measure memory bandwidth."""
 
 
 @dataclass(frozen=True, slots=True)

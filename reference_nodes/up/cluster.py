@@ -14,6 +14,8 @@ from reference_nodes.network._legacy_reports import from_status
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
+    """A cluster's current load and drafters, as its leader reports them."""
+
     drafting: tuple[str, ...] = ()
     """the draft models in use on machines other than the leader's"""
     crowd: float = 0.0

@@ -24,6 +24,8 @@ class Draft:
 
 @dataclass(frozen=True, slots=True)
 class Found:
+    """The candidate draft models for the model ``target``, with their speedups on this machine."""
+
     target: str
     drafts: tuple[Draft, ...]
     """at most one entry per name"""

@@ -1,4 +1,8 @@
-"""Choose the layers of a split model for this machine: as many of the cluster's missing layers as fit in memory."""
+"""Choose the layers of a split model for this machine: as many of the cluster's missing layers as fit in memory.
+
+The *head* holds the first layers, and *stages* hold the rest. The head reports the number of its ``own`` layers, and
+the ranges of its stages (``others``) as a flat list of bounds. A `Part` is a machine's roles, models and layers.
+"""
 
 from __future__ import annotations
 

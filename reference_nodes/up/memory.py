@@ -24,7 +24,10 @@ VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class Memory:
+    """The state that survives a restart, stored in ``up.json``."""
+
     part: Part | None = None
+    """the machine's role assignment; None before the first start"""
     peers: tuple[str, ...] = ()
     """HOST:PORT of nodes that were reached, for networks without multicast"""
     found: Found | None = None
@@ -67,6 +70,7 @@ def recall(directory: Path) -> Memory:
 
 
 def keep(directory: Path, memory: Memory) -> None:
+    """Save the state in an identity directory, preserving the file's known addresses. Raises OSError."""
     part = memory.part and {
         "roles": [role.name.lower() for role in memory.part.roles],
         "model": memory.part.model,

@@ -18,6 +18,7 @@ from reference_nodes.trust._home import ARCHIVE, archive, local_identities
 from reference_nodes.trust.members import founded_alone
 
 KEPT = ARCHIVE
+"""The subdirectory of the DSDP home in which the old cluster's files are archived."""
 
 
 def is_alone(home: Path, name: str, token: JoinToken) -> bool:

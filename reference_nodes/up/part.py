@@ -20,6 +20,7 @@ CROWD = 0.2
 AS_ASKED = "as asked"
 """The reason recorded for roles that the user chose. Versions up to 0.4.0 compare this text, so it must not change."""
 FOUNDER = (Role.LEADER, Role.DRAFTER, Role.VERIFIER, Role.VOTER)
+"""The roles of the machine that creates a cluster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +64,9 @@ def decide(model: str, costs: Costs) -> Part:
 
     Of two machines, the slower one drafts. A third adds its drafts to the existing ones, or becomes another verifier
     if there are concurrent users. Every machine votes. Later assignments come from :mod:`reference_nodes.healing`.
+
+    A machine verifies if it beats the cluster's speed by the factor `FASTER`, and never if it is over `SLOWEST` times
+    slower. It drafts only for a speedup of at least `WORTH`.
     """
     there, verifier = f"{_ms(costs.there)} in the cluster", (Role.VERIFIER, Role.VOTER)
     able = costs.here <= SLOWEST * costs.there

@@ -1,4 +1,8 @@
-"""Benchmark this machine as a drafter and as a verifier, using a short sample response from the cluster."""
+"""Benchmark this machine as a drafter and as a verifier, using a short sample response from the cluster.
+
+In names, *here* is this machine and *there* is the cluster. `Tried` is one draft model's speed and hits on the sample.
+`Forward` is the target's forward pass time, with the relative cost of extra *rows* (draft tokens) in the same pass.
+"""
 
 from __future__ import annotations
 

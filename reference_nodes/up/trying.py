@@ -1,4 +1,7 @@
-"""Choose roles for a machine that has just joined: request a short sample response, and benchmark models on it."""
+"""Choose roles for a machine that has just joined: request a short sample response, and benchmark models on it.
+
+The result is a `Part` (the machine's roles and models) and a `Found` (the speedup of each candidate draft model).
+"""
 
 from __future__ import annotations
 
@@ -49,6 +52,7 @@ from reference_nodes.up.part import AS_ASKED, Costs, Part, decide, gains_of
 from reference_nodes.up.trial import TOKENS, forward_here, seconds_per_token, weigh
 
 LEADER_SECONDS = 20.0
+"""Seconds to wait for a link to a leader."""
 STATUS_SECONDS = 5.0
 """Unused, and kept for programs that import it."""
 _LISTEN_S = 2.0
@@ -216,6 +220,7 @@ class Trial:
     elsewhere: bool
     """whether this machine cannot get the target's weights, as when another model's tokenizer stands in for it"""
     said: Said
+    """the sample request, and the tokens of the cluster's response"""
     there: float
     """seconds per token of the cluster's target"""
     cluster: Cluster

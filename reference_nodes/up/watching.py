@@ -2,6 +2,9 @@
 
 No model is loaded just to try it, and none during a response. A drafter on another machine keeps the model that
 benchmarked best when it joined.
+
+`Found` lists the candidate draft models, each with its expected speedup and the one measured in use (``brought``).
+An `Account` is one leader's statistics on this machine's drafts. It is *resting* if that leader has paused them.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ from reference_nodes.up.found import Found
 log = logging.getLogger("dsdp.up")
 
 LOOK_SECONDS = 30.0
+"""Seconds between comparisons of the draft models."""
 QUIET_SECONDS = 1.0
 """Seconds between checks for whether this machine has become idle."""
 SWITCH_GAIN = 1.1
@@ -38,6 +42,7 @@ SWITCH_GAIN = 1.1
 LOOKS, ENOUGH = 2, 64
 """Unused, and kept for programs that import them."""
 ANSWER_SECONDS = 5.0
+"""Seconds to wait for a leader's status document."""
 
 
 async def keep_looking(

@@ -1,6 +1,7 @@
 """Batched coupled sampling (SPEC.md, section 17) in torch integer arithmetic, on the logits' device.
 
-The results are bit-identical to those of :class:`dsdproto.sampling.CoupledSampler`.
+The results are bit-identical to those of :class:`dsdproto.sampling.CoupledSampler`. It uses the Gumbel-max trick in
+fixed point: the noise depends only on the seed, position and token, so drafters can predict the target's choice.
 """
 
 from __future__ import annotations

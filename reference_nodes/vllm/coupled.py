@@ -1,8 +1,9 @@
 """Coupled sampling as a logits processor for vLLM >= 0.35, so the output for a seed does not depend on the drafts.
 
-In each row of logits it masks all tokens but the one that the coupled rule chooses. vLLM's sampler must then pick that
-token, and accepts exactly the drafts that match it. This module is loaded in every vLLM process, so torch is imported
-only when a processor is created.
+The *coupled rule* is DSDP's deterministic sampler, whose random numbers drafters share. In each row of logits, this
+processor masks all tokens but the one that the rule chooses. vLLM's sampler must then pick that token, and accepts
+exactly the drafts that match it. This module is loaded in every vLLM process, so torch is imported only when a
+processor is created.
 """
 
 from __future__ import annotations
@@ -31,8 +32,11 @@ class CoupledRule(LogitsProcessor):  # type: ignore[misc]
         self._choice: Choice = Choice(req_states.vocab_size, req_states.device)
         self._host = torch.zeros((req_states.max_num_reqs, 5), dtype=torch.int64)
         self._terms = self._host.to(req_states.device)
+        """Per request slot: temperature, top-k, top-p, seed and min-p. This is the device's copy of ``_host``."""
         self._mine = np.zeros(req_states.max_num_reqs, bool)
+        """Per request slot: whether this processor samples for it."""
         self._cuts = np.zeros(req_states.max_num_reqs, bool)
+        """Per request slot: whether it uses top-k or top-p."""
 
     @classmethod
     def validate_params(cls, sampling_params: Any) -> None:

@@ -143,6 +143,7 @@ class Proposer:
 def sample(runner: Any, original: Any, logits: torch.Tensor, spec_decode_metadata: Any) -> SamplerOutput:
     """Replace the runner's ``_sample``: sample coupled rows here (S-SAMP-12), and leave the others to vLLM.
 
+    The *coupled rule* is DSDP's deterministic sampler, whose random numbers drafters share.
     This is needed because vLLM 0.32 rejects custom logits processors together with speculative decoding.
     """
     batch = runner.input_batch

@@ -48,6 +48,7 @@ class Drafting:
         self.followed: set[str] = set()
         """Requests for which the engine's thread has asked for drafts."""
         self.drafts: Drafts | None = None
+        """The handle to the node subprocess and its shared memory; None while the node is not running."""
         self._last: Drafts | None = None
         self._most = most
         self._start = start
@@ -134,6 +135,7 @@ class Drafting:
         return self.drafts is not None
 
     def _lose(self) -> None:
+        """Stop the node, forget its requests, and schedule the earliest restart."""
         self._slots.clear()
         self._changes += 1
         self._ends.clear()

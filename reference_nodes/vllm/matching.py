@@ -1,4 +1,9 @@
-"""Look up drafts for a whole batch in one pass over vLLM's arrays. Compiled with numba, a vLLM dependency."""
+"""Look up drafts for a whole batch in one pass over vLLM's arrays. Compiled with numba, a vLLM dependency.
+
+The DSDP node publishes each session's best draft chain in a shared-memory table, the *board*. A row holds the session's
+SERIAL number, the position of the chain's first token (BASE), its length (COUNT) and its TOKENS. vLLM may have sampled
+up to HISTORY tokens since BASE. If those match the start of the chain, the rest of the chain is the request's drafts.
+"""
 
 from __future__ import annotations
 

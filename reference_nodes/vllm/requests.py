@@ -1,4 +1,8 @@
-"""Convert vLLM requests and sampling parameters to their DSDP equivalents."""
+"""Convert vLLM requests and sampling parameters to their DSDP equivalents.
+
+The *coupled rule* is DSDP's deterministic sampler, whose random numbers drafters share. A *contract* is a request in
+the form that the protocol sends to drafters.
+"""
 
 from __future__ import annotations
 

@@ -158,6 +158,9 @@ def drafts_on_device(
 ) -> torch.Tensor:
     """Like :func:`reference_nodes.engine.board.drafts_in`, but on the device. All tensors are int64.
 
+    :param chains: each request's draft chain: the position of its first token (BASE), its COUNT and its TOKENS.
+    :param ends: the current length of each sequence.
+    :param history: the last HISTORY tokens of each sequence. A chain is used only if it agrees with them.
     :param window: the offsets from -HISTORY to the number of drafts. Missing drafts are taken from ``fillers``.
     """
     said = (ends - chains[:, BASE])[:, None]

@@ -14,6 +14,7 @@ from typing import TypeVar
 
 Result = TypeVar("Result")
 Waits = Generator[None, None, Result]
+"""A parsing step: a generator that yields whenever it needs more text, and then returns its result."""
 Sink = Callable[[str], object]
 """Callback that receives text as soon as the cursor has consumed it."""
 

@@ -1,4 +1,9 @@
-"""Lark grammars for reasoning and tool calls in a model's own format. The parser accepts all that they allow."""
+"""Lark grammars for reasoning and tool calls in a model's own format. The parser accepts all that they allow.
+
+A `Dialect` holds one model's two formats (*forms*): ``thought`` for reasoning, and ``calls`` for tool calls. A *mark*
+is a fixed delimiter such as ``<tool_call>``, and its *atoms* are the literals and special token IDs that spell it in
+Lark. `Rules` collects the helper rules that the ``start`` rule refers to.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 Unquoted strings have no escapes, so one missing tag could merge two values, or two calls. A lenient cursor recovers
 from that where the schema and the following text leave no doubt. Otherwise the object stays unclosed, so that no client
 mistakes it for valid.
+
+Methods that return `Waits` are generators, which yield until enough streamed text has arrived. The cursor is *starved*
+when a match failed because the input ended, and *cut* when the token limit ended it.
 """
 
 from __future__ import annotations
@@ -25,13 +28,16 @@ class PairReader:
         assert form.pair is not None
         self._cursor, self._form, self._schemas, self._schema = cursor, form, schemas, schemas[name]
         self._open, self._separator, self._close = form.pair
+        """The format's delimiters before a key, between key and value, and after a value."""
         self._tail = words_of(form.tail)
+        """The delimiter that ends the call, split into its tags."""
         self._declared, self._required = property_names(self._schema)
         self._values: dict[str, list[str]] = {}
         """The JSON of each argument so far, in chunks."""
         self._maybe_swallowed: set[str] = set()
         """Keys whose argument may have been parsed as part of another value."""
         self._ambiguous = False
+        """Whether a damaged tag allows more than one reading, so that the object must stay unclosed."""
         self._literal_until = 0
         """Position before which the call's end tags are known to be part of a value."""
 
@@ -123,6 +129,8 @@ class PairReader:
         if not cursor.lenient:
             return (yield from cursor.through(self._close, sink, self._value_ends))
         tag, nested, inner_key = self._close.strip(), 0, False
+        # `nested` counts the value's own opening tags that are still unclosed. `inner_key` is set once the value
+        # contains something that looks like the next argument's key.
         while (yield from cursor.until(("\n<", "<"), sink)):
             at = cursor.at
             if cursor.text[at] == "<" or self._close.startswith("\n"):

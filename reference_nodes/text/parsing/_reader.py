@@ -1,4 +1,9 @@
-"""The streaming parser that splits model output, with its special tokens, into reasoning, text and tool calls."""
+"""The streaming parser that splits model output, with its special tokens, into reasoning, text and tool calls.
+
+A *form* is a model family's output format, and a *mark* is one of its fixed delimiters, such as ``<tool_call>``.
+Methods that return `Waits` are generators, which yield until enough text has arrived. The cursor is *starved* when a
+match failed because the input ended, and *cut* when the token limit ended it.
+"""
 
 from __future__ import annotations
 
@@ -116,13 +121,18 @@ class Reader:
         self._one, self._words, self._expect_thought = one, words, expect_thought and bool(thoughts)
         self._streamed = self._schemas if streamed is None else streamed
         self._frames = tuple(mark for form in thoughts if form.opener for mark in (form.end, form.opener))
+        """For formats that split a response into messages: the marks that end one message and open the next."""
         self._prefaces = tuple(mark for form in thoughts for mark in form.words)
+        """Headers that introduce text for the user."""
         self._leads = tuple(dict.fromkeys(words_of(form.lead)[0] for form in self._forms if not form.anchored))
+        """The first tag of each call format that may follow text."""
         self._triggers = (*(words_of(mark)[0] for mark in self._frames), *self._leads)
+        """Tags at which plain text may end."""
         marks = [*(mark for form in self._forms for mark in form.marks()), *(f.notation.quote for f in self._forms)]
         self._marks = "\0".join([*marks, *(f.begin + f.end for f in thoughts), *self._frames, *self._prefaces])
         self._cursor, self._out = Cursor(lenient=lenient), list[Span]()
         self._calling = False
+        """Whether text that may belong to a call is being read, so that every special token is needed."""
         self._rejected = False
         """Whether the latest call was malformed, so that no other format may reinterpret it."""
         self._called = 0
@@ -151,6 +161,7 @@ class Reader:
     # ---------------------------------------------------------------- reasoning and text
 
     def _answer(self, begun: bool) -> Waits[None]:
+        """Parse the whole response. ``fresh`` is true at the start of a message, and after reasoning or a call."""
         cursor, fresh = self._cursor, True
         if begun:
             yield from self._thought(self._thoughts[0])

@@ -1,6 +1,9 @@
 """Compile the JSON schema of a tool's arguments to Lark rules, in the notation of a tool-call format.
 
 The grammar engine applies schemas only to JSON, so it handles whatever a format writes as JSON. The rest is done here.
+
+A `CallForm` describes a model family's tool-call format. Its ``notation`` is the syntax of values (JSON, Python,
+Gemma's or unquoted). Its ``pair``, if set, holds the delimiters before a key, between key and value, and after a value.
 """
 
 from __future__ import annotations
@@ -68,6 +71,7 @@ class Arguments:
             raise RequestError(text + advice, param=self._param, code="invalid_value") from error
 
     def _unkept(self, what: str) -> None:
+        """Reject a schema feature that cannot be enforced, unless the schema is lenient."""
         if not self._lenient:
             raise Unenforceable(what)
 

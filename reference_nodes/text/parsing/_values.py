@@ -2,6 +2,9 @@
 
 Valid JSON is copied unchanged, so a number keeps its digits. Unambiguous mistakes are repaired: a newline in a string,
 Python's literals and quotes, and a trailing comma.
+
+The input is still streaming in, so functions that return `Waits` are generators that yield until the `Cursor` has
+enough text. They pass their output to a `Sink` callback as soon as it is known.
 """
 
 from __future__ import annotations
