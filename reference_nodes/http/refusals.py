@@ -58,7 +58,7 @@ class ApiError(DsdpError):
         """The response headers that go with this status."""
         if self.status == 401:
             return {"WWW-Authenticate": "Bearer"}
-        return {"Retry-After": str(ceil(self.retry or 1))} if self.status == 503 else {}
+        return {"Retry-After": str(ceil(self.retry or 1))} if self.status in (429, 503) else {}
 
 
 def _printable(text: str) -> str:

@@ -383,7 +383,8 @@ async def test_a_guest_has_limits_of_its_own(town: Town, monkeypatch: pytest.Mon
 
         for _ in range(_dispatch.MAX_GUEST_REQUESTS):
             assert (await home.stack.enter_async_context(phone.stream("POST", "/dsdp/cluster"))).is_success
-        assert code_of(await phone.get("/dsdp/cluster")) == (429, "too_many_requests")
+        refused = await phone.get("/dsdp/cluster")
+        assert code_of(refused) == (429, "too_many_requests") and refused.headers["Retry-After"] == "1"
         assert "done" in await chat(other, "x") and (await (await home.client()).get("/")).is_success
 
 
