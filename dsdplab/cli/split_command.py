@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.bench.spread import spread_text
+from dsdplab.cli._arguments import rate
 from dsdplab.cli._report import print_report
 from dsdplab.cli.fidelity_command import delays
 from reference_nodes.cli.options import add_command, add_json, count, counts
@@ -43,7 +44,7 @@ def add(kinds: Any) -> None:
         help="round-trip times in ms (default: 0,1,5,20)",
     )
     parser.add_argument(
-        "--gigabits", type=float, default=1.0, metavar="R", help="link bandwidth in Gbit/s (default: %(default)s)"
+        "--gigabits", type=rate, default=1.0, metavar="R", help="link bandwidth in Gbit/s (default: %(default)s)"
     )
     parser.add_argument(
         "--max-prompts", type=count(1), default=2, metavar="N", help="prompts to run (default: %(default)s)"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
+from dsdplab.cli._arguments import rate
 from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import add_command, add_json, count, counts
 
@@ -35,13 +36,7 @@ def add(kinds: Any) -> None:
 
 def _rates(text: str) -> list[float]:
     """Parse comma-separated positive numbers, for argparse."""
-    try:
-        found = [float(part) for part in text.split(",")]
-    except ValueError:
-        found = []
-    if not found or not all(0 < rate < float("inf") for rate in found):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a list of rates above 0, such as 0.1,1,10")
-    return found
+    return [rate(part) for part in text.split(",")]
 
 
 def run(args: argparse.Namespace) -> int:

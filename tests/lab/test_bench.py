@@ -32,6 +32,7 @@ from dsdpmodels.loading import load_draft, load_target
 from dsdpmodels.tm1 import tm1_target
 from dsdproto.roles.verifier.cache import common
 from dsdproto.roles.work import VerifyWork
+from reference_nodes.cli.main import main
 from reference_nodes.cli.options import Prompt
 from reference_nodes.runtime.offers import load_verifier
 from reference_nodes.text.vocabulary import Vocabulary
@@ -268,3 +269,11 @@ def test_bench_simulator_counts_what_the_same_run_counts() -> None:
     assert (cell["digest"], cell["messages"]) == (once.digest, once["network.all_messages"])
     assert cell["events"] > cell["messages"] > 500
     assert "messages/s" in simulator_text(found) and "lan-laptops" in simulator_text(found)
+
+
+@pytest.mark.parametrize("kind", ["split", "state"])
+@pytest.mark.parametrize("rate", ["0", "nan", "inf", "fast"])
+def test_a_bandwidth_must_be_a_positive_number(kind, rate, capsys) -> None:
+    with pytest.raises(SystemExit):
+        main(["bench", kind, "--gigabits", rate])
+    assert f"{rate!r} is not a rate above 0" in capsys.readouterr().err
