@@ -19,7 +19,7 @@ SECONDS = 90.0
 Ask = Callable[[Case], Result]
 
 
-def more(cases: Iterable[Case], count: int) -> list[Case]:
+def more(cases: Sequence[Case], count: int) -> list[Case]:
     """Return ``count`` additional cases for each kind of randomized scenario among ``cases``."""
     first = [case for case in cases if case.family == FAMILY and case.id.endswith("-1")]
     taken = sum(case.family == FAMILY for case in cases)

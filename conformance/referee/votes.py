@@ -123,7 +123,7 @@ class CommitSeat(Seat):
             for token in enlisted.tokens:
                 digest = extend_digest(digest, token)
             if digest != enlisted.digest:
-                raise Broken("Q-17", told.by, "`tokens` of ENLISTED do not lead to its `digest`", digest)
+                raise Broken("Q-17", told.by, "the log in a voter's ENLISTED does not hash to its `digest`", digest)
         voter.promise(view, told.at)
         voter.target = self.opening.model, self.opening.profile
         self.report = enlisted

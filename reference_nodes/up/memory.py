@@ -39,7 +39,7 @@ class Memory:
     keeps: bool = False
     """whether this machine is a permanent holder of the model, which never unloads it"""
     asked: Mapping[str, str | None] | None = None
-    """``--model``, ``--roles`` and ``--draft-model`` of the last start; None if an earlier version wrote the file"""
+    """the options of the last start that decide roles and models; None if an earlier version wrote the file"""
     pinned: bool = False
     """whether the operator chose its roles"""
     rollback: Rollback | None = None

@@ -82,7 +82,7 @@ def forward_here(model: str, compute: Compute, say: Say) -> Forward:
 
 
 def memory_for(model: str, compute: Compute) -> float:
-    """Estimate the bytes that a target needs here, without its weights. Raises ModelError and BackendError."""
+    """Estimate the bytes that a target needs here, from its headers. Raises ModelError and BackendError."""
     text = locate_text(model)
     size = _size(model, text)
     return _needed(size, choice_for(text, size, compute))

@@ -10,7 +10,7 @@ module             purpose                                    where it is loaded
 ``method``         the speculative method, vLLM >= 0.35       every process
 ``coupled``        the coupled rule as a logits processor     every process
 ``speculator``     drafts for each step, vLLM >= 0.35         worker
-``custom_class``   the same for vLLM 0.32                     worker
+``custom_class``   the same for vLLM 0.32 and 0.33            worker
 ``drafting``       the node behind both, and its thread       worker
 ``requests``       converts vLLM requests for the protocol    worker
 ``choice``         the coupled rule in torch integers         worker

@@ -101,10 +101,10 @@ def test_rounds_bring_what_messages_do(settings: str) -> None:
 @pytest.mark.parametrize(
     ("settings", "why"),
     [
-        ('fault=[{kind="pause", who="target-0", at=2.0, length=0.5}]', "faults strike"),
+        ('fault=[{kind="pause", who="target-0", at=2.0, length=0.5}]', "faults are injected"),
         ("drafting.drafters=2", "a session has several drafters"),
         ("drafting.sibling_floor=255", "drafts are trees"),
-        ("shared.count=2", "prompts begin alike"),
+        ("shared.count=2", "prompts share a prefix"),
         ("device.gpu.per_message=0.0001", "messages take time"),
         ("verifying.kv_tokens=300", "outgrow its memory"),
         ("verifying.max_sessions=1", "wait for room"),

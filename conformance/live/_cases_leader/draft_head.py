@@ -45,10 +45,10 @@ async def guesses(t: LiveTestee) -> None:
     hand = await _headed(t)
     await whole(t, solo(t), max_drafters=0)
     if asked := [request.guesses for request in hand.requests if request.guesses]:
-        raise Failed("GS-1", "the leader requests guesses although `max_drafters` is 0", "none", asked)
+        raise Failed("GS-1", "the leader requests draft-head tokens although `max_drafters` is 0", "none", asked)
     stream = await whole(t, solo(t, max_tokens=48), origins=True)
     if (most := max(request.guesses or 0 for request in hand.requests)) > OFFERED:
-        raise Failed("GS-1", "more guesses are requested than the verifier offers", OFFERED, most)
+        raise Failed("GS-1", "the leader requests more draft-head tokens than the verifier offers", OFFERED, most)
     for node in stream.known.values():
         t.trial.expect("GS-3", "wrong node id for the draft head in `drafters`", hand.peer.identity.node_id, node)
 

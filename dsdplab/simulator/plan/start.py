@@ -57,7 +57,7 @@ def text_of(planned: Planned) -> str:
         [
             f"target     {targets}",
             f"drafters   {', '.join(choice.drafters) or 'none: they do not pay here'}",
-            "window     what leaders do by themselves",
+            "window     adaptive (the default)",
             f"expected   {expected} {UNITS[wishes.goal]}",
             f"obvious    {obvious}: all drafters at the nearest target, and a window of 4",
             "",

@@ -29,7 +29,7 @@ class Share:
 
 @dataclass(slots=True)
 class Totals:
-    """Counters summed over sessions, in tokens unless noted otherwise. They never decrease."""
+    """Counters summed over sessions, in tokens unless noted otherwise. Only those of old guests are dropped."""
 
     takeovers: int = 0
     """sessions that began at another leader"""

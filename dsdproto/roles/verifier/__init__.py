@@ -1,4 +1,4 @@
-"""The verifier: many sessions, one target model, one forward pass at a time (SPEC.md, section "Verify plane").
+"""The verifier: batches many sessions on one target model (SPEC.md, section "Verify plane").
 
 ``machine`` dispatches events to the other modules. Those in the first group consist of functions over a verifier's
 ``state``. They append effects to ``verifier.out``, in order, instead of returning them. Those in the second group do

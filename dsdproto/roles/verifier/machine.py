@@ -1,4 +1,4 @@
-"""The verifier: many sessions, one target model, one forward pass at a time (SPEC.md, section "Verify plane").
+"""The verifier: batches many sessions on one target model (SPEC.md, section "Verify plane").
 
 A session lives in one channel::
 

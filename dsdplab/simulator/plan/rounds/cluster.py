@@ -39,17 +39,17 @@ def why_not(scenario: Scenario) -> str | None:
     verifiers = {group.name for group in scenario.group if "verifier" in group.roles}
     reasons = {
         "live models compute real text": is_live(scenario),
-        "faults strike": bool(scenario.fault),
+        "faults are injected": bool(scenario.fault),
         "blocks are voted on": scenario.commit != "solo",
-        "nodes come and go": any(group.join or group.leave for group in scenario.group),
+        "nodes join or leave": any(group.join or group.leave for group in scenario.group),
         "leaders and verifiers are not the same nodes": leaders != verifiers,
         "verifiers draft as well": any({"verifier", "drafter"} <= set(group.roles) for group in scenario.group),
         "leaders can choose among verifiers": any(set(link.between) <= leaders for link in scenario.link),
-        "verifiers follow sessions": scenario.following.count > 0,
-        "prompts begin alike": scenario.shared.count > 0,
+        "sessions have standby verifiers": scenario.following.count > 0,
+        "prompts share a prefix": scenario.shared.count > 0,
         "a session has several drafters": drafting.drafters > 1,
         "drafts are trees": drafting.width > 1 and _second_choices(scenario),
-        "disks take their time": any(group.sync for group in scenario.group if "leader" in group.roles),
+        "disk writes have latency": any(group.sync for group in scenario.group if "leader" in group.roles),
     }
     return next((text for text, holds in reasons.items() if holds), None)
 
