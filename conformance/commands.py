@@ -278,7 +278,7 @@ def _uncovered(registry: Registry, as_json: bool) -> int:
         total = sum(clause.level is Level.MUST for clause in known().values())
         print(f"{len(musts)} of {total} MUST clauses have neither a case nor an exemption")
         held = f"requirements of {' and '.join(HELD)}"
-        print(f"{len(lacking)} of {len(requirements())} {held} have neither a mutant nor an exemption")
+        print(f"{len(lacking)} of {len(requirements())} {held} have neither a mutation test nor an exemption")
     return FAILED if musts or lacking else PASSED
 
 

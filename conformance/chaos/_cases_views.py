@@ -63,7 +63,7 @@ async def four_of_five(t: Town) -> None:
     await stream.peer.refused(stream.channel, "Q-4", ErrorCode.QUORUM_UNAVAILABLE)
     await _voters(road, 1)
     stream = await _open(road)
-    t.trial.expect("Q-1", "the group has the wrong size", 5, len(members_of((await stream.start()).group or b"")))
+    t.trial.expect("Q-1", "wrong voter count in OPENED", 5, len(members_of((await stream.start()).group or b"")))
     await stream.finish()
 
 
@@ -84,5 +84,5 @@ async def voter_alone_restarts(t: Town) -> None:
     reader = await resume_at(client, group, group.session.prompt)
     opened = await reader.started(3)
     got = (opened.profile, opened.profile_text)
-    t.trial.expect("Q-45", "the numeric profile in OPENED differs from ENLIST's", (ANOTHER_PROFILE, "text"), got)
+    t.trial.expect("Q-45", "a restarted voter's OPENED lacks ENLIST's `profile`", (ANOTHER_PROFILE, "text"), got)
     await client.silent(reader.channel, "Q-51", QUIET_S)

@@ -63,7 +63,7 @@ async def ledgers_survive(t: Town) -> None:
 
     client = await cut.t.connect(Role.CLIENT, identity=t.pool.authority.identity("client"), name="client")
     opened = await (await resume_at(client, cut, prompt)).started(3)
-    t.trial.expect("Q-60", "the profile in OPENED is not that of the promised view", profile, opened.profile)
+    t.trial.expect("Q-60", "a restarted voter's OPENED lacks the latest ENLIST's `profile`", profile, opened.profile)
     await client.refused((await resume_at(client, gone, prompt)).channel, "Q-63", UNKNOWN)
     peer = await cut.link(0)
     for message, clause, code in (
@@ -75,7 +75,7 @@ async def ledgers_survive(t: Town) -> None:
         await peer.refused(await peer.open(message), clause, code)
     answer = (await cut.lead(6, peer=peer)).answer
     cut.check_report(answer, 3, 7, (*prompt, 5, 6, 7, 4), len(prompt) + 2, len(prompt))
-    t.trial.expect("Q-60", "the log has lost its `finish`", LENGTH, answer.finish)
+    t.trial.expect("Q-60", "a restarted voter has lost the stream's finish reason", LENGTH, answer.finish)
     last.check_report((await last.lead(peer=peer)).answer, 0, 2, (*prompt, 5, 6), len(prompt), len(prompt))
 
 
@@ -143,7 +143,8 @@ async def voter_full(t: Town) -> None:
             else:
                 await _resign(Leading(group, peer, channel, 0, answer))
         if refusals:
-            t.trial.expect("Q-63", "a full voter sends the wrong code", int(ErrorCode.OVERLOADED), refusals[0].code)
+            said = "a voter at its session limit refuses with the wrong ERROR code"
+            t.trial.expect("Q-63", said, int(ErrorCode.OVERLOADED), refusals[0].code)
             break
     await leading.prepare(prompt, (5,))
     waiting.check_report((await waiting.lead(3, peer=peer)).answer, 0, 1, (*prompt, 5), len(prompt), len(prompt))

@@ -250,7 +250,7 @@ async def client_links_break(t: Town) -> None:
     again = await t.read(t.twin(readers[0].session), leader, name="again")
     await again.finished()
     if again.tokens[: len(readers[0].tokens)] != readers[0].tokens:
-        raise Failed("S-17", "the same contract produced a different stream", readers[0].tokens, again.tokens)
+        raise Failed("S-17", "an identical request produced different tokens", readers[0].tokens, again.tokens)
 
 
 @chaos_case(
@@ -298,7 +298,7 @@ async def solo_leader_killed(t: Town) -> None:
     again = await t.read(t.twin(reader.session), leader, name="again")
     await again.finished()
     if again.tokens[: len(reader.tokens)] != reader.tokens:
-        raise Failed("S-17", "the same contract produced a different stream", reader.tokens, again.tokens)
+        raise Failed("S-17", "an identical request produced different tokens", reader.tokens, again.tokens)
 
 
 @chaos_case(

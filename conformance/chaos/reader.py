@@ -252,7 +252,7 @@ class Reader:
         if (opened.group is not None) != self.quorum or (opened.view is not None) != self.quorum:
             raise Failed(
                 "Q-1",
-                "OPENED must have `group` and `view` if and only if the commit profile is `quorum`",
+                "OPENED must have `group` and `view` (election term) if and only if the session uses quorum commit",
                 self.quorum,
                 described(opened),
             )
@@ -330,7 +330,7 @@ class Reader:
         found = {node.node_id: node for node in self.town.nodes.values()}
         strangers = [each.hex()[:8] for each in ids if each not in found]
         if strangers or len(set(ids)) != len(ids) or len(ids) % 2 == 0:
-            said = "the group is not an odd number of distinct nodes of this cluster"
+            said = "the voter group in OPENED must be an odd number of distinct nodes of this cluster"
             raise Failed("Q-1", said, len(found), [each.hex() for each in ids])
         return [found[each] for each in (*ids[1:], ids[0])]
 
@@ -347,7 +347,7 @@ class Reader:
                     self.at = node
                     self._begin(peer, channel, opened, first=False)
                 case Error() as error if error.code == ErrorCode.PREFIX_UNKNOWN:
-                    said = f"{self.name}: the stream at {node.name} differs from the one that this client has read"
+                    said = f"{self.name}: cannot resume at {node.name}, whose tokens differ from those already read"
                     raise Failed("S-8", said, f"OPENED at {len(self.tokens)}", described(error))
                 case Error() as error:
                     self._judge_error(peer, error, AT_VOTER)
@@ -379,7 +379,7 @@ class Reader:
             raise Failed("S-8", said, len(self.tokens), block.position)
         for token in block.tokens:
             if self.session.finish_at(self.tokens) is not None:
-                raise Failed("S-8", f"{self.name}: a token after the one that ended the stream", "END", token)
+                raise Failed("S-8", f"{self.name}: a token arrived after the stream's final token", "END", token)
             right = self.says(self.tokens)
             if token not in right:
                 said = f"{self.name}: the token at position {len(self.tokens)} is not the target's"
@@ -392,24 +392,25 @@ class Reader:
         assert self._peer is not None
         wanted = first and self.origins and Feature.ORIGINS in self._peer.features
         if (block.origins is not None) != wanted:
-            raise Failed("S-18" if first else "Q-54", f"{self.name}: `origins` missing or extra", wanted, block.origins)
+            said = f"{self.name}: BLOCK's `origins` (each token's drafter) is wrongly missing or present"
+            raise Failed("S-18" if first else "Q-54", said, wanted, block.origins)
         for entry in block.drafters or ():
             if self.known.setdefault(entry.number, entry.node_id) != entry.node_id:
-                raise Failed("S-18", "a drafter number was reassigned", self.known[entry.number], entry.node_id)
+                raise Failed("S-18", "two drafters got the same id in BLOCK", self.known[entry.number], entry.node_id)
         for number in block.origins or b"":
             if number and number not in self.known:
-                raise Failed("S-18", "`origins` uses a number that was not announced", sorted(self.known), number)
+                raise Failed("S-18", "`origins` has an unannounced drafter id", sorted(self.known), number)
             if number:
                 self.drafters.add(self.known[number])
 
     def _end(self, end: End, first: bool) -> None:
         right = (len(self.tokens), self.session.digest_of(self.tokens))
         if (end.position, end.digest) != right:
-            said = f"{self.name}: END does not match the prefix formed by the blocks"
+            said = f"{self.name}: END's position or digest does not match the tokens received"
             raise Failed("S-10", said, right, (end.position, end.digest))
         if end.stats is not None:
             if not first:
-                raise Failed("Q-54", f"{self.name}: a voter sent END with stats", "none", end.stats)
+                raise Failed("Q-54", f"{self.name}: a voter's END must not carry `stats`", "none", end.stats)
             self._stats(end)
         self.end = end
         self.town.tell(self.name, f"END after {self.count} tokens")

@@ -42,7 +42,7 @@ async def predictable_session(t: LiveTestee, **changes: Any) -> Session:
     if session.predictable:
         return session
     if session.model.profile == NO_PROFILE:
-        raise Unsupported("the target claims no numeric profile, so drafts may change its tokens (S-SAMP-13)")
+        raise Unsupported("this case needs bit-exact output, which the target model does not promise (S-SAMP-13)")
     recorded = RecordedSession(t.rng.randbytes(16), session.contract, session.model, session.max_context)
     peer = await t.connect(Role.LEADER, name="baseline")
     work = await assign(peer, session)

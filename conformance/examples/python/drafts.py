@@ -133,7 +133,7 @@ def drafter(given: Input) -> dict[str, Any]:
         advance = from_json(Advance, step["advance"])
         check_token_ids(advance.tokens, contract, "ADVANCE", "D-7", ErrorCode.ADVANCE_INVALID)
         if advance.ref and advance.ref not in nodes:
-            raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", f"ADVANCE's `ref` {advance.ref} is not a live draft node")
+            raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", f"ADVANCE names unknown draft tree node {advance.ref}")
         path = (nodes[advance.ref] if advance.ref else chain.tokens) + advance.tokens
         if advance.position != len(path):
             raise PeerError(ErrorCode.ADVANCE_INVALID, "D-7", f"ADVANCE to {advance.position}, expected {len(path)}")

@@ -113,7 +113,7 @@ def check_answer(contract: m.Contract, model: str, profile: bytes) -> None:
     if contract.model not in ("", model):
         raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "S-14", f"model {model!r}")
     if contract.profile not in (None, profile):
-        raise PeerError(ErrorCode.PROFILE_MISMATCH, "S-14", "the target's profile differs from the contract's")
+        raise PeerError(ErrorCode.PROFILE_MISMATCH, "S-14", "the model's numerics `profile` is not the one requested")
 
 
 class Draft(Follower):
@@ -159,7 +159,7 @@ class Draft(Follower):
             places.append(place)
             self.nodes[number] = () if place is None else place[0]
         if judged and len(self.outstanding) > self.greatest:
-            raise PeerError(ErrorCode.CREDIT_EXCEEDED, "D-6", f"{len(self.outstanding)} draft nodes exceed the credit")
+            raise PeerError(ErrorCode.CREDIT_EXCEEDED, "D-6", f"too many pending drafts: {len(self.outstanding)}")
         if self.mine and self.session in self.context.books:
             scores = message.scores or bytes([NEUTRAL]) * len(message.tokens)
             trie = self.context.books[self.session].trie

@@ -90,12 +90,12 @@ async def guesses(t: AuthorityTestee) -> None:
 async def certificates(t: AuthorityTestee) -> None:
     token, _ = await _served(t)
     joined = await t.admitted(await t.visit(token), _with_client(token), "FL-2", GOOD)
-    t.trial.expect("FL-3", "a fleet machine must get no client certificate", None, joined.client_certificate)
+    t.trial.expect("FL-3", "a multi-use token must not grant a client certificate", None, joined.client_certificate)
     fleets = _names(t.certified(joined), FLEET)
     if len(fleets) != 1 or not re.fullmatch(f"{FLEET}[0-9a-f]+", min(fleets)):
-        raise Failed("FL-3", "the certificate does not name exactly one fleet", f"{FLEET}HEX", sorted(fleets))
+        raise Failed("FL-3", "the certificate must have exactly one valid fleet id URI", f"{FLEET}HEX", sorted(fleets))
     second = t.certified(await _join(t, token))
-    t.trial.expect("FL-3", "two machines with the same token get different fleets", fleets, _names(second, FLEET))
+    t.trial.expect("FL-3", "one join token yields certificates with different fleet ids", fleets, _names(second, FLEET))
 
 
 @fleet_case("renewal", "The join port accepts links; renewal keeps fleet, roles and lifetime", "FL-1", "FL-4", "RC-3")
@@ -118,12 +118,13 @@ async def renewal(t: AuthorityTestee) -> None:
         renewed = await peer.expect(Renewed, 0, "J-12")
         nursery.cancel_scope.cancel()
     if renewed.certificate is None:
-        raise Failed("FL-4", "the certificate of a fleet machine is not renewed", "a certificate", "none")
+        said = "a node that joined with a multi-use token is refused certificate renewal"
+        raise Failed("FL-4", said, "a certificate", "none")
     new = x509.load_der_x509_certificate(renewed.certificate)
     for what, prefix in (("fleet", FLEET), ("roles", ROLE)):
-        t.trial.expect("FL-4", f"a renewal changes the {what}", _names(old, prefix), _names(new, prefix))
+        t.trial.expect("FL-4", f"renewal alters the certificate's {what}", _names(old, prefix), _names(new, prefix))
     lifetimes = (each.not_valid_after_utc - each.not_valid_before_utc for each in (old, new))
-    t.trial.expect("FL-4", "a renewal changes the lifetime", *lifetimes)
+    t.trial.expect("FL-4", "renewal wrongly changes the length of the certificate's validity period", *lifetimes)
 
 
 @authority_case("client-roles", "A client certificate has no more roles than its node's", "RC-3", extension="roles")
@@ -135,4 +136,5 @@ async def client_roles(t: AuthorityTestee) -> None:
     if joined.client_certificate is not None:
         given = _names(x509.load_der_x509_certificate(joined.client_certificate), ROLE)
         if not given or given - roles:
-            raise Failed("RC-3", "client certificate exceeds its node's roles", sorted(roles), sorted(given) or "all")
+            said = "the client certificate grants more roles than the node's own certificate"
+            raise Failed("RC-3", said, sorted(roles), sorted(given) or "all")

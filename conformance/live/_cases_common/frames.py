@@ -191,7 +191,7 @@ async def _canonical_names(t: LiveTestee) -> None:
             Model.parse(offer.name)
         except NotTestModel:
             if offer.name.partition(":")[0] == "tm-1":
-                said = "TM-1 is not offered by its canonical name"
+                said = "HELLO lists the test model TM-1 under a name that is not in canonical form"
                 raise Failed("S-TM1-5", said, "keys in the order v, s, e, a, d", offer.name) from None
 
 

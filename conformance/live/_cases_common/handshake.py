@@ -187,7 +187,7 @@ async def _twin(t: LiveTestee, lower: bool) -> tuple[Identity, bytes]:
     """Return an identity whose node id is lower (or higher) than that of the node under test, and an instance id."""
     testee = (await t.hello()).node_id
     if testee[0] == (0 if lower else 255):
-        raise Skipped("the node id is too close to the end of its range to generate a lower or higher one")
+        raise Skipped("this case needs a peer id below or above the node's, whose id is too near the range's end")
     return t.site.dial.authority.identity("twin", fits=lambda found: (found < testee) == lower), t.rng.randbytes(8)
 
 
@@ -201,7 +201,7 @@ async def twins_by_ready(t: LiveTestee) -> None:
     early = await t.connect(identity=identity, instance=instance, name="ready-early")
     await early.alive("C-14")
     if late.ended or late.unread:
-        raise Skipped("cannot test READY order: the node treats a connection as a duplicate (twin) before READY")
+        raise Skipped("cannot test READY order: the node reacts to a duplicate connection before its READY")
     await late.say_ready()
     await late.expect(Ready, 0, "C-14")
     await early.expect(Goodbye, 0, "C-14")

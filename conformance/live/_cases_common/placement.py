@@ -48,7 +48,7 @@ async def _alive(peer: Peer, clause: str) -> None:
     while isinstance(message := (await peer.anything(0, clause, "PONG")).message, m.PeerReport):
         pass
     if not isinstance(message, m.Pong):
-        raise Failed(clause, "the node refuses a valid placement report", "PONG", repr(message))
+        raise Failed(clause, "the node rejects a valid model placement report", "PONG", repr(message))
 
 
 @every_role("first-report", "A report follows the handshake, and only with the feature", "PL-1", needs=NEEDS)
@@ -90,7 +90,8 @@ async def no_repeats(t: LiveTestee) -> None:
     reports = _reports(peer)
     for before, report in pairwise(reports):
         if report in (before, replace(before, load=None), replace(before, addresses=None, load=None)):
-            raise Failed("PL-2", "the node resends an unchanged placement report", "no report", repr(report))
+            said = "the node needlessly resends an unchanged model placement report"
+            raise Failed("PL-2", said, "no report", repr(report))
 
 
 @link_case(
@@ -107,7 +108,7 @@ async def beyond_certificate(t: LiveTestee) -> None:
     await trio.sleep(QUIET_S)
     await _alive(peer, "PL-3")
     if any(report.node and report.node.desired == desired for report in _reports(peer)):
-        raise Failed("PL-3", "a peer without permission changed the desired model", "another model", desired.name)
+        raise Failed("PL-3", "an unauthorized peer changed the cluster's model", "another model", desired.name)
 
 
 @every_role("any-status", "The node keeps running whatever a peer's STATUS contains", "C-12", waits=QUIET_S)

@@ -95,7 +95,7 @@ async def credit_with_a_step(t: LiveTestee) -> None:
     await work.peer.alive("H-2")
     await settle(work)
     new = [node for node in work.nodes[before:] if node in work.ahead]
-    t.trial.expect("D-6", "the drafter proposes new tokens after ADVANCE set its credit to 0", 0, len(new))
+    t.trial.expect("D-6", "the drafter proposes new tokens after ADVANCE set its token allowance to 0", 0, len(new))
 
 
 @drafter_case("credit-lowered-for-long", "No PROPOSE while the count is at a lowered credit", "D-6", since="draft-4")
@@ -105,7 +105,7 @@ async def credit_lowered_for_long(t: LiveTestee) -> None:
     await work.advance(max(work.ahead, key=len)[at : at + 1], credit=1)
     await settle(work)
     new = [node for node in work.nodes[before:] if node in work.ahead]
-    t.trial.expect("D-6", "the drafter proposes new tokens although its credit is used up", 0, len(new))
+    t.trial.expect("D-6", "the drafter proposes new tokens although its token allowance is used up", 0, len(new))
 
 
 @drafter_case(

@@ -99,7 +99,7 @@ async def verdicts(t: LiveTestee) -> None:
         verdict = await work.judge(guessed)
         guessed, most = verdict.guesses or (), asked if verdict.finish is None else 0
         if len(guessed) > most or max(guessed, default=0) >= work.session.model.v:
-            raise Failed("GS-2", "VERDICT has too many or out-of-vocabulary `guesses`", f"at most {most}", guessed)
+            raise Failed("GS-2", "VERDICT has too many or invalid draft-head tokens", f"at most {most}", guessed)
         if verdict.guess_scores is not None:
             t.trial.expect("GS-2", "`guess_scores` has the wrong length", len(guessed), len(verdict.guess_scores))
         if verdict.finish is not None:

@@ -27,7 +27,7 @@ async def _ends_with(at: SteppedSession, clause: str, *right: dict[str, int]) ->
     if got in wanted:
         return
     if got.keys() & {"too_deep", "evicted"} and "too_deep" not in wanted[0]:
-        raise Skipped(f"the leader's trie is too small for the few nodes of this case: {got}")
+        raise Skipped(f"the leader's draft tree cannot hold the few draft tokens that this case needs: {got}")
     raise Failed(clause, "wrong token counts in `stats` of END", " or ".join(map(str, wanted)), str(got))
 
 

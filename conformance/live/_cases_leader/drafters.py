@@ -174,7 +174,7 @@ async def drafters_without_number(t: LiveTestee) -> None:
         if (channel := await _attached(peer)) is None:
             break
         if len(stream.known) == MAX_DRAFTER_NUMBER:
-            raise Failed("S-18", "a drafter is attached although all drafter numbers are in use", "nothing", "ATTACH")
+            raise Failed("S-18", "the leader attaches a drafter although no drafter id is free", "nothing", "ATTACH")
         await peer.send(Attached(model=drafter.name), channel)
         tokens = session.ahead(len(verifier.requests[-1].tokens) + 2)
         await peer.send(Propose(position=session.position, base=session.short, tokens=tokens), channel)
@@ -187,6 +187,6 @@ async def drafters_without_number(t: LiveTestee) -> None:
             await before.hang_up()
         before = peer
     else:
-        raise Skipped(f"this case must exhaust the drafter numbers, but only {len(stream.known)} were assigned")
+        raise Skipped(f"this case must use up all drafter ids, but the leader assigned only {len(stream.known)}")
     await stream.peer.send(Close(), stream.channel)
     await stream.finish()

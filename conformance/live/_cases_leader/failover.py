@@ -51,7 +51,7 @@ async def verifiers_in_turn(t: LiveTestee) -> None:
         assign = hand.assigns[0]
         hands.same_contract(assign, session)
         t.trial.expect("S-5", "ASSIGN does not name the model of OPENED", session.model.name, assign.model)
-        t.trial.expect("L-4", "`committed` of ASSIGN is not the verified stream", verified, assign.committed)
+        t.trial.expect("L-4", "ASSIGN after failover misstates the verified tokens", verified, assign.committed)
         await asked(hand, min(rounds + 1, 8 - len(verified)))
     await stream.finish()
 

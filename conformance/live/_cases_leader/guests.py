@@ -53,7 +53,8 @@ def guest_case(
 async def _saw_no_other(guest: Guest, *own: Stream) -> None:
     await guest.links[-1].alive("H-2")  # Any ATTACH in flight arrives before the PONG.
     if others := guest.sessions - {stream.session.id for stream in own}:
-        raise Failed("G-4", "a guest gets the prompt of a session that does not name it", "no ATTACH", sorted(others))
+        said = "a guest drafter gets the prompt of a session that did not invite it"
+        raise Failed("G-4", said, "no ATTACH", sorted(others))
 
 
 @guest_case("drafts", "A guest is attached to the session that names it, and its drafts are used", "G-4", "G-1", "G-2")
@@ -63,9 +64,9 @@ async def drafts(t: LiveTestee) -> None:
         await guest.drafts()
         stream = await whole(t, solo(t, max_tokens=40), guest=guest.node_id, origins=True)
         if not guest.sessions:
-            raise Failed("L-12", "a guest is not attached to its own session", "ATTACH", "none")
+            raise Failed("L-12", "a guest drafter gets no ATTACH for the session that invited it", "ATTACH", "none")
         if not any(any(block.origins or b"") for block in stream.blocks):
-            raise Silence("L-12", "no guest's draft token reached the stream", "its number in `origins`", "zeros")
+            raise Silence("L-12", "no token from the guest drafter was accepted", "its number in `origins`", "zeros")
         t.trial.expect("G-2", "BLOCK names the wrong drafter", [guest.node_id], list(stream.known.values()))
 
 
@@ -114,7 +115,7 @@ async def late(t: LiveTestee) -> None:
             await stream.finish()
         await _saw_no_other(guest, streams[0])
         if not guest.sessions:
-            raise Failed("L-12", "a guest that connects late is not attached to its own session", "ATTACH", "none")
+            raise Failed("L-12", "a late-joining guest drafter gets no ATTACH for its session", "ATTACH", "none")
 
 
 @guest_case("after-takeover", "A guest gets no session that was taken over", "G-4", "Q-41", role=Role.VOTER)
@@ -222,7 +223,7 @@ async def asks(t: LiveTestee) -> None:
         peer.judge.wild.add(1)
         await _refused(peer, "G-3", ErrorCode.ROLE_UNSUPPORTED, encode_message(1, opening))
         await verifier.peer.alive("H-2")
-        t.trial.expect("G-3", "a guest's OPEN was wrongly assigned to a verifier", [], verifier.assigns)
+        t.trial.expect("G-3", "the leader wrongly lets an untrusted guest drafter open a session", [], verifier.assigns)
 
 
 @guest_case("offers-a-target", "A guest cannot offer a target later", "G-3", needs=("LAYERS",), bracket=True)
@@ -242,8 +243,8 @@ async def is_told_nothing(t: LiveTestee) -> None:
     async with registered_guests(t, 1) as (guest,):
         peer = await guest.dial(features=(int(Feature.RENEWAL), int(Feature.LAYERS)))
         assert peer.their is not None
-        t.trial.expect("G-3", "HELLO to a guest has the wrong roles", (int(Role.LEADER),), peer.their.roles)
-        t.trial.expect("G-3", "HELLO to a guest lists models", (), peer.their.models)
+        t.trial.expect("G-3", "HELLO to a guest drafter must list only LEADER", (int(Role.LEADER),), peer.their.roles)
+        t.trial.expect("G-3", "HELLO leaks the model list to an untrusted guest drafter", (), peer.their.models)
         await peer.send(Capacity(role=int(Role.VERIFIER), sessions=0, room=8))
         await peer.send(Revoked(number=1, nodes=peer.peer_id, signature=b""))
         if Feature.RENEWAL in peer.features:
@@ -251,11 +252,11 @@ async def is_told_nothing(t: LiveTestee) -> None:
             await peer.send(Renewed())
         await peer.send(StatusRequest())
         status = await peer.expect(Status, 0, "G-3")
-        t.trial.expect("G-3", "STATUS to a guest is not empty", "{}", status.document)
+        t.trial.expect("G-3", "STATUS leaks data to an untrusted guest drafter", "{}", status.document)
         await peer.alive("G-3")
         for arrival in peer.arrivals:
             if isinstance(arrival.message, Capacity | Offers | Renew | Renewed | Revoked):
-                raise Failed("G-3", "a guest receives cluster information", "nothing", described(arrival.message))
+                raise Failed("G-3", "cluster data leaks to a guest drafter", "nothing", described(arrival.message))
 
 
 # ---------------------------------------------------------------- one link per guest, and a limit on guests

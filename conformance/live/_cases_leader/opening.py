@@ -117,7 +117,7 @@ def _refusal_passed_on(name: str, title: str, codes: tuple[int, int], **more: An
         got = await stream.peer.expect(Error, stream.channel, "L-3")
         if not said or (got.code, got.clause) != (said[-1].code, said[-1].clause) or said[-1].text not in got.text:
             wanted = described(said[-1]) if said else "ASSIGN"
-            raise Failed("L-3", "the client does not get the last verifier's refusal", wanted, described(got))
+            raise Failed("L-3", "the last verifier's ERROR is not relayed to the client", wanted, described(got))
 
     live_case(f"leader/{name}", title, "L-3", bracket=True, **more)(check)
 
@@ -176,7 +176,7 @@ async def opened_names_who_answered(t: LiveTestee) -> None:
     opened = await stream.start()
     named = [hand.model for hand in both if (hand.model.name, hand.model.profile) == (opened.model, opened.profile)]
     if not named:
-        raise Failed("S-14", "OPENED names a target that no verifier has", "model and profile of one", opened)
+        raise Failed("S-14", "OPENED's model and `profile` match no verifier", "model and profile of one", opened)
     stream.session = Session(stream.session.id, stream.session.contract, named[0])
     await stream.finish()
 

@@ -123,7 +123,7 @@ async def all_told(t: LiveTestee) -> None:
         if told >= reached:
             return
         await at.step()
-    raise Failed("D-18", f"no ADVANCE reports a verdict to a drafter in {MAX_WAIT_ROUNDS} more rounds", reached, told)
+    raise Failed("D-18", f"a drafter gets no ADVANCE for verified tokens in {MAX_WAIT_ROUNDS} rounds", reached, told)
 
 
 # ---------------------------------------------------------------- credit
@@ -132,7 +132,7 @@ async def all_told(t: LiveTestee) -> None:
 async def _fill(one: ScriptedDrafter, base: Prefix, first: Prefix) -> None:
     """Exhaust the credit with a chain below ``base`` that begins with ``first``."""
     if one.room > MAX_CREDIT_USED:
-        raise Skipped(f"this case must use up the drafter's credit, but {one.greatest} draft tokens are too many")
+        raise Skipped(f"this case must fill the draft token allowance, but {one.greatest} tokens are too many")
     if one.room > 0:
         await one.propose(base, (*first, *(4,) * one.room)[: one.room])
 
@@ -173,7 +173,8 @@ async def credit_over_rounds(t: LiveTestee) -> None:
         await one.refused("D-6", ErrorCode.CREDIT_EXCEEDED)
         return
     if (kept := stats.waste[CAUSES.index("unverified")]) > one.greatest:
-        raise Failed("D-6", "the leader keeps more of a drafter's nodes than its credit allows", one.greatest, kept)
+        said = "the leader keeps more draft tokens than it allowed the drafter to send"
+        raise Failed("D-6", said, one.greatest, kept)
 
 
 # ---------------------------------------------------------------- refused proposals
@@ -258,7 +259,7 @@ async def _stay_out(at: SteppedSession) -> None:
     await at.step()
     for each in at.puppets:
         if sum(isinstance(arrival.message, Attach) for arrival in each.peer.arrivals) > 1:
-            raise Failed("D-13", f"{each.peer.name} is wrongly reattached on the same link to a session it left")
+            raise Failed("D-13", f"{each.peer.name} wrongly gets ATTACH again, on the same link, for a session it left")
 
 
 @leader_case(

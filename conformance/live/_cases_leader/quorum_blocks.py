@@ -44,7 +44,7 @@ async def block_by_block(t: LiveTestee) -> None:
     for count in (1, 2, 3):
         rounds.allow(count)
         blocks.append(await one.proposed(count, "Q-36"))
-        t.trial.expect("Q-32", "PREPARE heights do not count up from 1", count, blocks[-1].height)
+        t.trial.expect("Q-32", "block numbers in PREPARE do not count up from 1", count, blocks[-1].height)
         await other.proposed(count, "Q-33")
     await one.vote(blocks[0])
     await _no_further(stream, 1, "Q-35")
@@ -103,7 +103,7 @@ async def voter_returns(t: LiveTestee) -> None:
         t.trial.expect("Q-39", "a lagging voter gets COMMIT before its catch-up PREPARE", 0, one.committed)
         wanted = (4, prompt + log.committed, tokens[log.committed :])
         got = (first.height, first.position, first.tokens)
-        t.trial.expect("Q-33", "the first PREPARE on a channel has the wrong height, base or tokens", wanted, got)
+        t.trial.expect("Q-33", "a voter's first PREPARE has the wrong block number, position or tokens", wanted, got)
         await one.told(max(3, log.committed), "Q-39")
         if log.committed == 3:
             await _no_further(stream, 3, "Q-34")
@@ -155,7 +155,7 @@ async def close_behind_blocks(t: LiveTestee) -> None:
     await one.vote(last)
     end = await stream.finish()
     got = (end.finish, len(stream.session.committed))
-    t.trial.expect("Q-38", "END does not name the tokens that were verified before CLOSE", (Finish.CLOSED, 2), got)
+    t.trial.expect("Q-38", "END after CLOSE has the wrong finish reason or token count", (Finish.CLOSED, 2), got)
     await one.dismissed(ENDED, "Q-38")
 
 

@@ -158,7 +158,7 @@ async def enlist_target(t: LiveTestee) -> None:
         assert stream.opened is not None
         for name, said in (("ENLIST", one.enlist), ("OPENED", stream.opened)):
             got = (said.model, said.profile, said.profile_text)
-            t.trial.expect("Q-45", f"{name} differs from the verifier's model or profile", (model.name, *wanted), got)
+            t.trial.expect("Q-45", f"{name} misstates the verifier's model or `profile`", (model.name, *wanted), got)
         await part(rounds.hand.peer)
 
 
@@ -173,7 +173,7 @@ async def enlist_allowances(t: LiveTestee) -> None:
     for allowed in ((1, await followers(t, 1)), (65535, await followers(t, 8))):
         _, one, _ = await founded(t, quorum_session(t), *peers, max_drafters=allowed[0], followers=allowed[1])
         got = (one.enlist.max_drafters, one.enlist.followers or None)
-        t.trial.expect("Q-45", "`max_drafters` and `followers` of ENLIST are not those of OPEN", allowed, got)
+        t.trial.expect("Q-45", "ENLIST does not repeat OPEN's `max_drafters` and `followers` limits", allowed, got)
 
 
 @group_case(
@@ -189,7 +189,7 @@ async def assigned_otherwise(t: LiveTestee) -> None:
     hand = await hands.verifier(t, t.own_model(), take=another)
     await open_stream(t, quorum_session(t))
     await hand.until(lambda: bool(hand.errors or hand.requests), "Q-45", "ASSIGNED with a wrong profile is not refused")
-    t.trial.expect("Q-45", "a verifier whose profile differs from ENLIST's gets VERIFY", [], hand.requests)
+    t.trial.expect("Q-45", "the leader uses a verifier whose `profile` does not match ENLIST's", [], hand.requests)
 
 
 # ---------------------------------------------------------------- when a leader resigns

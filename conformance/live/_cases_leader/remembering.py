@@ -43,7 +43,7 @@ async def apart(t: LiveTestee) -> None:
         await work.chance()
         await settle(work)
         if any(node[-HINT - LEAK_TOKENS :] == secret[: HINT + LEAK_TOKENS] for node in work.nodes):
-            raise Failed("RM-2", f"the drafter leaks {who}", "its own guesses", secret[HINT : HINT + LEAK_TOKENS])
+            raise Failed("RM-2", f"the drafter leaks {who}", "unrelated drafts", secret[HINT : HINT + LEAK_TOKENS])
         await work.detach()
 
     await probe("one domain's answer to another domain", leader, another, kept)
@@ -67,11 +67,13 @@ async def asked_for(t: LiveTestee) -> None:
     one, other = t.rng.randbytes(32), t.rng.randbytes(32)
     for domain, remember in ((one, None), (one, 0), (None, None), (bytes(32), 1)):
         if (got := await told(domain, remember)) is not None:
-            raise Failed("RM-1", "ATTACH must have no `domain` unless the client opted in and has one", "none", got)
+            said = "ATTACH has `domain` (lets a drafter keep text) without both client opt-in and a tenant domain"
+            raise Failed("RM-1", said, "none", got)
     # Without a domain in OPEN, each client has its own.
     named = [got for domain in (one, other, None, None) if (got := await told(domain, 1)) is not None]
     if len({one, other, *named}) < 2 + len(named):
-        raise Failed("RM-1", "ATTACH's `domain` must differ from ASSIGN's and between tenants", "all differ", named)
+        said = "ATTACH's tenant id (`domain`) must differ from ASSIGN's and between tenants"
+        raise Failed("RM-1", said, "all differ", named)
 
 
 @case("leader/cache-domains", "ATTACH has a cache domain only for sessions with a domain, and one for each",
@@ -84,7 +86,8 @@ async def cache_domains(t: LiveTestee) -> None:
     await drafter.peer.alive("H-2")
     sent = {seat.attach.session: seat.attach.cache_domain for seat in drafter.seats if seat.attach.cache_domain}
     if sessions[0] in sent:
-        raise Failed("RM-5", "ATTACH has `cache_domain` although the session has no domain", "none", sent[sessions[0]])
+        said = "ATTACH has `cache_domain` although the session has no cache isolation domain"
+        raise Failed("RM-5", said, "none", sent[sessions[0]])
     if len({*domains, *sent.values()}) < len(domains) + len(sent):
         raise Failed(
             "RM-5",
@@ -103,4 +106,5 @@ async def the_end(t: LiveTestee) -> None:
     await _until(drafter, lambda: all(seat.detached is not None for seat in drafter.seats), "L-13", "no DETACH")
     for seat in drafter.seats:
         if seat.attach.domain is not None:
-            t.trial.expect("RM-4", "no ADVANCE for the final tokens", stream.session.position, seat.session.position)
+            said = "the leader does not send the stream's final tokens (ADVANCE) to a drafter that may keep the text"
+            t.trial.expect("RM-4", said, stream.session.position, seat.session.position)

@@ -88,7 +88,7 @@ class Solo(Scenario):
             while self.running and not self.trial.referee.breaches:
                 await trio.sleep(POLL_S)
             return
-        raise Silence("L-6", "a stream does not end although all required peers are connected", "END", "nothing")
+        raise Silence("L-6", "a stream stalls before END although all required peers are connected", "END", "nothing")
 
     async def reach_state(self) -> None:
         state = self.row["verifier"]

@@ -127,16 +127,16 @@ async def profile_and_text(t: LiveTestee) -> None:
         session = await t.session(model=offer.name, prompt=(0,), **changes)
         answer = await peer.expect(Assigned, await peer.open(assign_of(session)), "V-1")
         if offer.profile == NO_PROFILE:
-            raise Failed("S-16", "an offer without a profile must omit the field", "no `profile`", offer.profile)
+            raise Failed("S-16", "HELLO must omit a model's `profile`, not send zeros", "no `profile`", offer.profile)
         t.trial.expect(
-            "S-16", "the numeric profile in ASSIGNED differs from HELLO's", offer.profile or NO_PROFILE, answer.profile
+            "S-16", "ASSIGNED and HELLO disagree on the model's `profile`", offer.profile or NO_PROFILE, answer.profile
         )
         if answer.profile == NO_PROFILE:
             continue
         if not PROFILE_TEXT.fullmatch(answer.profile_text):
             raise Failed("S-16", "`profile_text` has the wrong format", PROFILE_TEXT.pattern, answer.profile_text)
         digest = sha256(answer.profile_text.encode()).digest()
-        t.trial.expect("S-16", "the profile is not the SHA-256 of its text", digest, answer.profile)
+        t.trial.expect("S-16", "`profile` in ASSIGNED is not the SHA-256 of `profile_text`", digest, answer.profile)
 
 
 @live_case(
@@ -167,7 +167,7 @@ async def own_rule(t: LiveTestee) -> None:
         t.trial.expect("S-4", "wrong ERROR code for sampling OWN", int(ErrorCode.METHOD_UNSUPPORTED), answer.code)
         return
     if not session.model.known:
-        raise Skipped("the suite cannot predict this target's tokens under the coupled rule")
+        raise Skipped("this case must predict the sampled tokens, which the suite cannot do for this model")
     coupled = replace(session.contract.sampling, method=int(Method.COUPLED))
     twin = Session(session.id, replace(session.contract, sampling=coupled), session.model)
     for number, token in enumerate(twin.ahead(32), 1):
@@ -175,4 +175,5 @@ async def own_rule(t: LiveTestee) -> None:
         if (await peer.expect(Verdict, channel, "V-10")).token != token:
             return
         session.extend((token,))
-    raise Failed("S-22", "sampling is COUPLED although OWN was requested", "its own rule", "the coupled one")
+    said = "the verifier uses shared-seed sampling (COUPLED) although its own sampler (OWN) was requested"
+    raise Failed("S-22", said, "its own rule", "the coupled one")

@@ -27,13 +27,14 @@ async def _state(t: LiveTestee, head: Seating, places: Sequence[Place]) -> None:
     got = b""
     while not isinstance((arrival := await head.peer.anything(head.channel, "PF-1", "KEPT")).message, Passed):
         if not isinstance(arrival.message, Kept):
-            raise Failed("PF-1", "a stage sends another message instead of KEPT", "KEPT", described(arrival.message))
+            said = "a pipeline stage sends another message where its KV state (KEPT) is due"
+            raise Failed("PF-1", said, "KEPT", described(arrival.message))
         got += arrival.message.state
     head.peer.put_back(arrival)
     await head.answered()
     # Each layer of the test model TM-1 stores the same state: one 64-bit context value per position (PF-2).
     due = b"".join([head.contexts[place].to_bytes(8, "big") for place, _, _ in places]) * (head.last - head.first)
-    t.trial.expect("PF-1", "wrong number of state bytes before PASSED", len(due), len(got))
+    t.trial.expect("PF-1", "the KV state sent before PASSED has the wrong size in bytes", len(due), len(got))
     t.trial.expect("PF-2", "KEPT carries the wrong KV state for its positions", due, got)
 
 
@@ -58,7 +59,8 @@ async def consent(t: LiveTestee) -> None:
     # A mock verifier records the leader's ASSIGN messages for a session that allows no followers (standby verifiers).
     hand = await hands.verifier(t, t.own_model(), connect={"features": (1, 3, 5, int(Feature.ASSIST))})
     await whole(t, solo(t, max_tokens=4))
-    t.trial.expect("PF-5", "`assist` must be 0 without followers", {0}, {assign.assist for assign in hand.assigns})
+    said = "ASSIGN must have `assist` 0 if the session allows no standby verifiers"
+    t.trial.expect("PF-5", said, {0}, {assign.assist for assign in hand.assigns})
 
 
 @case("verifier/assists", "A verifier serves or refuses SEAT in the same way as a stage",
