@@ -60,7 +60,7 @@ async def request(
             t.trial.expect("G-1", "the wrong subprotocol was selected", SUBPROTOCOL, answer.subprotocol)
             return tunnel, SWITCHING
         return tunnel, answer.status_code if isinstance(answer, events.RejectConnection) else 0
-    raise Silence("G-1", "a request for a guest's link is not answered", "a status", "nothing")
+    raise Silence("G-1", "a guest's WebSocket upgrade request is not answered", "a status", "nothing")
 
 
 @dataclass

@@ -87,7 +87,7 @@ async def expect_assigned_refused(hand: VerifierHand, clause: str, *codes: Error
     if hand.requests:
         raise Failed(clause, "the leader sends VERIFY although ASSIGNED named a wrong target model", wanted, "VERIFY")
     if hand.errors[0].code not in codes:
-        raise Failed(clause, "ASSIGNED for a wrong target is refused with the wrong code", wanted, hand.errors[0])
+        raise Failed(clause, "the leader refuses a wrong target model with the wrong code", wanted, hand.errors[0])
 
 
 def engaged(peer: Peer) -> bool:

@@ -81,7 +81,7 @@ class SessionLimit:
             return None
         if not trial.again:  # The second try runs alone.
             self._scarce |= self._most < PARALLEL_CAPACITY
-            return Inconclusive("the node was full, perhaps with the sessions of other cases")
+            return Inconclusive("the node was at its session limit, perhaps because of other test cases")
         # A node that refuses below what it held before has leaked sessions, so that failure stands.
         if held >= max(self._most, self._announced or 0):
             return Skipped(f"the case needs more than the {held} sessions that the node has room for (D-2, V-9)")

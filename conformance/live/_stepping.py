@@ -108,7 +108,7 @@ class ScriptedDrafter:
     def need(self, nodes: int) -> None:
         """Raise Skipped if fewer than ``nodes`` of credit are left."""
         if self.room < nodes:
-            raise Skipped(f"the case needs credit for {nodes} draft tokens, but the leader leaves only {self.room}")
+            raise Skipped(f"the case must propose {nodes} more draft tokens, but the leader allows only {self.room}")
 
     async def leave(self, last: Detach | Error) -> None:
         await self.say(last)

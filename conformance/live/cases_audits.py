@@ -29,7 +29,7 @@ async def _judge(peer: Peer, session: Session, start: int) -> Assignment:
     channel = await peer.open(assign_of(session, follow=1, audit=start))
     answer = (await peer.anything(channel, "V-25", "ASSIGNED")).message
     if isinstance(answer, Error) and answer.code in (ErrorCode.OVERLOADED, ErrorCode.PARAMETERS_UNSUPPORTED):
-        raise Unsupported("the verifier declined to audit a stream: it is full, or its model is not bit-exact")
+        raise Unsupported("the verifier declined to re-check (audit) a stream: it is at capacity, or not bit-exact")
     if not isinstance(answer, Assigned):
         raise Failed("V-25", "ASSIGN with `audit` is not answered with ASSIGNED", "ASSIGNED", described(answer))
     return Assignment(peer, channel, session, answer)
@@ -38,7 +38,7 @@ async def _judge(peer: Peer, session: Session, start: int) -> Assignment:
 async def _says(work: Assignment, **wanted: Any) -> None:
     said = await work.peer.expect(Followed, work.channel, "V-25")
     if said != Followed(**wanted):
-        raise Failed("V-25", "FOLLOWED has the wrong audit result", Followed(**wanted), said)
+        raise Failed("V-25", "FOLLOWED misreports the verifier's re-check of given tokens", Followed(**wanted), said)
 
 
 @verifier_case(

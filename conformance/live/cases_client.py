@@ -88,7 +88,7 @@ async def stats_and_unknown_finish(t: LiveTestee) -> None:
 async def origins(t: LiveTestee) -> None:
     serving = await serve(t)
     if not (serving.open.origins and 5 in serving.peer.features):
-        raise Skipped("this case needs a client that requests `origins` in OPEN, and this one does not")
+        raise Skipped("this case needs a client whose OPEN asks which drafter proposed each token (`origins`)")
     await serving.start()
     entry = DrafterEntry(number=3, node_id=t.rng.randbytes(32), model="tm-1:v=8,s=0,a=1")
     block = serving.block_of(3, origins=bytes((0, 3, 0)), drafters=(entry,))

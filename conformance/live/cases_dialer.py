@@ -210,12 +210,18 @@ async def traffic_first(t: LiveTestee) -> None:
 async def dials_and_greases(t: LiveTestee) -> None:
     peer = await t.accept()
     hello = peer.arrivals[0]
-    t.trial.expect("R-10", "HELLO must have one grease feature", 1, len({*hello.message.features} & {*GREASE_FEATURES}))
-    t.trial.expect("R-10", "HELLO needs one grease key", 1, len({*cbor.decode(hello.frame.payload)} & {*GREASE_KEYS}))
+    said = "HELLO must list exactly one reserved (GREASE) feature"
+    t.trial.expect("R-10", said, 1, len({*hello.message.features} & {*GREASE_FEATURES}))
+    t.trial.expect(
+        "R-10",
+        "HELLO must have exactly one reserved (GREASE) map key",
+        1,
+        len({*cbor.decode(hello.frame.payload)} & {*GREASE_KEYS}),
+    )
     await peer.their_grease()
     await peer.alive("H-2")
     types = await peer.their_grease()
-    t.trial.expect("R-10", "one grease frame must follow soon after READY", 1, len(types))
+    t.trial.expect("R-10", "exactly one frame of a reserved (GREASE) type must follow READY", 1, len(types))
 
 
 # ---------------------------------------------------------------- channels
@@ -280,7 +286,7 @@ def _twins(name: str, title: str, where: Callable[[bytes, bytes], bool]) -> None
     async def check(t: LiveTestee) -> None:
         testee = (await t.hello()).node_id
         if not any(where(bytes([first]) + testee[1:], testee) for first in range(256)):
-            raise Skipped("the node id is too close to the end of its range to generate a lower or higher peer id")
+            raise Skipped("cannot generate a lower or higher peer id for this case: the node's id is too extreme")
         await _meet_twice(t, t.site.dial.authority.identity("twin", fits=lambda found: where(found, testee)))
 
     title = f"Of two links dialed by different sides, the one dialed by the lower node id stays: {title}"

@@ -81,7 +81,9 @@ async def coupled(t: LiveTestee) -> None:
     for path in work.nodes:
         own = session.choose(path[:-1], model)["token"]
         if path[-1] != own:
-            raise Failed("D-11", f"draft is not {model.name}'s coupled token at index {len(path) - 1}", own, path[-1])
+            raise Failed(
+                "D-11", f"the draft is not {model.name}'s seeded sample at index {len(path) - 1}", own, path[-1]
+            )
 
 
 @drafter_case(
@@ -101,9 +103,9 @@ async def own_rule(t: LiveTestee) -> None:
     arrival = await peer.next(channel)
     answer = arrival and arrival.message
     if isinstance(answer, Error) and answer.code == ErrorCode.METHOD_UNSUPPORTED:
-        raise Unsupported("the drafter does not support the method OWN")
+        raise Unsupported("the drafter does not support drafting with its own sampling rule (method OWN)")
     if not isinstance(answer, Attached):
-        raise Failed("S-4", "ATTACH with the method OWN is neither accepted nor refused", "ATTACHED", answer)
+        raise Failed("S-4", "the drafter neither accepts nor refuses ATTACH with method OWN", "ATTACHED", answer)
     work = Attachment(peer, channel, session, 12, 1, drafts_with(peer, answer, model))
     await work.gather(1)  # at such a temperature one token tells; a likeliest path may end soon
     await work.take_waiting()
@@ -264,7 +266,7 @@ async def credit_lowered(t: LiveTestee) -> None:
     await work.advance((), credit=1)
     await peer.alive("H-2")
     await settle(work)
-    t.trial.expect("D-6", "the drafter proposes while its count exceeds the credit", count, work.outstanding)
+    t.trial.expect("D-6", "the drafter proposes while over its limit of pending drafts", count, work.outstanding)
     work.greatest = 1
     await work.advance(work.session.other(work.session.tokens))  # all its nodes are off the path now
     await work.gather(1)

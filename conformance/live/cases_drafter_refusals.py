@@ -300,7 +300,8 @@ async def overloaded(t: LiveTestee) -> None:
         channel = await peer.open(attach_of(session, credit=0))
         arrival = await peer.anything(channel, "D-2", "ATTACHED or OVERLOADED")
         if isinstance(arrival.message, Error):
-            t.trial.expect("D-2", "full drafter: wrong ERROR code", int(ErrorCode.OVERLOADED), arrival.message.code)
+            said = "a drafter at its session limit sends the wrong ERROR code"
+            t.trial.expect("D-2", said, int(ErrorCode.OVERLOADED), arrival.message.code)
             await peer.send(Detach(reason=0), works[0])
             await peer.alive("H-2")
             await (await attach(peer, await t.session(max_tokens=40), await t.model())).works()

@@ -190,14 +190,14 @@ async def sends_grease(t: LiveTestee) -> None:
         their = peer.their
         assert their is not None
         features = [f for f in their.features if f in GREASE_FEATURES]
-        t.trial.expect("R-10", "HELLO must have one grease feature", 1, len(features))
+        t.trial.expect("R-10", "HELLO must list exactly one reserved (GREASE) feature", 1, len(features))
         item = cbor.decode(peer.arrivals[0].frame.payload)
         keys = [key for key in item if key in GREASE_KEYS]
-        t.trial.expect("R-10", "HELLO must have one grease key", 1, len(keys))
+        t.trial.expect("R-10", "HELLO must have exactly one reserved (GREASE) map key", 1, len(keys))
         await peer.their_grease()
         await peer.alive("H-2")
         types = await peer.their_grease()
-        t.trial.expect("R-10", "one grease frame must follow soon after READY", 1, len(types))
+        t.trial.expect("R-10", "exactly one frame of a reserved (GREASE) type must follow READY", 1, len(types))
         drawn.add((features[0], keys[0], types[0]))
     if len(drawn) == 1:
         raise Failed("R-10", "grease (reserved values) did not vary in six connections", "random values", sorted(drawn))
@@ -282,7 +282,7 @@ async def ready_with_grease(t: LiveTestee) -> None:
     their = await peer.meet()
     grease = next((f for f in their.features if f in GREASE_FEATURES), None)
     if grease is None:
-        raise Failed("R-10", "HELLO has no grease feature", "one", their.features)
+        raise Failed("R-10", "HELLO lacks the required reserved (GREASE) feature", "one", their.features)
     features = tuple(sorted({1, 3, 5, grease}))
     payload = encode_payload(replace(peer.hello, features=features))
     await peer.say_hello(payload)

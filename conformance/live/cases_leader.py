@@ -79,7 +79,12 @@ async def cached(t: LiveTestee) -> None:
         end = (await whole(t, solo(t, prompt=(1, 2, 3, 4, 5)))).end
         if end is None or end.stats is None:
             raise Skipped("cannot check the session's statistics: the leader's END has no `stats`")
-        t.trial.expect("V-26", f"wrong `cached` in END when the verifier reported {claimed}", wanted, end.stats.cached)
+        t.trial.expect(
+            "V-26",
+            f"END has the wrong count of cached tokens (the verifier reported {claimed})",
+            wanted,
+            end.stats.cached,
+        )
 
 
 @leader_case(
@@ -130,7 +135,7 @@ async def contract_unchanged(t: LiveTestee) -> None:
     await whole(t, session)
     hands.same_contract(verifier.assigns[0], session)
     if not drafter.seats:
-        raise Failed("L-12", "a drafter of the session's vocabulary was not attached", "ATTACH", "nothing")
+        raise Failed("L-12", "the leader did not attach a drafter with a matching vocabulary", "ATTACH", "nothing")
     hands.same_contract(drafter.seats[0].attach, session)
 
 
@@ -146,7 +151,7 @@ async def without_profile(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model(), profile=NO_PROFILE)
     stream = await whole(t, solo(t))
     assert stream.opened is not None
-    t.trial.expect("S-14", "OPENED names a numeric profile; the verifier has none", NO_PROFILE, stream.opened.profile)
+    t.trial.expect("S-14", "OPENED claims bit-exact output; its verifier does not", NO_PROFILE, stream.opened.profile)
 
 
 @leader_case("two-sessions", "Concurrent sessions of two clients, and two of one client", "L-7", "S-17", "V-3")

@@ -77,7 +77,7 @@ async def _outside_vocabulary(hand: DrafterHand, seat: DraftSession) -> None:
 
 async def _siblings(hand: DrafterHand, seat: DraftSession) -> None:
     if Feature.TREES not in seat.peer.features:
-        raise Unsupported("the leader does not support TREES, and a chain has no siblings")
+        raise Unsupported("this case needs branching drafts, but the leader does not support TREES")
     await seat.propose((4, 5, 4), (0, 0, 0))
 
 

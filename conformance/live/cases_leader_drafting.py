@@ -177,7 +177,7 @@ async def origin(t: LiveTestee) -> None:
     if not (both.is_set() and named):
         raise Inconclusive("this case needs a verified draft that two drafters both proposed, and none occurred")
     if follower.peer.identity.node_id in named:
-        said = "`origins` credits a token to a drafter that was not the first to propose it"
+        said = "the leader's `origins` attributes a token to a drafter that was not the first to propose it"
         raise Failed("TRIE-12", said, leader.peer.identity.node_id, follower.peer.identity.node_id)
 
 
@@ -233,7 +233,7 @@ async def drafter_of_another_vocabulary(t: LiveTestee) -> None:
     other = replace(model, v=t.site.vocabulary())
     drafter = await hands.drafter(t, other.drafter())
     await whole(t, solo(t))
-    t.trial.expect("S-3", "a drafter of another vocabulary was given the session", 0, len(drafter.seats))
+    t.trial.expect("S-3", "the leader attached a drafter whose vocabulary does not match", 0, len(drafter.seats))
 
 
 @leader_case("drafters-at-most", "Never more drafters than the client allowed; with 0, none", "ROLE-1", "L-12")

@@ -72,7 +72,7 @@ async def read_until(at: Scene, what: Any) -> None:
     while not what():
         await at.stream.step()
         if at.stream.end is not None:
-            raise Unsupported("this leader does not use followers, which are optional (L-1)")
+            raise Unsupported("this leader does not use standby verifiers (followers), which are optional (L-1)")
 
 
 @leader_case(
@@ -93,9 +93,9 @@ async def follower_takes_over(t: LiveTestee) -> None:
     await at.first.peer.hang_up()
     at.busy.clear()
     await at.stream.finish()
-    t.trial.expect("L-4", "a promoted follower must not get a second ASSIGN", [1], [a.follow for a in at.other.assigns])
+    t.trial.expect("L-4", "failover repeats ASSIGN to the standby verifier", [1], [a.follow for a in at.other.assigns])
     if not at.other.requests:
-        raise Failed("L-4", "the follower was never asked to verify", "VERIFY", "nothing")
+        raise Failed("L-4", "the leader did not fail over to the standby verifier", "VERIFY", "nothing")
 
 
 @leader_case(
@@ -133,7 +133,8 @@ async def follower_of_an_earlier_version(t: LiveTestee) -> None:
     at.busy.clear()
     await at.stream.finish()
     if at.other.follows or any(assign.follow is not None for assign in at.other.assigns):
-        raise Failed("C-10", "a verifier without FOLLOWERS was asked to follow", "ASSIGN without `follow`", "`follow`")
+        said = "the leader uses a verifier as a standby although it lacks the FOLLOWERS feature"
+        raise Failed("C-10", said, "ASSIGN without `follow`", "`follow`")
 
 
 @leader_case(
@@ -194,7 +195,7 @@ async def follower_of_another_profile(t: LiveTestee) -> None:
     await at.other.until(lambda: bool(at.other.errors), "L-5", refused)
     t.trial.expect(
         "L-5",
-        "a follower with the wrong numeric profile gets the wrong ERROR code",
+        "the leader refuses a standby verifier's mismatched logits fingerprint (`profile`) with the wrong ERROR code",
         int(ErrorCode.PROFILE_MISMATCH),
         at.other.errors[0].code,
     )

@@ -45,7 +45,7 @@ async def parameters(t: LiveTestee) -> None:
         t.trial.expect("S-PAR-3", "a verifier without the grammar's engine is assigned the session", [], other.assigns)
         hands.same_contract(right.assigns[-1], session)
     t.trial.expect("S-PAR-1", "a drafter without PARAMETERS is attached to such a session", [], old_drafter.seats)
-    t.trial.expect("L-12", "a drafter that supports PARAMETERS misses a session", 2, len(drafter.seats))
+    t.trial.expect("L-12", "a PARAMETERS-capable drafter was not attached to every session", 2, len(drafter.seats))
 
 
 def _open_refused(name: str, title: str, *clauses: str, codes: tuple[ErrorCode, ...], **contract: Any) -> None:
@@ -179,7 +179,8 @@ async def forced_text(t: LiveTestee) -> None:
         await hands.drafter(t, model.drafter(), connect={**KNOWS, "name": f"drafter-{forces}"})
         await whole(t, solo(t, **asking(ENDLESS, max_tokens=most)), **KNOWS)
         rounds = len(hand.requests)
-        t.trial.expect("V-22", "grammar-forced tokens cost extra rounds", True, rounds <= most / (forces + 1) + 1)
+        said = "the leader wastes verification rounds on grammar-forced tokens"
+        t.trial.expect("V-22", said, True, rounds <= most / (forces + 1) + 1)
         await hand.peer.leave()
 
 

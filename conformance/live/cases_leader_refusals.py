@@ -250,7 +250,7 @@ async def overloaded(t: LiveTestee) -> None:
             await peer.alive("H-2")
         refusals = _refusals(peer)
         if refusals:
-            t.trial.expect("L-2", "a full leader sends the wrong code", int(ErrorCode.OVERLOADED), refusals[0].code)
+            t.trial.expect("L-2", "wrong ERROR code at session limit", int(ErrorCode.OVERLOADED), refusals[0].code)
             t.trial.note(f"full with about {count} sessions")
             break
     else:
@@ -266,7 +266,7 @@ async def overloaded(t: LiveTestee) -> None:
         if len(_refusals(peer)) == before:
             return
         await trio.sleep(t.trial.seconds(0.1))
-    raise Failed("L-2", "the leader is still full after all sessions end", "no ERROR", _refusals(peer)[-1], timed=True)
+    raise Failed("L-2", "the leader refuses new sessions after all ended", "no ERROR", _refusals(peer)[-1], timed=True)
 
 
 def _refusals(peer: Peer) -> list[Error]:

@@ -328,7 +328,7 @@ async def verifier_of_another_profile(t: LiveTestee) -> None:
     await hand.until(lambda: bool(hand.errors), "S-6", "ASSIGNED with another numeric profile was not refused")
     t.trial.expect(
         "S-6",
-        "ASSIGNED with the wrong numeric profile gets the wrong ERROR code",
+        "the leader refuses a verifier's mismatched numeric profile (logits fingerprint) with the wrong ERROR code",
         int(ErrorCode.PROFILE_MISMATCH),
         hand.errors[0].code,
     )
@@ -358,9 +358,7 @@ async def verifier_changes_profile(t: LiveTestee) -> None:
     other = await hands.verifier(t, model, profile=bytes(31) + b"\7")
     await trio.sleep(0.3)
     if other.requests:
-        raise Failed(
-            "L-5", "a verifier with another numeric profile continues the stream", "nothing", other.requests[0]
-        )
+        raise Failed("L-5", "the leader fails over to a verifier with different numerics", "nothing", other.requests[0])
     await hands.verifier(t, model)
     await stream.finish()
 

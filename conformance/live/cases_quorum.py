@@ -54,7 +54,7 @@ def check_group(t: LiveTestee, stream: Stream, members: list[MemberHand]) -> Non
     if len(ids) % 2 == 0 or len(set(ids)) != len(ids):
         raise Failed("Q-1", "`group` is not an odd number of unique ids", "odd, different", [i.hex()[:8] for i in ids])
     t.trial.expect("Q-1", "the leader is not the first of the group", stream.peer.peer_id, ids[0])
-    t.trial.expect("Q-2", "a new session does not begin with view 0", 0, stream.opened.view)
+    t.trial.expect("Q-2", "a new session does not begin in election term (view) 0", 0, stream.opened.view)
     connected = {hand.peer.identity.node_id for hand in members}
     strangers = [i.hex() for i in ids[1:] if i not in connected]
     t.trial.expect("Q-1", "the group has members that are not connected", [], strangers)
@@ -92,7 +92,7 @@ async def quorum(t: LiveTestee) -> None:
                 )
         for hand in members:
             hands.same_contract(hand.enlists[0], stream.session)  # type: ignore[arg-type]
-            t.trial.expect("Q-10", "a new session's first ENLIST is not for view 0", 0, hand.enlists[0].view)
+            t.trial.expect("Q-10", "the first ENLIST is not for election term (view) 0", 0, hand.enlists[0].view)
 
 
 @leader_case(

@@ -151,8 +151,8 @@ async def handed_on(t: LiveTestee) -> None:
     await hand.peer.over("L-4")
     await second.come()
     end = await stream.finish()
-    t.trial.expect("S-24", "`receipt` is not what the verifiers signed", (first.said, second.said), end.receipt)
-    t.trial.expect("S-24", "a receipts session is assigned to a verifier without RECEIPTS", [], old.assigns)
+    t.trial.expect("S-24", "END's `receipt` differs from what verifiers signed", (first.said, second.said), end.receipt)
+    t.trial.expect("S-24", "a session needing signed output went to a verifier without RECEIPTS", [], old.assigns)
 
 
 @leader_case(

@@ -77,11 +77,11 @@ async def in_advance(t: LiveTestee) -> None:
 async def the_offer(t: LiveTestee) -> None:
     offer = await offer_of(t)
     if offer.layers is None:
-        raise Failed("LY-1", "the offer of a stage has no `layers`", "two numbers", None)
+        raise Failed("LY-1", "the pipeline stage's model offer lacks its range of `layers`", "two numbers", None)
     first, last = offer.layers
-    t.trial.expect("LY-1", "wrong digests for TM-1's layers", bytes(32 * (last - first)), offer.digests)
+    t.trial.expect("LY-1", "wrong layer hashes for test model TM-1", bytes(32 * (last - first)), offer.digests)
     if last > 16:
-        raise Failed("S-TM1-6", "the stage offers layers beyond the 16 of test model TM-1", "at most 16", last)
+        raise Failed("S-TM1-6", "the pipeline stage offers layers beyond the 16 of test model TM-1", "at most 16", last)
 
 
 @stage_case("some-layers", "A head may request a subset of the layers", "LY-2", "S-TM1-6")

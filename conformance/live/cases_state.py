@@ -84,7 +84,7 @@ async def ask(taker: Peer, names: list[bytes], until: int, count: int | None = N
 def must_hold(digests: list[bytes]) -> None:
     """Raise Unsupported if the node offers none of these blocks, which is legal (clause ST-1)."""
     if not any(digest != ABSENT for digest in digests):
-        raise Unsupported("the verifier does not serve state, which is optional (ST-1)")
+        raise Unsupported("the verifier does not serve its KV cache to peers, which is optional (ST-1)")
 
 
 async def take(taker: Peer, channel: int, until: int, offset: int = 0) -> bytes:
@@ -123,7 +123,7 @@ async def state_of_others(t: LiveTestee) -> None:
     for names in (names_of(other), names_of(session, "layout=tm-2\n"), names_of(session, scope=bytes(32))):
         _, digests = await ask(at.taker, names, 0)
         if any(digest != ABSENT for digest in digests):
-            raise Failed("ST-9", "the verifier serves a state block requested under a wrong name", ABSENT, digests)
+            raise Failed("ST-9", "the verifier serves a KV block requested with a wrong cache key", ABSENT, digests)
 
 
 @verifier_case("state-domain", "The state of a session with a domain is named only by that domain",
@@ -134,11 +134,11 @@ async def state_domain(t: LiveTestee) -> None:
     session = at.work.session
     _, digests = await ask(at.taker, names_of(session), 0)
     if any(digest != ABSENT for digest in digests):
-        raise Failed("ST-14", "a state block's name ignores the session's `domain` in ASSIGN", ABSENT, digests)
+        raise Failed("ST-14", "a KV block's cache key ignores the tenant (`domain` in ASSIGN)", ABSENT, digests)
     must_hold((await ask(at.taker, at.names, 0))[1])
     _, digests = await ask(at.taker, names_of(session, scope=other), 0)
     if any(digest != ABSENT for digest in digests):
-        raise Failed("ST-9", "the verifier leaks a state block to another cache domain", ABSENT, digests)
+        raise Failed("ST-9", "the verifier leaks a KV block to another tenant (cache domain)", ABSENT, digests)
 
 
 @verifier_case("state-credit", "A holder sends no more than was granted, in the order of the names",
@@ -282,7 +282,7 @@ async def taken(t: LiveTestee) -> Taken:
     with trio.move_on_after(t.trial.seconds(4.0)):
         holder = await t.accept(Role.VERIFIER, name="holder", cause=partial(leader.send, message, channel), **state)
     if holder is None:
-        raise Unsupported("the verifier does not fetch state, which is optional (ST-1)")
+        raise Unsupported("the verifier does not fetch KV cache from peers, which is optional (ST-1)")
     found = None
     with trio.move_on_after(t.trial.seconds(2.0)):
         found = await holder.next_opening(Fetch)

@@ -98,14 +98,14 @@ async def takeover(t: LiveTestee) -> None:
     await at.leading.peer.hang_up()
     await last.until(lambda: bool(last.enlists), "Q-41", "no ENLIST of the next view", TURN)
     enlist = last.enlists[0]
-    t.trial.expect("Q-41", "ENLIST after a takeover has the wrong view number", 1, enlist.view)
+    t.trial.expect("Q-41", "the new leader's ENLIST has the wrong election term (view)", 1, enlist.view)
     hands.same_contract(enlist, at.group.session)  # type: ignore[arg-type]
     t.trial.expect("Q-1", "the commit group changed in a takeover", at.group.ids, enlist.group)
     t.trial.expect("Q-45", "ENLIST names a different model", at.group.session.model.name, enlist.model)
     await read_all(t, at)
     first = last.prepares[0]
     if first.height < 4:
-        raise Failed("Q-32", "block heights after a takeover do not continue the latest log", "4 or more", first.height)
+        raise Failed("Q-32", "the new leader's block numbers do not continue the latest log", "4 or more", first.height)
 
 
 async def _drafters(t: LiveTestee, allowed: int) -> None:
@@ -162,10 +162,10 @@ async def takeover_same_profile(t: LiveTestee) -> None:
     last = await other_member(t, at)
     await at.leading.peer.hang_up()
     await trio.sleep(1.5)  # several turns of a voter that suspects
-    t.trial.expect("Q-45", "a verifier with the wrong numeric profile gets ASSIGN", [], wrong.assigns)
+    t.trial.expect("Q-45", "the new leader sends ASSIGN to a verifier with other numerics", [], wrong.assigns)
     await hands.verifier(t, at.group.session.model)
     await last.until(lambda: bool(last.enlists), "Q-41", "no ENLIST of the next view", 2 * TURN)
-    t.trial.expect("Q-45", "a takeover changed ENLIST's numeric profile", model.profile, last.enlists[-1].profile)
+    t.trial.expect("Q-45", "the new leader changed the logits fingerprint", model.profile, last.enlists[-1].profile)
     await read_all(t, at)
 
 
@@ -189,7 +189,7 @@ async def takeover_best_log(t: LiveTestee) -> None:
     first = last.prepares[0]
     if first.height < 5 or at.known + len(first.tokens) < len(longer):
         raise Failed(
-            "Q-33", "the first PREPARE omits part of the adopted log", len(longer), at.known + len(first.tokens)
+            "Q-33", "the new leader's first PREPARE omits recovered tokens", len(longer), at.known + len(first.tokens)
         )
     await read_all(t, at)
 
@@ -209,7 +209,7 @@ async def takeover_to_the_end(t: LiveTestee) -> None:
     last = await other_member(t, at)
     await at.leading.peer.hang_up()
     await last.until(lambda: bool(last.prepares), "Q-32", "the end is not proposed again", TURN)
-    t.trial.expect("Q-32", "a takeover lost the log's `finish`", int(Finish.LENGTH), last.prepares[0].finish)
+    t.trial.expect("Q-32", "the new leader lost the finish reason", int(Finish.LENGTH), last.prepares[0].finish)
     await read_all(t, at)
 
 
@@ -231,8 +231,8 @@ async def takeover_to_another_end(t: LiveTestee) -> None:
     await at.leading.peer.hang_up()
     await last.until(lambda: bool(last.prepares), "Q-32", "the end is not proposed again", TURN)
     first = last.prepares[0]
-    t.trial.expect("Q-32", "the new leader's PREPARE does not keep the log's `finish`", int(finish), first.finish)
-    t.trial.expect("Q-33", "the first PREPARE omits part of the adopted log", len(whole), at.known + len(first.tokens))
+    t.trial.expect("Q-32", "the new leader's PREPARE changes the stream's finish reason", int(finish), first.finish)
+    t.trial.expect("Q-33", "the new leader's PREPARE omits recovered tokens", len(whole), at.known + len(first.tokens))
     await read_all(t, at)
 
 

@@ -215,7 +215,7 @@ async def drafts_change_nothing(t: LiveTestee) -> None:
                 break
         streams.append(tuple(session.committed))
         await work.release()
-    t.trial.expect("S-17", "streams of one contract differ", 1, len(set(streams)))
+    t.trial.expect("S-17", "the same prompt, seed and settings give different token streams", 1, len(set(streams)))
 
 
 # ---------------------------------------------------------------- ends
@@ -255,7 +255,7 @@ async def finish_first_reason(t: LiveTestee) -> None:
     session = Session(plain.id, replace(plain.contract, stop_tokens=(stream[3],)), plain.model, plain.max_context)
     work = await assign(peer, session)
     verdict = await work.ask(session.ahead(4))
-    t.trial.expect("S-9", "STOP_TOKEN must take precedence over LENGTH", 0, verdict.finish)
+    t.trial.expect("S-9", "a stop token at the length limit must finish as STOP_TOKEN, not LENGTH", 0, verdict.finish)
 
 
 @verifier_case("context-full", "The context is full: the stream ends with CONTEXT_FULL", "S-9", "S-7", "V-10")
@@ -300,7 +300,7 @@ async def assign_any_model(t: LiveTestee) -> None:
 async def assign_with_profile(t: LiveTestee) -> None:
     model = await t.model()
     if model.profile == NO_PROFILE:
-        raise Unsupported("the target claims no numeric profile, so no contract can name it (S-16)")
+        raise Unsupported("the case needs bit-exact output, but the target model claims no numeric profile (S-16)")
     peer = await t.connect(Role.LEADER)
     await decode(await assign(peer, await t.session(profile=model.profile, max_tokens=4)))
 

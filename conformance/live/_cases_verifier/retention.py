@@ -148,4 +148,4 @@ async def rows_that_are_known(t: LiveTestee) -> None:
     verdict = await (await assign(peer, second, domain=domain)).ask()
     most = len(second.prompt) - (verdict.cached or 0) + 1
     if verdict.cached and (verdict.rows or 0) > most:
-        raise Failed("V-20", "`rows` counts positions that were reported as `cached`", f"at most {most}", verdict.rows)
+        raise Failed("V-20", "VERDICT counts cached tokens as computed (`rows`)", f"at most {most}", verdict.rows)

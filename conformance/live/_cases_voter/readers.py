@@ -103,7 +103,7 @@ async def far_ahead(t: LiveTestee) -> None:
     await later.prepare(kept, (*other[len(kept) :], 5, 6, 7))
     await client.alive("H-2")
     for reader in readers:
-        t.trial.expect("Q-51", "a lagging voter answers RESUME too early", [], client.waiting(reader.channel))
+        t.trial.expect("Q-51", "a voter answers RESUME before it has caught up", [], client.waiting(reader.channel))
     await later.commit()
     for reader in readers:
         await reader.started(later.view)
@@ -169,9 +169,9 @@ async def across_views(t: LiveTestee) -> None:
             await client.refused(reader.channel, "Q-54", ErrorCode.VIEW_STALE)
         readers = [await resume_at(client, group, log)]
         opened = await client.expect(Opened, readers[0].channel, "Q-50")
-        t.trial.expect("Q-50", "OPENED does not name the promised view", leading.view, opened.view)
+        t.trial.expect("Q-50", "the voter's OPENED has the wrong election term (view)", leading.view, opened.view)
         got = (opened.model, opened.profile, opened.profile_text)
-        t.trial.expect("Q-45", "OPENED does not name the target of its view", target, got)
+        t.trial.expect("Q-45", "OPENED misreports the current leader's target model", target, got)
     await client.hang_up()  # the referee does not follow a leader that changes the model
 
 

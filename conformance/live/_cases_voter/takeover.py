@@ -290,7 +290,7 @@ async def workers_wait(t: LiveTestee) -> None:
     for peer in (*drafters, rounds.hand.peer):
         await peer.alive("H-2")
         if peer.channels.open:
-            raise Failed("Q-30", f"{peer.name} is given the session before any voter has promised")
+            raise Failed("Q-30", f"the new leader gives {peer.name} the session before any voter has accepted it")
 
 
 # ---------------------------------------------------------------- data that does not fit in a message
@@ -327,7 +327,7 @@ async def long_prompt(t: LiveTestee) -> None:
     await voter.vote(await voter.hears(Prepare, "Q-33"))
     await voter.dismissed(DismissReason.SESSION_ENDED, "Q-33")
     await small.alive("Q-33")
-    t.trial.expect("Q-33", "a channel is opened although ENLIST exceeds the peer's max_payload", False, small.unread)
+    t.trial.expect("Q-33", "the leader opens a channel for an ENLIST over the voter's max_payload", False, small.unread)
 
 
 async def _enlisted_in_time(t: LiveTestee, peer: Peer, session: Session) -> SteppedVoter:
@@ -358,7 +358,7 @@ async def long_log(t: LiveTestee) -> None:
     await leading.dismiss(RESIGNED)
     voter = await _enlisted_in_time(t, leading.peer, group.session)
     error = await voter.hears(Error, "Q-33")
-    t.trial.expect("Q-33", "a log too long to send gets the wrong ERROR code", ErrorCode.CONTEXT_TOO_LONG, error.code)
+    t.trial.expect("Q-33", "wrong ERROR code for a token log too long to send", ErrorCode.CONTEXT_TOO_LONG, error.code)
 
 
 # ---------------------------------------------------------------- the target
@@ -372,12 +372,12 @@ async def same_model(t: LiveTestee) -> None:
     await SteppedVerifier.connect(t, profile=ANOTHER_PROFILE)
     _, voter = await at.pass_on()
     wanted, enlist = (model.name, ANOTHER_PROFILE, ""), voter.enlist
-    t.trial.expect("Q-45", "ENLIST names the wrong target", wanted, (enlist.model, enlist.profile, enlist.profile_text))
+    t.trial.expect("Q-45", "ENLIST names the wrong model", wanted, (enlist.model, enlist.profile, enlist.profile_text))
     await voter.report(LONGER)
     await voter.hears(Prepare, "Q-32")
     opened = (await at.reader()).opened
     assert opened is not None
-    t.trial.expect("Q-45", "OPENED names the wrong target", wanted, (opened.model, opened.profile, opened.profile_text))
+    t.trial.expect("Q-45", "OPENED names the wrong model", wanted, (opened.model, opened.profile, opened.profile_text))
 
 
 @group_case(
@@ -389,14 +389,14 @@ async def keeps_profile(t: LiveTestee) -> None:
         await SteppedVerifier.connect(t, profile=each) for each in (ANOTHER_PROFILE, None, ANOTHER_PROFILE)
     ]
     _, voter = await at.pass_on()
-    t.trial.expect("Q-45", "the new leader does not keep the numeric profile", model.profile, voter.enlist.profile)
+    t.trial.expect("Q-45", "a takeover changed the logits fingerprint (`profile`)", model.profile, voter.enlist.profile)
     await part(same.hand.peer)
     await voter.report(LONGER)
     await voter.peer.anything(voter.channel, "Q-32", "PREPARE or DISMISS")
     await trio.sleep(QUIET_S)
     for other in (before.hand, after.hand):
         await other.peer.alive("H-2")
-        t.trial.expect("Q-45", "a verifier whose profile differs from ENLIST's gets VERIFY", [], other.requests)
+        t.trial.expect("Q-45", "the new leader sends VERIFY to a verifier with other numerics", [], other.requests)
 
 
 @group_case(
@@ -409,7 +409,7 @@ async def carries_on(t: LiveTestee) -> None:
     await SteppedVerifier.connect(t)
     enlist = (await at.pass_on())[0].enlist
     got = (enlist.max_drafters, enlist.followers or None)
-    t.trial.expect("Q-45", "`max_drafters` or `followers` of ENLIST changed between views", (65535, most), got)
+    t.trial.expect("Q-45", "the new leader's ENLIST changes `max_drafters` or `followers`", (65535, most), got)
 
 
 @group_case(

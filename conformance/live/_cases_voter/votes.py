@@ -43,7 +43,7 @@ async def _holds(leading: Leading, label: tuple[int, int], log: Prefix, finish: 
     again = await _next(leading, leading.view)
     answer, prompt = again.answer, len(leading.group.session.prompt)
     again.group.check_report(answer, *label, log, answer.committed, prompt)
-    again.peer.trial.expect("Q-23", "ENLISTED reports the wrong `finish` for the voter's log", finish, answer.finish)
+    again.peer.trial.expect("Q-23", "the voter's ENLISTED has the wrong finish reason", finish, answer.finish)
     return again
 
 

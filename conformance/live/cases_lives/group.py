@@ -234,7 +234,7 @@ class GroupLife(Surrounded):
                 while not client.over:
                     await client.change.wait()
                 if client.failed:
-                    raise Failed("Q-50", "a voter does not know a session of its group", "END", client.failed)
+                    raise Failed("Q-50", "a voter fails to resume a session that it replicates", "END", client.failed)
                 continue
             said = "a `quorum` stream stalls although all required peers are connected"
             raise Failed("Q-41", said, "further blocks", f"{len(client.tokens)} tokens", timed=True)
