@@ -28,9 +28,9 @@ async def follow(peer: Peer, session: Session) -> Assignment:
     arrival = await peer.anything(channel, "V-14", "ASSIGNED")
     answer = arrival.message
     if isinstance(answer, Error) and answer.code == ErrorCode.OVERLOADED:
-        raise Unsupported("the verifier has no capacity to follow a session (V-9)")
+        raise Unsupported("the verifier has no capacity to be a standby for a session (V-9)")
     if not isinstance(answer, Assigned):
-        raise Failed("V-14", "ASSIGN with `follow` 1 gets the wrong answer", "ASSIGNED", described(answer))
+        raise Failed("V-14", "wrong answer to an ASSIGN for standby (`follow` 1)", "ASSIGNED", described(answer))
     check_assigned(answer, session)
     await followed(peer, channel, session.position)
     return Assignment(peer, channel, session, answer)
@@ -39,7 +39,7 @@ async def follow(peer: Peer, session: Session) -> Assignment:
 async def followed(peer: Peer, channel: int, position: int) -> None:
     said = await peer.expect(Followed, channel, "V-15")
     if (said.position, said.differs) != (position, None):
-        text = "FOLLOWED has the wrong position, or reports a mismatch in correct tokens"
+        text = "a standby verifier's FOLLOWED has the wrong position, or reports correct tokens as a mismatch"
         raise Failed("V-15", text, (position, None), (said.position, said.differs))
 
 
@@ -90,7 +90,8 @@ async def follow_and_verify(t: LiveTestee) -> None:
             raise Failed("V-14", "VERIFY after FOLLOW is not answered", "VERDICT", described(arrival.message))
         right = work.session.walk(())
         got = arrival.message
-        t.trial.expect("V-14", "the verdict is not on the prefix with FOLLOW's tokens", right.digest[:16], got.digest)
+        said = "VERDICT's digest does not cover the tokens sent in FOLLOW"
+        t.trial.expect("V-14", said, right.digest[:16], got.digest)
         work.session.extend(right.tokens)
         work.round += 1
         await work.ask()

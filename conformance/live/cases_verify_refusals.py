@@ -215,7 +215,7 @@ async def while_waiting(t: LiveTestee) -> None:
             if isinstance(arrival.message, Error):
                 break
             if not isinstance(arrival.message, Verdict) or arrival.message.round != 1:
-                raise Failed("V-3", "overlapping VERIFY gets an invalid answer", "ERROR", arrival.message)
+                raise Failed("V-3", "a VERIFY sent while another is pending is not refused", "ERROR", arrival.message)
         if arrival.message.code not in (ErrorCode.OVERLOADED, INVALID, UNKNOWN):
             raise Failed("V-3", "the second VERIFY is refused with the wrong code", "OVERLOADED", arrival.message)
         seen.add(arrival.message.code)
@@ -278,7 +278,8 @@ async def overloaded(t: LiveTestee) -> None:
         channel = await peer.open(assign_of(session))
         arrival = await peer.anything(channel, "V-9", "ASSIGNED or OVERLOADED")
         if isinstance(arrival.message, Error):
-            t.trial.expect("V-9", "full verifier: wrong ERROR code", int(ErrorCode.OVERLOADED), arrival.message.code)
+            said = "a verifier at its session limit refuses ASSIGN with the wrong ERROR code"
+            t.trial.expect("V-9", said, int(ErrorCode.OVERLOADED), arrival.message.code)
             await first.ask(first.session.drafts(2))
             await first.release()
             await peer.alive("H-2")

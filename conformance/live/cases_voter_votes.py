@@ -38,7 +38,7 @@ async def votes_together(t: LiveTestee) -> None:
     while last < 4:
         vote = await leading.peer.expect(Vote, leading.channel, "Q-24")
         if (vote.height, vote.digest) not in heights or vote.height <= last:
-            raise Failed("Q-24", "VOTE does not repeat one of the PREPARE messages, in order", heights, vote)
+            raise Failed("Q-24", "VOTE is out of order, or matches no PREPARE that was sent", heights, vote)
         last = vote.height
 
 

@@ -147,7 +147,7 @@ class Attachment:
         base = self._names.get((message.position, message.base))
         if base is None:
             known = sorted(position for position, _ in self._names)
-            said = "PROPOSE names a base that is neither the announced prefix nor one of the drafter's own nodes"
+            said = "PROPOSE builds on a prefix that the leader did not announce and the drafter did not propose"
             raise Failed("D-10", said, f"one of the prefixes at {known}", (message.position, message.base))
         parents = tuple(range(len(message.tokens))) if message.parents is None else tuple(message.parents)
         if message.parents is not None and (Feature.TREES not in self.peer.features or self.width == 1):
@@ -171,7 +171,8 @@ class Attachment:
             self._names[(len(path), digests[path])] = path
         self.messages.append(message)
         if self.outstanding > self.greatest:
-            raise Failed("D-6", "more draft nodes outstanding than the credit allows", self.greatest, self.outstanding)
+            said = "the drafter has more unverified draft tokens than the leader's limit (credit) allows"
+            raise Failed("D-6", said, self.greatest, self.outstanding)
 
     async def advance(
         self, tokens: Prefix, *, ref: int | None = None, credit: int | None = None, window: int | None = None

@@ -106,7 +106,7 @@ class Foreign(Model):
 
     def row(self, prefix: tuple[int, ...]) -> dict[int, int]:
         role = Role(self.offer_made.role).name.lower()
-        raise Unsupported(f"the suite can only predict TM-1 models, and this {role} offers none (S-TM1-5)")
+        raise Unsupported(f"the suite can only predict TM-1 test models, and this {role} offers none (S-TM1-5)")
 
 
 def offered(offers: Iterable[ModelOffer], role: Role) -> Model | None:

@@ -152,7 +152,7 @@ class VerifierHand:
     def _follow(self, session: Session, message: Follow) -> None:
         """FOLLOW goes on from where this verifier is, with what the target says (clauses V-14, S-17)."""
         if (message.position, message.base) != (session.position, session.short):
-            said = "FOLLOW's `position` or `base` does not match the tokens sent so far"
+            said = "FOLLOW's `position` or prefix hash (`base`) does not match the tokens sent so far"
             raise Failed("V-14", said, (session.position, session.short), (message.position, message.base))
         for token in message.tokens:
             if session.finish_at(session.tokens) is not None:
@@ -166,10 +166,11 @@ class VerifierHand:
         if message.round != round_:
             raise Failed("V-2", "`round` in VERIFY does not increase by one", round_, message.round)
         if (message.position, message.base) != (session.position, session.short):
-            said = "VERIFY's `position` or `base` does not match the prefix after the last verdict"
+            said = "VERIFY's `position` or prefix hash (`base`) does not match the prefix after the last verdict"
             raise Failed("V-4", said, (session.position, session.short), (message.position, message.base))
         if len(message.tokens) > self.max_nodes:
-            raise Failed("V-5", "VERIFY has more nodes than max_nodes of ASSIGNED", self.max_nodes, len(message.tokens))
+            said = "VERIFY has more draft tokens than ASSIGNED's `max_nodes`"
+            raise Failed("V-5", said, self.max_nodes, len(message.tokens))
         if message.parents is not None and Feature.TREES not in self.peer.features:
             raise Failed("V-5", "VERIFY has `parents` without the feature TREES", "a chain", described(message))
         parents = tuple(range(len(message.tokens))) if message.parents is None else tuple(message.parents)
@@ -300,10 +301,12 @@ class DraftSession:
         path = root
         if advance.ref:
             if advance.ref > len(self.nodes):
-                raise Failed("D-7", "ADVANCE's `ref` is not a proposed node", f"1 to {len(self.nodes)}", advance.ref)
+                said = "ADVANCE refers (`ref`) to a draft token that the drafter never proposed"
+                raise Failed("D-7", said, f"1 to {len(self.nodes)}", advance.ref)
             path = self.nodes[advance.ref - 1]
             if len(path) <= len(root) or path[: len(root)] != root:
-                raise Failed("D-7", "ADVANCE's `ref` does not extend the last announced prefix", len(root), advance.ref)
+                said = "ADVANCE refers (`ref`) to a draft token that does not extend the last announced prefix"
+                raise Failed("D-7", said, len(root), advance.ref)
         path = (*path, *advance.tokens)
         if advance.position != len(path):
             raise Failed("D-7", "ADVANCE's `position` is not the length of its prefix", len(path), advance.position)
@@ -406,7 +409,8 @@ class DrafterHand:
         tokens = session.prompt
         for token in attach.committed:
             if token != session.say(tokens):
-                raise Failed("S-17", "`committed` of ATTACH is not the target's stream", session.say(tokens), token)
+                said = "the `committed` tokens in ATTACH differ from the target model's output"
+                raise Failed("S-17", said, session.say(tokens), token)
             tokens = (*tokens, token)
         if attach.width > 1 and Feature.TREES not in self.peer.features:
             raise Failed("D-15", "ATTACH asks for trees without the feature TREES", 1, attach.width)

@@ -136,7 +136,7 @@ class Line:
                 message = decode_message(frame)
                 if message is None:
                     if frame.type in GREASE_TYPES:
-                        said = "the node sends grease on a joining connection"
+                        said = "the node sends a reserved dummy frame (GREASE) during a join, where none is allowed"
                         raise Failed("J-10", said, "no grease", encode_frame(*frame)[:64])
                     if frame.type not in PRIVATE_TYPES:
                         raise Failed("R-2", f"frame type {frame.type:#04x} is neither assigned nor private")

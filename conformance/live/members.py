@@ -96,7 +96,7 @@ class MemberHand:
                         height, first = prepare.height, False
                         self.log, self.label, self.finish = base, (prepare.view, height), prepare.finish
                     else:
-                        said = "PREPARE's view or height does not continue the latest log that the voters reported"
+                        said = "PREPARE's election term (`view`) or block number (`height`) does not continue the log"
                         raise Failed("Q-32", said, (enlist.view, height + 1), (prepare.view, prepare.height))
                     self.prepares.append(prepare)
                     vote = Vote(view=prepare.view, height=prepare.height, digest=prepare.digest)
@@ -128,7 +128,8 @@ class MemberHand:
                 "Q-1", "`group` is not an odd number of unique ids", "odd, different", [i.hex()[:8] for i in ids]
             )
         if ids[enlist.view % len(ids)] != self.peer.peer_id:
-            raise Failed("Q-2", "ENLIST for a view that the sender does not lead", self.peer.peer_id, enlist.view)
+            said = "ENLIST asks to lead an election term (view) that is reserved for another voter"
+            raise Failed("Q-2", said, self.peer.peer_id, enlist.view)
         if self.peer.identity.node_id not in ids:
             raise Failed("Q-11", "ENLIST to a node that is not in the group", "a member", self.peer.identity.node_id)
         if enlist.committed < len(enlist.contract.prompt):
@@ -147,13 +148,13 @@ class MemberHand:
             raise Failed("Q-33", said, (len(base), session.digest_of(base)), (prepare.position, prepare.base))
         end = base + prepare.tokens
         if prepare.digest != session.digest_of(end):
-            raise Failed(
-                "Q-25", "the digest of PREPARE does not match base and tokens", session.digest_of(end), prepare.digest
-            )
+            said = "PREPARE's `digest` is not the hash of the prefix plus its tokens"
+            raise Failed("Q-25", said, session.digest_of(end), prepare.digest)
         for position in range(len(log) if first else len(base), len(end)):
             right = session.say(end[:position])
             if end[position] != right:
-                raise Failed("S-17", f"the token at position {position} is not the target's", right, end[position])
+                said = f"the token at position {position} in PREPARE differs from the target model's output"
+                raise Failed("S-17", said, right, end[position])
         return end
 
     def _judge_commit(self, session: Session, enlist: Enlist, commit: Commit) -> None:
@@ -161,7 +162,7 @@ class MemberHand:
         log, height = self.log or session.prompt, self.label[1]
         if commit.view != enlist.view or commit.height > height or commit.position > len(log):
             wanted = f"view {enlist.view}, height and position up to ({height}, {len(log)})"
-            raise Failed("Q-39", "COMMIT names a block that was not proposed", wanted, described(commit))
+            raise Failed("Q-39", "COMMIT names a block that no PREPARE proposed", wanted, described(commit))
         right = session.digest_of(log[: commit.position])
         if commit.digest != right:
             raise Failed("Q-39", "COMMIT's `digest` does not match the proposed tokens", right, commit.digest)

@@ -376,7 +376,7 @@ class Peer:
                     no_room = arrival.message.code == ErrorCode.OVERLOADED
                     if no_room and told == "ENLIST":
                         # Sessions stay at a voter for its retention time, so earlier cases may have filled it by right.
-                        raise Skipped("the voter is full of earlier sessions, which is legal (Q-63)")
+                        raise Skipped("earlier sessions still use all the voter's slots, which is legal (Q-63)")
                     full = self.site.full() if self.site and no_room else ""
                     said += f"; {full}" if full else ""
                 raise Failed(binding(clause), said, name_of(kind), described(arrival.message))

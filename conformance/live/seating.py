@@ -39,7 +39,7 @@ async def offer_of(t: _Testee) -> ModelOffer:
                 return offer
             except NotTestModel:
                 continue
-    raise Unsupported("the suite can only check layers of TM-1 (S-TM1-6), and this stage offers none")
+    raise Unsupported("the suite can only check TM-1 test models (S-TM1-6), and this pipeline stage offers none")
 
 
 @dataclass
@@ -106,7 +106,7 @@ async def seat(t: _Testee, peer: Peer | None = None, **changes: Any) -> Seating:
                 break
             await trio.sleep(0.1)
     if not isinstance(answer.message, Seated):
-        said = "the stage does not grant a seat for layers that it offers"
+        said = "the pipeline stage does not accept a request (SEAT) to run model layers that it offers"
         raise Failed("LY-2", said, "SEATED", answer.message, timed=waited.cancelled_caught)
     return Seating(peer, channel, offer, message.first, message.last)
 

@@ -26,7 +26,7 @@ def model_of(contract: Contract) -> Model:
     except NotTestModel:
         return stand_in
     if (size, digest) != (model.v, model.digest):
-        said = "size or digest of the contract's vocabulary are not those of TM-1"
+        said = "the session's vocabulary size or digest differs from that of the test model TM-1"
         raise Failed("S-11", said, (model.v, model.digest), (size, digest))
     return model
 

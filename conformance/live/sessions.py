@@ -321,5 +321,6 @@ def make_session(rng: random.Random, tm1: Model, /, **changes: Any) -> Session:
 def of_contract(session: bytes, contract: Contract, model: Model, max_context: int = MAX_CONTEXT) -> Session:
     """A session that the testee asked for. Raises :class:`Failed` where its contract is not one of this model."""
     if (contract.vocabulary_size, contract.vocabulary_digest) != (model.v, model.digest):
-        raise Failed("S-3", "the contract has another vocabulary than was offered", model.v, contract.vocabulary_size)
+        said = "the node requests a session with a vocabulary that the offered model does not have"
+        raise Failed("S-3", said, model.v, contract.vocabulary_size)
     return Session(session, contract, model, max_context)

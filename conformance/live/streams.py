@@ -47,11 +47,10 @@ class Stream:
                 opened.position,
             )
         if contract.model and opened.model != contract.model:
-            raise Failed("S-14", "OPENED names another model than the contract", contract.model, opened.model)
+            raise Failed("S-14", "OPENED names another model than was requested", contract.model, opened.model)
         if contract.profile is not None and opened.profile != contract.profile:
-            raise Failed(
-                "S-14", "OPENED has another numeric profile than the contract", contract.profile, opened.profile
-            )
+            said = "OPENED's numeric profile (weights, dtype, kernels) is not the requested one"
+            raise Failed("S-14", said, contract.profile, opened.profile)
         quorum = contract.commit_profile == 2
         if (opened.group is not None) != quorum or (opened.view is not None) != quorum:
             raise Failed(
@@ -98,7 +97,8 @@ class Stream:
             twin = replace(self.session, committed=[])
             stream, finish = twin.stream()
             if tuple(self.session.committed) != stream:
-                raise Failed("S-17", "the stream differs from the target's own", stream, tuple(self.session.committed))
+                said = "the streamed tokens differ from the target model's output"
+                raise Failed("S-17", said, stream, tuple(self.session.committed))
             if self.end.finish != int(finish):
                 raise Failed("S-9", "the stream has the wrong finish reason", finish.name, self.end.finish)
 
@@ -116,7 +116,8 @@ class Stream:
                 raise Failed("S-8", "a BLOCK has a token after the one that ended the stream", "END", token)
             right = session.say(session.tokens)
             if token != right:
-                raise Failed("S-17", f"the token at position {session.position} is not the target's", right, token)
+                said = f"the token at position {session.position} differs from the target model's output"
+                raise Failed("S-17", said, right, token)
             session.extend((token,))
         wanted = self.origins and Feature.ORIGINS in self.peer.features
         if (block.origins is not None) != wanted:

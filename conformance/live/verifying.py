@@ -93,7 +93,7 @@ def plausible(
     for token, parent in zip(tokens, range(len(tokens)) if parents is None else parents):
         paths.append((*paths[parent], token))
     if verdict.accepted >= len(paths):
-        raise Failed("V-6", "`accepted` is not a node of the VERIFY", f"0 to {len(tokens)}", verdict.accepted)
+        raise Failed("V-6", "VERDICT's `accepted` is outside the draft tree", f"0 to {len(tokens)}", verdict.accepted)
     said = (*paths[verdict.accepted], *(() if verdict.token is None else (verdict.token,)))
     if not said or max(said) >= session.model.v:
         raise Failed("V-6", "a verdict is empty or has an invalid token", f"below {session.model.v}", said)
@@ -107,14 +107,15 @@ def plausible(
 def check_baseline(verdict: Verdict, wanted: Walked, got: Walked) -> None:
     """Compare a verdict with what the same verifier said one token a round."""
     if (wanted.tokens, wanted.margin) != (got.tokens, got.margin):
-        said = f"the target claims a numeric profile, yet round {verdict.round} differs from its stream without drafts"
-        raise Wrong("S-SAMP-13", said, *(f"tokens {each.tokens}, margin {each.margin}" for each in (wanted, got)))
+        said = f"the verifier claims bit-exact output, but round {verdict.round} differs from a run without drafts"
+        raise Wrong("S-SAMP-13", said, *(f"tokens {w.tokens}, top-2 score gap {w.margin}" for w in (wanted, got)))
 
 
 def with_forced(session: Session, wanted: Walked, verdict: Verdict) -> Walked:
     """The verdict with what the grammar leaves no choice about behind it (clause V-22)."""
     if verdict.token is None or "grammar" not in session.asked:
-        raise Failed("V-22", "VERDICT has `forced` without a `token` or a grammar", "none", verdict.forced)
+        said = "VERDICT has grammar-forced tokens (`forced`), but lacks `token` or the session has no grammar"
+        raise Failed("V-22", said, "none", verdict.forced)
     tokens = wanted.tokens
     for token in verdict.forced or ():
         prefix = session.tokens + tokens

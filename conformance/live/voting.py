@@ -192,7 +192,7 @@ class Reading:
             if right != got:
                 raise Failed("Q-50", said, right, got)
         if opened.view is None:
-            raise Failed("Q-50", "OPENED has no view", "a view", "none")
+            raise Failed("Q-50", "a voter's OPENED lacks the election term (`view`)", "a view", "none")
         self.opened = opened
         return opened
 

@@ -42,7 +42,7 @@ class Patch:
             return self.old.applied(self.module, source)
         found = source.count(self.old)
         if found != 1:
-            said = f"{self.module}: {self.old.strip()!r} occurs {found} times in it, not once"
+            said = f"cannot patch {self.module}: {self.old.strip()!r} occurs {found} times, not once"
             raise PatchError(said if found else f"{said}\n{nearest(self.old, source)}")
         return source.replace(self.old, self.new)
 

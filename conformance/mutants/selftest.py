@@ -38,7 +38,7 @@ def select(names: Sequence[str]) -> tuple[list[Mutant], list[Odd]]:
         if name not in MUTANTS and name not in ODD:
             alike = [other for other in (*MUTANTS, *ODD) if other.partition("-")[0] == name.partition("-")[0]]
             hint = f"similar names: {', '.join(alike)}" if alike else "see `dsdp-conformance selftest --list`"
-            raise UnknownName(f"there is no mutant or odd node {name!r}; {hint}")
+            raise UnknownName(f"there is no mutant or other test node named {name!r}; {hint}")
     return [MUTANTS[name] for name in names if name in MUTANTS], [ODD[name] for name in names if name in ODD]
 
 

@@ -176,7 +176,7 @@ def main() -> int:
         and (not options.kind or place.kind in options.kind)
         and (not options.vectors or WHO[place.module][0])
     ]
-    print(f"sweep seed {options.seed}: {len(tried)} places were tried, {len(left)} are left", file=sys.stderr)
+    print(f"mutation sweep, seed {options.seed}: {len(tried)} mutants tried, {len(left)} left", file=sys.stderr)
     end = time.monotonic() + options.seconds
     context = multiprocessing.get_context("spawn")
     with options.file.open("a", encoding="utf-8") as out, ProcessPoolExecutor(options.jobs, mp_context=context) as pool:

@@ -55,9 +55,11 @@ class ClientSeat(Seat):
         if opened.position != self.position:
             raise Broken("S-7", told.by, "`position` of OPENED is not the end of the prompt", self.position)
         if contract.model not in ("", opened.model) or contract.profile not in (None, opened.profile):
-            raise Broken("S-14", told.by, "the target in OPENED differs from the contract", contract.model)
+            said = "OPENED names a different model or numeric profile than the client requested"
+            raise Broken("S-14", told.by, said, contract.model)
         if (opened.group is not None) != self.quorum or (opened.view is not None) != self.quorum:
-            raise Broken("Q-1", told.by, "`group` and `view` must be present under `quorum`, and only then")
+            said = "OPENED must have `group` and `view` if and only if the commit profile is `quorum`"
+            raise Broken("Q-1", told.by, said)
         if opened.group is not None:
             members = members_of(opened.group)
             if members[0] != told.by.node or len(set(members)) != len(members) or len(members) % 2 == 0:
@@ -66,11 +68,12 @@ class ClientSeat(Seat):
         asked = [seat for seat in lead.seats if isinstance(seat, VerifySeat) and seat.assigned is not None]
         sources = [(seat.assigned.model, seat.assigned.profile) for seat in asked if seat.assigned is not None]
         if lead.watched and (opened.model, opened.profile) not in sources:
-            said = "OPENED names a target that no verifier of the session has"
+            said = "OPENED names a target model (name and numeric profile) that none of the session's verifiers runs"
             raise Broken("S-14", told.by, said, sources, (opened.model, opened.profile))
         texts = [seat.assigned.profile_text for seat in asked if seat.assigned is not None]
         if lead.watched and not self.quorum and opened.profile_text not in texts:
-            raise Broken("S-16", told.by, "`profile_text` of OPENED is not the verifier's", texts, opened.profile_text)
+            said = "OPENED describes the weights, dtype and kernels (`profile_text`) differently than the verifier did"
+            raise Broken("S-16", told.by, said, texts, opened.profile_text)
         lead.opened, lead.opened_at, lead.target = opened, told.at, (opened.model, opened.profile)
 
     def _block(self, block: Block, told: Told) -> None:
@@ -98,7 +101,7 @@ class ClientSeat(Seat):
         """Check that each token was proposed by the drafter that `origins` credits (clauses S-18, TRIE-12)."""
         for entry in block.drafters or ():
             if self.known.setdefault(entry.number, entry.node_id) != entry.node_id:
-                raise Broken("S-18", told.by, f"number {entry.number} was reassigned to a different drafter")
+                raise Broken("S-18", told.by, f"BLOCK reuses drafter number {entry.number} for another drafter")
         if not lead.leader.whole:
             return
         seats = [seat for seat in lead.seats if isinstance(seat, DraftSeat | VerifySeat)]
@@ -110,7 +113,7 @@ class ClientSeat(Seat):
                 raise Broken("S-18", told.by, f"`origins` uses number {number}, which `drafters` did not announce")
             his = [seat for seat in seats if seat.answerer.node == node]
             if node != lead.leader.node and not any(seat.proposed(lead.verified, at) for seat in his):
-                said = f"`origins` credits the token at position {at} to a drafter that never proposed it"
+                said = f"BLOCK's `origins` attributes the token at position {at} to a drafter that never proposed it"
                 raise Broken("S-18", told.by, said, "", node.hex()[:8])
 
     def _end(self, end: End, told: Told) -> None:
@@ -228,7 +231,7 @@ class ReaderSeat(Seat):
         if stream is None:
             return
         if stream.group is not None and told.to.node not in members_of(stream.group):
-            raise Broken("Q-50", told.by, "a client resumes at a node that is not in the group")
+            raise Broken("Q-50", told.by, "a client sent RESUME to a node outside the session's voter group")
         if message.position <= stream.sent.position and not stream.sent.names(message.position, message.digest):
             raise Broken("Q-50", told.by, "the prefix in RESUME differs from what the client was sent")
 
@@ -252,7 +255,7 @@ class ReaderSeat(Seat):
         if self.stream is not None and self.stream.group not in (None, opened.group):
             raise Broken("Q-50", told.by, "the group in a voter's OPENED differs from the session's original group")
         if self.ballot is not None and self.ballot.below(opened.view, told):
-            said = "OPENED from a voter has a view below the one that it has promised"
+            said = "a voter's OPENED has an older election term (`view`) than the one that the voter has promised"
             raise Broken("Q-50", told.by, said, self.ballot.promised, opened.view, timed=True)
         self.target = opened.model, opened.profile
 

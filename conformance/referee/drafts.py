@@ -97,7 +97,7 @@ class DraftSeat(Seat):
         self.nodes += made[1:]
         outstanding, credit = self.outstanding, self._credit(told.at)
         if outstanding > credit:
-            said = f"a drafter has {outstanding} draft nodes outstanding, more than its credit allows"
+            said = f"a drafter has {outstanding} unverified draft tokens, more than the leader's limit (credit)"
             raise Broken("D-6", told.by, said, f"{credit} at most, by its credit", outstanding, timed=True)
 
     def _base(self, propose: Propose, told: Told) -> Node:
@@ -142,12 +142,12 @@ class DraftSeat(Seat):
             node = self.nodes[advance.ref - 1] if advance.ref <= len(self.nodes) else None
             found = self._path(node) if node is not None else None
             if found is None:
-                said = "`ref` of ADVANCE is not one of this drafter's nodes below the last announced prefix"
+                said = "ADVANCE's `ref` names none of this drafter's draft tokens that extend the last announced prefix"
                 raise Broken("D-7", told.by, said, f"1 to {len(self.nodes)}", advance.ref)
             path = found
         path = (*path, *advance.tokens)
         if self.announced.position + len(path) != advance.position:
-            said = "`position` of ADVANCE is not where its path ends"
+            said = "ADVANCE's `position` is not the previous prefix length plus the tokens that it adds"
             raise Broken("D-7", told.by, said, self.announced.position + len(path), advance.position)
         assert self.lead is not None
         self.lead.say(self.announced.position, path, told, "D-18", "ADVANCE")

@@ -65,7 +65,7 @@ class VerifySeat(Seat):
             and contract.model in ("", offer.name)
         ]
         if not fitting:
-            said = "a session is assigned to a verifier that does not offer its target"
+            said = "a session is assigned to a verifier that does not offer the session's target model"
             raise Broken("L-1", told.by, said, (contract.model, contract.vocabulary_size), [o.name for o in offers])
         opened = lead.opened
         if (
@@ -103,7 +103,7 @@ class VerifySeat(Seat):
             case Assigned() as assigned:
                 self.answered, self.assigned = True, assigned
                 if assigned.computed is not None and assigned.computed > self.prefix.position:
-                    said = "`computed` of ASSIGNED is beyond the prefix"
+                    said = "ASSIGNED reports more cached tokens (`computed`) than the prefix has"
                     raise Broken("V-20", told.by, said, self.prefix.position, assigned.computed)
             case Verify() as verify:
                 self._verify(verify, told)
@@ -128,7 +128,7 @@ class VerifySeat(Seat):
             raise Broken("V-2", told.by, "`round` did not increase by one", self.rounds, verify.round)
         base = self.prefix.position, self.prefix.short
         if (verify.position, verify.base) != base:
-            said = "the base of VERIFY is not the verifier's prefix"
+            said = "VERIFY's `position` or prefix hash (`base`) does not match the tokens that the verifier has"
             raise Broken("V-4", told.by, said, base, (verify.position, verify.base))
         if assigned is None:
             raise Broken("V-1", told.by, "VERIFY before ASSIGNED")
@@ -146,7 +146,7 @@ class VerifySeat(Seat):
         model, profile = lead.target
         same = profile == NO_PROFILE or assigned.profile == profile
         if assigned.model != model or not same:
-            said = "VERIFY was sent to a verifier whose target differs from the session's"
+            said = "VERIFY was sent to a verifier whose model or numeric profile differs from the session's"
             raise Broken("L-5", told.by, said, lead.target, (assigned.model, assigned.profile))
 
     def _tree(self, verify: Verify, assigned: Assigned, told: Told) -> None:
@@ -165,7 +165,7 @@ class VerifySeat(Seat):
 
     def _follow(self, follow: Follow, told: Told) -> None:
         if (follow.position, follow.base) != (self.prefix.position, self.prefix.short):
-            said = "the base of FOLLOW is not the verifier's prefix"
+            said = "FOLLOW's `position` or prefix hash (`base`) does not match the tokens that the verifier has"
             raise Broken("V-14", told.by, said, self.prefix.position, follow.position)
         self.behind += 1
         if self.behind > 2:
@@ -179,7 +179,7 @@ class VerifySeat(Seat):
 
     def _followed(self, followed: Followed, told: Told) -> None:
         if followed.position > self.prefix.position:
-            said = "FOLLOWED is beyond the tokens that the verifier was sent"
+            said = "a standby verifier acknowledges (FOLLOWED) more tokens than it was sent"
             raise Broken("V-15", told.by, said, self.prefix.position, followed.position)
         self.behind = max(self.behind - 1, 0)
 
@@ -193,7 +193,8 @@ class VerifySeat(Seat):
         base = self.prefix.position
         self.prefix.extend(tokens)
         if self.prefix.short != verdict.digest:
-            raise Broken("V-6", told.by, "`digest` of VERDICT does not match its path and token", self.prefix.short)
+            said = "VERDICT's `digest` is not the hash of the prefix plus the accepted and sampled tokens"
+            raise Broken("V-6", told.by, said, self.prefix.short)
         most = self.assigned.max_context if self.assigned is not None else None
         for number, token in enumerate(tokens, 1):
             finish = finish_of(self.opening.contract, base + number, token, most)
@@ -220,7 +221,8 @@ class VerifySeat(Seat):
 
     def _said(self, verify: Verify, verdict: Verdict, told: Told) -> Tokens:
         if verdict.accepted > len(verify.tokens):
-            raise Broken("V-6", told.by, "`accepted` is not a node of the VERIFY", len(verify.tokens), verdict.accepted)
+            said = "VERDICT's `accepted` is not an index into the draft tree of the VERIFY"
+            raise Broken("V-6", told.by, said, len(verify.tokens), verdict.accepted)
         path: list[int] = []
         node = verdict.accepted
         while node:

@@ -44,7 +44,8 @@ class CommitSeat(Seat):
         assert lead is not None
         stream = lead.stream
         if self.members[message.view % len(self.members)] != told.by.node:
-            raise Broken("Q-2", told.by, f"a node requested view {message.view}, which belongs to another member")
+            said = f"a node asked to lead election term (view) {message.view}, which is reserved for another voter"
+            raise Broken("Q-2", told.by, said)
         if message.contract != stream.contract:
             raise Broken("Q-12", told.by, "the contract in ENLIST differs from the session's original contract")
         if stream.group not in (None, message.group):
@@ -56,19 +57,19 @@ class CommitSeat(Seat):
             stream.max_drafters, stream.followers = message.max_drafters or 0, message.followers or 0
         allowed = message.max_drafters or 0, message.followers or 0
         if allowed != (stream.max_drafters, stream.followers):
-            said = "ENLIST does not preserve the client's limits on drafters and followers"
+            said = "ENLIST does not preserve the client's limits on drafters and standby verifiers"
             raise Broken("ROLE-1", told.by, said, (stream.max_drafters, stream.followers), allowed)
         if told.by.judged:  # The suite's mock leaders do reuse their views, and a voter must accept that.
             self._first_time(told, lead)
         if self.own.ended(told.by, told.at):
             raise Broken("Q-40", told.by, "a node took over a session that it knows has ended", timed=True)
         if stream.model not in (None, message.model) or message.contract.profile not in (None, message.profile):
-            said = "a later view uses a different model, or a profile that the contract does not allow"
+            said = "a newly elected leader changes the model, or uses a numeric profile that the client did not allow"
             raise Broken("Q-45", told.by, said, (stream.model, message.contract.profile))
         stream.model = message.model
         target = message.model, message.profile
         if lead.target not in (None, target) and not self._may_be_a_new_try(lead):
-            said = "the leader announced two different targets in one view"
+            said = "the leader announced two different target models or numeric profiles in one election term (view)"
             raise Broken("Q-45", told.by, said, lead.target, target)
         lead.target = target
 
@@ -80,9 +81,9 @@ class CommitSeat(Seat):
     def _first_time(self, told: Told, lead: Lead) -> None:
         """Check that no view is led twice (clause Q-15)."""
         if lead.is_over(told.at):
-            raise Broken("Q-15", told.by, f"{lead.over}, but the leader requests the same view again", timed=True)
+            raise Broken("Q-15", told.by, f"{lead.over}, but the leader reuses an election term", timed=True)
         if told.link.referee.led_before(told):
-            said = f"a node tried to lead view {self.opening.view} again after a restart; views must not be reused"
+            said = f"a restarted node tried to lead election term (view) {self.opening.view} again; reuse is forbidden"
             raise Broken("Q-15", told.by, said)
 
     def take(self, told: Told) -> None:
@@ -104,13 +105,13 @@ class CommitSeat(Seat):
         voter, view = self.voter, self.opening.view
         self.answered = True
         if voter.below(view, told):
-            said = f"a voter promised view {view} after it had promised a later view"
+            said = f"a voter accepted a leader for election term (view) {view} after it had accepted a later term"
             raise Broken("Q-13", told.by, said, f"none below {voter.promised}, which it has promised", view, timed=True)
         if (enlisted.view, enlisted.height) < voter.label:
             said = "ENLISTED omits blocks that this voter has voted for"
             raise Broken("Q-60", told.by, said, voter.label, (enlisted.view, enlisted.height))
         if enlisted.committed > enlisted.position:
-            raise Broken("Q-17", told.by, "`committed` of ENLISTED is beyond the end of its log")
+            raise Broken("Q-17", told.by, "a voter's ENLISTED claims more committed tokens than its log holds")
         most = max(voter.committed.values(), default=len(self.opening.contract.prompt))
         if told.by.whole and voter.all_heard and enlisted.committed > most:
             said = "a voter claims a committed position beyond what any leader announced to it"
@@ -150,25 +151,28 @@ class CommitSeat(Seat):
         if lead.is_over(told.at):
             raise Broken(lead.over_by, told.by, f"{lead.over}, and PREPARE is still sent", timed=True)
         if prepare.view != self.opening.view:
-            raise Broken("Q-21", told.by, "PREPARE is not in its channel's view", self.opening.view, prepare.view)
+            said = "PREPARE has a different election term (`view`) than the ENLIST that opened its channel"
+            raise Broken("Q-21", told.by, said, self.opening.view, prepare.view)
         base = self.end if self.sent else report.committed
         if prepare.position != base:
             said = "PREPARE does not start at the end of the previous one or, if first, of the voter's committed log"
             raise Broken("Q-33", told.by, said, base, prepare.position)
         if self.sent and prepare.height <= max(self.sent):
-            raise Broken("Q-33", told.by, "PREPARE's height did not increase", max(self.sent), prepare.height)
+            said = "PREPARE's block number (`height`) did not increase"
+            raise Broken("Q-33", told.by, said, max(self.sent), prepare.height)
         digest = prepare.base
         for token in prepare.tokens:
             digest = extend_digest(digest, token)
         if digest != prepare.digest:
-            raise Broken("Q-25", told.by, "`digest` of PREPARE does not match base and tokens", digest, prepare.digest)
+            said = "PREPARE's `digest` is not the hash of the prefix plus its tokens"
+            raise Broken("Q-25", told.by, said, digest, prepare.digest)
         self._height(prepare, lead, told)
         lead.say(prepare.position, prepare.tokens, told, "Q-35", "PREPARE")
         self.end = prepare.position + len(prepare.tokens)
         self.sent[prepare.height] = prepare.digest
         block = Proposed(self.end, prepare.digest, prepare.finish)
         if self.count.blocks.setdefault(prepare.height, block) != block:
-            said = f"two voters were sent different blocks at height {prepare.height} of view {prepare.view}"
+            said = f"two voters were sent different blocks as block {prepare.height} of election term {prepare.view}"
             raise Broken("Q-33", told.by, said, self.count.blocks[prepare.height], block)
 
     def _height(self, prepare: Prepare, lead: Lead, told: Told) -> None:
@@ -181,7 +185,7 @@ class CommitSeat(Seat):
         if not heard or len(reports) < heard or self.own.label[0] > reports[heard - 1][0]:
             return  # The log of the leader's own voter may be the best one, at a lower height.
         if prepare.height <= reports[heard - 1][1]:
-            said = "the new leader's first PREPARE does not have a greater height than the log that it adopted"
+            said = "the block number (`height`) of a new leader's first PREPARE is not above the log that it adopted"
             raise Broken("Q-32", told.by, said, f"above {reports[heard - 1][1]}", prepare.height)
 
     def _commit(self, commit: Commit, told: Told) -> None:
@@ -206,11 +210,11 @@ class CommitSeat(Seat):
         voted = bool(ends) and self.voted >= min(ends)
         founded = lead.opened is not None or lead.view > 0
         if dismiss.reason == DismissReason.SESSION_ENDED and founded and not voted:
-            said = "SESSION_ENDED was sent to a voter that has not voted for the end of the stream"
+            said = "a voter was dismissed with reason SESSION_ENDED without having voted for the end of the stream"
             raise Broken("Q-40", told.by, said, "reason RESIGNED")
         known = voted and told.at > self.voted_at + SLACK * self.link.referee.slowness() and self.link.sound
         if dismiss.reason == DismissReason.RESIGNED and known and self.count.ended(len(self.members)):
-            said = "RESIGNED was sent to a voter that has voted for the end of the stream"
+            said = "the leader dismissed a voter with reason RESIGNED, though a majority voted for the stream's end"
             raise Broken("Q-37", told.by, said, "reason SESSION_ENDED", timed=True)
 
     def ended(self, told: Told | None) -> None:

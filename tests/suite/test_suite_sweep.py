@@ -41,6 +41,6 @@ def test_what_was_tried_is_not_tried_again(
     assert sweep.main() == 0
     (found,) = map(json.loads, path.read_text("utf-8").splitlines())
     assert found["killers"] and all(case.startswith("frame/") for case in found["killers"]) and not found["trouble"]
-    assert "0 places were tried, 1 are left" in capsys.readouterr().err
+    assert "0 mutants tried, 1 left" in capsys.readouterr().err
     assert sweep.main() == 0
-    assert "1 places were tried, 0 are left" in capsys.readouterr().err
+    assert "1 mutants tried, 0 left" in capsys.readouterr().err

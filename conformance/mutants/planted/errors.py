@@ -21,7 +21,7 @@ class Edit:
         """Return the edited source. Raise ValueError unless ``old`` occurs exactly once."""
         found = source.count(self.old)
         if found != 1:
-            raise ValueError(f"{self.file}: {self.old.strip()!r} occurs {found} times in it, not once")
+            raise ValueError(f"cannot patch {self.file}: {self.old.strip()!r} occurs {found} times, not once")
         return source.replace(self.old, self.new)
 
 
