@@ -429,7 +429,7 @@ def check_tree(
 def path_to(request: ExpandRequest, node: int) -> list[int]:
     """The tokens from the end of the prefix to `node`. Raises BadRequest for a node that the tree lacks."""
     if not 0 <= node <= len(request.tokens):
-        raise BadRequest(f"node {node} is not in the tree: it has nodes 0..{len(request.tokens)}")
+        raise BadRequest(f"node {node} is not in the draft token tree, which has nodes 0..{len(request.tokens)}")
     path: list[int] = []
     while node:
         path.append(int(request.tokens[node - 1]))

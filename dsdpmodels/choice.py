@@ -108,7 +108,10 @@ def served_by(files: ModelFiles, compute: Compute) -> Engine:
 
 def _automatic_choice(files: ModelFiles, compute: Compute) -> Choice:
     if files.options and files.refusal:
-        raise UnsupportedModel(f"{files.name}: omit :q4, which only the built-in engine can make: {files.refusal}")
+        raise UnsupportedModel(
+            f"{files.name}: omit :q4; four-bit quantization needs the built-in engine, "
+            f"which cannot run this model: {files.refusal}"
+        )
     if files.kind == "llama" and compute.device in PROCESSOR:
         if files.options:
             return Choice(OWN, "you chose the 4-bit version, which needs the built-in engine")

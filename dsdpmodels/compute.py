@@ -65,7 +65,9 @@ class Compute:
             if (value := getattr(self, name)) is not None and value < 2:
                 raise ValueError(f"{name} is {value}; it must be at least 2")
         if self.packing not in (None, 1, LATEST_PACKING):
-            raise ValueError(f"no packing version {self.packing}; there are 1 and {LATEST_PACKING}")
+            raise ValueError(
+                f"no packing version {self.packing} (storage format of quantized weights); use 1 or {LATEST_PACKING}"
+            )
 
 
 ONE_THREAD = Compute(threads=1)

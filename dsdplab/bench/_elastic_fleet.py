@@ -102,7 +102,7 @@ class Fleet:
         del self.ready[child]
         self.dns.publish(VERIFIERS, self.ready.values())
         if child in self.replicas:
-            raise child.fault("ended during the benchmark")
+            raise child.fault("exited unexpectedly during the benchmark")
 
     async def _drain(self, child: Child) -> None:
         began = trio.current_time()

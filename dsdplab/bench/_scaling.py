@@ -82,7 +82,7 @@ async def bench_scaling(model: str, asked: Sequence[Contract], long: Contract, f
     if not (half := len(every) // 2):
         raise UsageError("--scaling needs at least two cores, one for each machine")
     first, second, options = every[:half], every[half : 2 * half], ["--model", model]
-    say(f"starting one machine and two, with {half} core(s) per machine")
+    say(f"starting a one-machine and a two-machine cluster to compare, with {half} core(s) per machine")
     async with (
         open_up_cluster(folder / "one", [first], options) as alone,
         open_up_cluster(folder / "two", [first, second], options, joined=joined) as pair,
@@ -126,7 +126,8 @@ async def _until_second_verifies(cluster: Cluster) -> None:
         return
     raise UsageError(
         f"the second machine did not load the model within {JOIN_TIMEOUT_S:.0f} s. "
-        "It does so only if the model fits into memory and is slow enough, such as smollm2-1.7b:q4 on a CPU"
+        "It loads a second copy only if the model fits into memory and is slow enough to benefit; "
+        "try smollm2-1.7b:q4 on a CPU"
     )
 
 

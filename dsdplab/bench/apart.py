@@ -109,7 +109,9 @@ class Cell:
         pairs = enumerate(zip(self.alone, self.drafted))
         if found := [at for at, (one, other) in pairs if one.seconds_per_token and other.seconds_per_token]:
             return found
-        raise UsageError("every response arrived in one block, so its speed cannot be measured; request longer ones")
+        raise UsageError(
+            "every response arrived all at once, so decoding speed cannot be measured; request longer ones"
+        )
 
     @property
     def speedups(self) -> list[float]:

@@ -81,7 +81,7 @@ async def stream(
 def require_whole(cluster: LocalCluster) -> None:
     """Raise ChildFailed if a node ended by itself: what was measured then is not what was meant."""
     for child in cluster.lost:
-        raise child.fault("ended during the benchmark")
+        raise child.fault("exited unexpectedly during the benchmark")
 
 
 def shortened(contract: Contract, max_tokens: int) -> Contract:

@@ -106,7 +106,7 @@ def _model(
         raise UsageError(f"{name}: engines are compared on Llama-type models, which all of them support; {why}")
     one_file = not files.dense
     if one_file and files.gguf is None:
-        raise UsageError(f"{name}: for this family, engines are compared on a GGUF file; name one")
+        raise UsageError(f"{name}: comparing engines on this model architecture needs a GGUF file; pass one")
     size, _ = vocabulary_of(files)
     assert files.path is not None
     weights = sum(file.stat().st_size for file in files.path.glob("*.safetensors"))

@@ -208,7 +208,7 @@ async def _live(distant: Distant, asked: Sequence[Contract], cell: Cell) -> Run:
     seconds = trio.current_time() - begin
     for child in (distant.target, distant.drafter):
         if child.ended:
-            raise child.fault("ended during the benchmark")
+            raise child.fault("exited unexpectedly during the benchmark")
     return Run(tuple(sorted(done, key=lambda request: request.number)), seconds)
 
 

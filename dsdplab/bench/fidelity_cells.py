@@ -126,7 +126,7 @@ def load_live(path: Path) -> tuple[dict[str, Any], list[Cell]]:
             Cell(float(row["rtt"]), int(row["sessions"]), [_run(run) for run in row["live"]]) for row in found["cells"]
         ]
         if not cells or not all(cell.live for cell in cells):
-            raise ValueError("the file's `cells` list is empty, or has an entry without a run")
+            raise ValueError("`cells` (the measured configurations) is empty, or has an entry without a run")
         about = found["about"]
         known = {name: float(about[name]) for name in ("base_rtt", "passing")}
         counts = {"cores": int(about["cores"]), "drafts_per_step": int(about.get("drafts_per_step", 0))}

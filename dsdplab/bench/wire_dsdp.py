@@ -106,7 +106,10 @@ async def serve_drafter(stream: tls.Stream, identity: NodeIdentity, played: tupl
         chain.extend(advance.tokens)
         numbered += len(item.chain)
         if chain.position != advance.position:
-            raise WireBroken(f"ADVANCE names position {advance.position}, but its tokens end at {chain.position}")
+            raise WireBroken(
+                f"ADVANCE says that the verified text has {advance.position} tokens, "
+                f"but applying the message gives {chain.position}"
+            )
 
 
 class Leader:
@@ -143,7 +146,7 @@ class Leader:
     async def _propose(self) -> None:
         propose = await self._pipe.receive(Propose)
         if (propose.position, propose.base) != (self._chain.position, self._chain.short):
-            raise WireBroken(f"proposal for the wrong prefix at position {propose.position}")
+            raise WireBroken(f"the draft tokens at position {propose.position} do not continue the verified text")
         # In place of a verifier: both ends worked out beforehand what it would say to this chain.
         self._item = next(self._rounds)
         if propose.tokens != self._item.chain:

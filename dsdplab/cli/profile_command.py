@@ -92,7 +92,7 @@ def run(args: argparse.Namespace) -> int:
     if args.role == "drafter":
         ensure_model(args.draft_model, option="--draft-model")
     own, other = (args.model, "drafter") if args.role == "verifier" else (args.draft_model, "verifier")
-    say(f"loading {own}{f', and {args.beside} beside it' if args.beside else ''}")
+    say(f"loading {own}{f', and {args.beside} as background load' if args.beside else ''}")
     try:
         stepper = load_stepper(args.role, own, args.model, args.temperature)
     except LocalError as error:

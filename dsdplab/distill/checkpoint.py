@@ -135,7 +135,7 @@ def build_shortlist(counts: torch.Tensor, size: int, always: list[int] | None = 
     Equal counts fall to the lower id: byte-pair vocabularies list common pieces first.
     """
     if size > len(counts):
-        raise ValueError(f"a shortlist of {size} tokens needs a vocabulary of at least that, not {len(counts)}")
+        raise ValueError(f"the draft vocabulary (shortlist) of {size} tokens exceeds the full one of {len(counts)}")
     boosted = counts.double().clone()
     boosted[always or []] = float("inf")
     order = torch.argsort(boosted, descending=True, stable=True)

@@ -173,7 +173,7 @@ def _steps(found: Mapping[str, Any], key: str, where: str, needed: bool = False)
         counts = _counts(row, ("rows", "sessions", "context", "n"), at)
         steps.append(Step(counts[0], counts[1], counts[2], _quantiles(row, at), counts[3]))
         if steps[-1].rows < 1 or steps[-1].sessions < 1:
-            raise ProfileError(f"{at}: a step has at least one row of one session, not {counts[:2]}")
+            raise ProfileError(f"{at}: `rows` and `sessions` must both be at least 1, not {counts[:2]}")
     return steps
 
 

@@ -49,5 +49,7 @@ def streams_of(item: Mapping[str, Any]) -> list[dict[str, Any]]:
             }
         )
     if not out:
-        raise ValueError(f"this line has none of the supported drafting methods: {', '.join(METHODS.values())}")
+        raise ValueError(
+            f"this line of the file has no results for any supported drafting method: {', '.join(METHODS.values())}"
+        )
     return out

@@ -169,7 +169,10 @@ def record_of(found: Any, where: str) -> StreamRecord:
         raise RecordError(f"{where}: scores must be a list of lists of numbers from 0 to 255, as many as ranks")
     for index, (rank, choices) in enumerate(zip(ranks, scores)):
         if rank != ABSENT and rank >= len(choices):
-            raise RecordError(f"{where}: ranks[{index}] is {rank}, but there are {len(choices)} scores")
+            raise RecordError(
+                f"{where}: ranks[{index}] is {rank}, but there are {len(choices)} scores for that token; "
+                f"a rank must be an index into scores[{index}]"
+            )
     prompt, width, temperature = found.get("prompt_tokens"), found.get("width"), found.get("temperature")
     if not _count(prompt) or not _count(width):
         text = f"prompt_tokens and width must be positive integers, not {prompt!r}, {width!r}"
@@ -177,7 +180,10 @@ def record_of(found: Any, where: str) -> StreamRecord:
     if not isinstance(temperature, int | float) or temperature < 0:
         raise RecordError(f"{where}: temperature is {temperature!r}; expected a non-negative number")
     if found.get("tokens") != len(ranks):
-        raise RecordError(f"{where}: tokens is {found.get('tokens')!r}, but there are {len(ranks)} ranks")
+        raise RecordError(
+            f"{where}: tokens is {found.get('tokens')!r}, but there are {len(ranks)} ranks; "
+            "`ranks` must have one entry per token"
+        )
     return StreamRecord(
         VERSION,
         str(found.get("target", "")),

@@ -181,7 +181,9 @@ class Checker:
                 log = self.logs[key]
                 if record.view < log.promised:
                     raise Violation(
-                        "promise", f"{node.name} promises view {record.view} after the higher view {log.promised}"
+                        "promise",
+                        f"{node.name} promised to follow the leader of election term (view) {record.view} "
+                        f"after promising to reject terms below {log.promised}",
                     )
                 log.promised = record.view
             case Accepted():
@@ -191,11 +193,18 @@ class Checker:
 
     def _accepted(self, name: str, record: Accepted, log: DurableLog) -> None:
         if record.view < log.promised:
-            raise Violation("promise", f"{name} accepted a block of view {record.view} after promising {log.promised}")
+            raise Violation(
+                "promise",
+                f"{name} accepted a token block from election term (view) {record.view} "
+                f"after promising to reject terms below {log.promised}",
+            )
         slot = (record.session, record.view, record.height)
         other = self._written.setdefault(slot, record.digest)
         if other != record.digest:
-            text = f"two blocks at height {record.height} of view {record.view}: {name} accepted the second"
+            text = (
+                f"two different token blocks were accepted as block {record.height} of election term (view) "
+                f"{record.view}; {name} accepted the second"
+            )
             raise Violation("one-writer", text)
         self.views = max(self.views, record.view)
         old = log.tokens.tokens_from(min(record.position, log.tokens.position))
@@ -229,7 +238,10 @@ class Checker:
             logs = (log for (name, _), log in self.logs.items() if name == node.name)
             best = max((log.votes.get(message.view, 0) for log in logs), default=0)
             if best < message.height:
-                text = f"{node.name} votes for height {message.height} of view {message.view}, but stored only {best}"
+                text = (
+                    f"{node.name} voted for block {message.height} of election term (view) {message.view} "
+                    f"before storing it; its durable log ends at block {best}"
+                )
                 raise Violation("stored-first", text)
         elif type(message) is Error:
             # What a storm does to messages is for the receiver to notice.
@@ -252,18 +264,22 @@ class Checker:
             if self.guests.get(message.session) != guest:
                 raise Violation(
                     "guest",
-                    f"{node.name} leaks a session's text to the guest {guest}, which the session did not invite",
+                    f"{node.name} leaked a session's text to {guest}, "
+                    "a drafter from outside the cluster (guest) that the session did not invite",
                 )
             session = node.machine.roles[Role.LEADER].sessions.get(message.session)
             if session is not None and session.view:
                 raise Violation(
                     "guest",
-                    f"{node.name} must not attach the guest {guest} to a session that it took over from another leader",
+                    f"{node.name} must not let {guest}, a drafter from outside the cluster (guest), "
+                    "join a session that was taken over from another leader",
                 )
             self.attached[link, channel] = message.session
         elif type(message) not in (Advance, Detach, Error) or (link, channel) not in self.attached:
             raise Violation(
-                "guest", f"{node.name} must not send {type(message).__name__} to the guest {guest} on channel {channel}"
+                "guest",
+                f"{node.name} sent {type(message).__name__} on channel {channel} to {guest}, "
+                "a drafter from outside the cluster (guest) that must not receive it",
             )
 
     def observed(self, node: SimNode, event: Any) -> None:

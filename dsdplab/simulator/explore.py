@@ -282,7 +282,11 @@ class Exploration:
         facts = [self.facts[number][state[number]] for number in range(NODES)]
         if whole or any(fact.bounded or fact.timeouts or fact.opens for fact in facts):
             return
-        raise Broken("progress", f"deadlock: the stream is unfinished at {_stream(self.seen[state[SEEN]])}")
+        raise Broken(
+            "progress",
+            "deadlock: no node can act, but the response is unfinished; "
+            f"committed tokens: {_stream(self.seen[state[SEEN]])}",
+        )
 
     # ------------------------------------------------------------ the search
 

@@ -161,7 +161,7 @@ class SimNode:
                 try:
                     perform = _PERFORM[kind]
                 except KeyError:
-                    raise LocalError(f"{kind.__name__} is not an effect that a driver performs") from None
+                    raise LocalError(f"the simulator cannot perform {kind.__name__}: unknown action type") from None
                 perform(self, effect)
 
     def _refuse(self, effect: Refuse) -> None:

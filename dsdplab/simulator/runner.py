@@ -157,5 +157,9 @@ def _drive(world: FaultyWorld, driver: ClientDriver, scenario: Scenario) -> None
         world.step()
         if world.now > deadline:
             client = driver.client
-            state = "no session" if client is None else f"{client.state.value} at {client.chain.position}"
-            raise Violation("progress", f"stream unfinished {scenario.bound:g} s after the last fault; client: {state}")
+            state = "no session" if client is None else f"{client.state.value} at token {client.chain.position}"
+            raise Violation(
+                "progress",
+                f"the response is still unfinished {scenario.bound:g} s after the last injected fault; "
+                f"client state: {state}",
+            )

@@ -151,7 +151,10 @@ class Member:
         self.durable.restore([record])
         after = self.durable.seats.get(SESSION)  # none: the session is forgotten
         if after is not None and after.ledger.promised < promised:
-            text = f"{self.name} stored the promise of view {after.ledger.promised} after that of view {promised}"
+            text = (
+                f"{self.name} went back on an election promise: "
+                f"it stored term (view) {after.ledger.promised} after the higher term {promised}"
+            )
             raise Broken("promise", text)
         self._perform(self.machine.persisted(effect, NOW), out)
 
@@ -269,18 +272,27 @@ class Member:
         seat = self.durable.seats.get(SESSION)
         label = (seat.ledger.view, seat.ledger.height) if seat else (0, 0)
         if label < (view, height):
-            said, held = f"{height} of view {view}", f"{label[1]} of view {label[0]}"
-            raise Broken("stored-first", f"{self.name} votes for height {said}, but has stored only {held}")
+            said, held = f"{height} of election term (view) {view}", f"{label[1]} of term {label[0]}"
+            raise Broken(
+                "stored-first",
+                f"{self.name} voted for block {said} before storing it; its durable log ends at block {held}",
+            )
         if digest is not None and seat is not None:
             chain = seat.ledger.chain
             if not any(chain.names(position, digest) for position in range(chain.position + 1)):
-                raise Broken("stored-first", f"{self.name} votes for a block that its durable log does not hold")
+                raise Broken(
+                    "stored-first", f"{self.name} voted for a token block before storing it in its durable log"
+                )
 
     def _check_promised(self, view: int) -> None:
         seat = self.durable.seats.get(SESSION)
         if seat is None or seat.ledger.promised < view:
-            durable = "none" if seat is None else f"that of view {seat.ledger.promised}"
-            raise Broken("stored-first", f"{self.name} reports a promise for view {view}, but has stored {durable}")
+            durable = "none" if seat is None else f"one for term {seat.ledger.promised}"
+            raise Broken(
+                "stored-first",
+                f"{self.name} sent its promise for election term (view) {view} before storing it; "
+                f"stored promise: {durable}",
+            )
 
     def _check_ballot(self) -> None:
         """What the leader counts of its own voter is durable: between the two nothing is seen from outside."""
@@ -362,7 +374,8 @@ class Member:
             if got != whole:
                 raise Broken(
                     "stream",
-                    f"a client resuming at {self.name} with {held} tokens gets {got}, but {whole} was committed",
+                    f"a client that has {held} tokens and resumes at {self.name} ends up with the tokens {got}, "
+                    f"but {whole} was committed",
                 )
             self.voter.handle(LinkDown(link, "done"), NOW)
 

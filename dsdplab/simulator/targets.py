@@ -65,7 +65,10 @@ class WatchedTarget:
         walks = self._alone.run(VerifyWork(work.score, None, ())).walks
         for item, walk, right in zip(work.score, done.walks, walks, strict=True):
             if walk != right:
-                text = f"after {len(item.prefix)} positions the target returned {walk}, but recomputing gives {right}"
+                text = (
+                    f"wrong verification result after {len(item.prefix)} tokens: "
+                    f"the target model returned {walk}, but recomputing gives {right}"
+                )
                 raise Violation("verdict", text)
         if self._exact and work.prefill is not None and work.prefill.blocks:
             _check_adopted(work.prefill, done)

@@ -90,13 +90,16 @@ class WatchedLeader(Leader):
         rounds, target = self.rounds.setdefault(self._verifiers[key], Rounds()), self._targets[key]
         if rounds.waits is not None:
             text = (
-                f"the leader sent VERIFY on channel {key} while still awaiting the session's VERDICT on {rounds.waits}"
+                f"a session may have only one VERIFY outstanding, but the leader sent one on channel {key} "
+                f"while still awaiting the VERDICT on channel {rounds.waits}"
             )
             raise Violation("one-verifier", text)
         rounds.target = rounds.target or target
         if target != rounds.target:
-            names = [f"{model!r}, profile {profile.hex()[-4:]}" for model, profile in (rounds.target, target)]
-            raise Violation("one-verifier", f"the target changed mid-stream from {names[0]} to {names[1]}")
+            names = [f"{model!r}, numerics hash {profile.hex()[-4:]}" for model, profile in (rounds.target, target)]
+            raise Violation(
+                "one-verifier", f"the target model must not change mid-stream, but went from {names[0]} to {names[1]}"
+            )
         self.moves += rounds.latest != key and rounds.latest in self._released
         rounds.waits = rounds.latest = key
 

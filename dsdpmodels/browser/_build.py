@@ -78,7 +78,9 @@ def make(files: ModelFiles, target: ModelFiles | None) -> Image:
 def _layout(name: str, c: LlamaConfig, tied: bool) -> Layout:
     """Return the model's memory layout. Raises Unfit if it cannot be quantized or is too large."""
     if any(width % FOUR.multiple for width in (c.hidden, c.intermediate, c.heads * c.head_dim)):
-        raise Unfit(f"{name} has no four-bit form: its widths are not multiples of {FOUR.multiple}.")
+        raise Unfit(
+            f"{name} cannot be quantized to four bits: its layer dimensions are not multiples of {FOUR.multiple}."
+        )
     layout = Layout(c, tied)
     if layout.end > MOST_BYTES:
         raise Unfit(

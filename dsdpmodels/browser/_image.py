@@ -35,7 +35,9 @@ class Image:
     def piece(self, number: int) -> bytes:
         """Return chunk ``number``, counting from 0. The last one may be shorter. Raises IndexError."""
         if not 0 <= number < len(self._pieces):
-            raise IndexError(f"{self.manifest['name']} has pieces 0 to {len(self._pieces) - 1}, not {number}")
+            raise IndexError(
+                f"the download of {self.manifest['name']} has chunks 0 to {len(self._pieces) - 1}, not {number}"
+            )
         return self._pieces[number].tobytes()
 
     def module(self, kind: str) -> bytes:

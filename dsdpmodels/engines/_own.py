@@ -61,7 +61,7 @@ def load_target(request: LoadRequest) -> TargetBackend:
     if "lm_head.weight" not in opened.weights and not opened.config.tied:
         log.warning("%s: no lm_head.weight, though tie_word_embeddings is not set: using its embedding", files.name)
     if request.layers_times != 1 and opened.config.stack:
-        raise ModelError(f"{files.name}: the layer multiplier works only in a Llama-type model")
+        raise ModelError(f"{files.name}: emulating a deeper model (layers_times) works only with a Llama-type model")
     if request.layers_times != 1:
         opened = Opened(*with_idle_layers(opened.config, opened.weights, request.layers_times))
     model, head, size = _with_head(request, opened)

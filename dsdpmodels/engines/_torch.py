@@ -38,7 +38,10 @@ def layers_of(files: ModelFiles) -> int:
 
 def fitting(files: ModelFiles, first: int, compute: Compute) -> int:
     """Raise ModelError: this engine cannot estimate how many layers fit in memory."""
-    raise ModelError(f"{files.name}: choose this machine's layers manually, with `dsdp serve --layers`")
+    raise ModelError(
+        f"{files.name}: this engine cannot estimate how many model layers fit in memory; "
+        "choose this machine's layers manually, with `dsdp serve --layers`"
+    )
 
 
 def load_head(request: LoadRequest, layers: int) -> ComputesHead:

@@ -105,7 +105,7 @@ def test_the_headline_counts_each_class_alike_and_texts_are_sampled_and_remember
 
 
 def test_answers_of_one_piece_have_no_speed() -> None:
-    with pytest.raises(UsageError, match="every response arrived in one block"):
+    with pytest.raises(UsageError, match="every response arrived all at once"):
         bench_apart(plan(max_tokens=1), PROMPTS, quiet, clock=ticking())
 
 

@@ -130,4 +130,4 @@ def test_what_a_tab_cannot_draft_is_refused(tmp_path: Path, capsys: pytest.Captu
     assert command(model, other) == 2
     assert "different vocabularies" in capsys.readouterr().err
     assert command(model, model, "--max-tokens", "2000") == 2
-    assert "a tab holds 1024 positions" in capsys.readouterr().err
+    assert "has a context of 1024 tokens" in capsys.readouterr().err

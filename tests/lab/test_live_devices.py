@@ -184,12 +184,12 @@ def test_a_request_without_an_answer_is_an_error() -> None:
         (
             "device.cpu={kind='affine', base=0.01}",
             "group.edge.device",
-            "is modelled, while group.target.device is live",
+            "is modelled (timing only), while group.target.device is live",
         ),
         (
             "device.gpu={kind='affine', base=0.01}",
             "group.target.device",
-            "is modelled, while group.edge.device is live",
+            "is modelled (timing only), while group.edge.device is live",
         ),
         ("verifying.kv_tokens=100", "verifying.kv_tokens", "omit this key"),
         ("workload.output={kind='prompts', file='x'}", "workload.output", "kind 'prompts' is for live devices"),

@@ -327,7 +327,7 @@ def test_a_trace_with_dates_begins_with_its_first_request(tmp_path: Path) -> Non
         ('"noon"', "line 1.*arrival_ms is 'noon'"),
         ("true", "line 1.*arrival_ms is 'True'"),
         ("null", "line 1.*arrival_ms is missing"),
-        ("1e9", "its first request comes after 1e[+]06 s"),
+        ("1e9", "the trace's first request comes after 1e[+]06 s"),
     ],
 )
 def test_a_trace_that_simulates_nothing_says_why(tmp_path: Path, arrival: str, complaint: str) -> None:

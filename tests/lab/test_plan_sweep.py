@@ -179,7 +179,7 @@ def test_unknown_figure_is_refused_with_the_closest() -> None:
     figures = made().points[0].runs[0].figures
     with pytest.raises(ScenarioError, match=r"did you mean 'a\.none'"):
         figure(figures, "a.non")
-    with pytest.raises(ScenarioError, match="below it are b, none"):
+    with pytest.raises(ScenarioError, match="a group with the metrics b, none"):
         figure(figures, "a")
 
 

@@ -242,7 +242,7 @@ def test_clocks_run_at_their_own_rate(world: FaultyWorld) -> None:
 
 def test_an_effect_that_nobody_performs_is_an_error(world: FaultyWorld) -> None:
     add(world, "a")
-    with pytest.raises(LocalError, match="not an effect that a driver performs"):
+    with pytest.raises(LocalError, match="cannot perform str: unknown action type"):
         world.nodes["a"].perform(["not an effect"])  # type: ignore[list-item]
     world.nodes["a"].perform([Send(99, 1, Release())])  # a link that is gone: nothing happens
 

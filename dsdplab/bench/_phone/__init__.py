@@ -87,13 +87,15 @@ def bench_phone(plan: Plan, chromium: str, progress: Report) -> dict[str, Any]:
 def _check(plan: Plan, image: Image, asked: Sequence[Contract]) -> None:
     if image.manifest["vocabulary"]["digest"] != asked[0].vocabulary_digest.hex():
         raise UsageError(
-            f"{plan.draft_model} and {plan.model} have different vocabularies, and a tab cannot translate tokens; "
+            f"{plan.draft_model} and {plan.model} have different vocabularies, "
+            "and a drafter in a browser tab cannot convert between them; "
             "pass a small model of the target's family to --draft-model"
         )
     needed = max(POSITIONS, *(len(contract.prompt) + contract.max_tokens for contract in asked))
     if needed > image.manifest["positions"]:
         raise UsageError(
-            f"a tab holds {image.manifest['positions']} positions of {plan.draft_model}, and this run needs {needed}; "
+            f"in a browser tab, {plan.draft_model} has a context of {image.manifest['positions']} tokens, "
+            f"but this run needs {needed}; "
             "use shorter prompts, or lower --max-tokens"
         )
 

@@ -77,7 +77,9 @@ def _cell(answers: Sequence[Told], without: Sequence[Told], kinds: Sequence[str]
     # A response that arrived in one block has no inter-token time.
     timed = [at for at in range(len(kinds)) if answers[at].seconds_per_token and without[at].seconds_per_token]
     if not timed:
-        raise UsageError("every response arrived in one block, so its speed cannot be measured; request longer ones")
+        raise UsageError(
+            "every response arrived all at once, so decoding speed cannot be measured; request longer ones"
+        )
     mine, other = ([each[at].seconds_per_token for at in timed] for each in (answers, without))
     ratios, lengths = _over(other, mine), [len(answers[at].tokens) for at in timed]
     return {

@@ -217,7 +217,8 @@ class Computer:
             if (actions := self._handle(seen)) and not due and members[0] == members[1]:
                 raise Violation(
                     "limited",
-                    f"{self.name} must ignore the report of a node with a limited certificate, but acted: {actions[0]}",
+                    f"{self.name} must ignore status reports from a node whose certificate restricts its roles, "
+                    f"but acted on one: {actions[0]}",
                 )
         self._set_alarm()
 
@@ -246,7 +247,10 @@ class Computer:
         actions = self.reconciler.handle(event, site.now)
         self.said = replace(state.machine(), id=self.name, holds=WHOLE if state.holds == e.ALL else state.holds)
         if state.model not in (None, MODEL):
-            raise Violation("limited", f"{self.name} selected the model {state.model!r}, which no member requested")
+            raise Violation(
+                "limited",
+                f"{self.name} selected the model {state.model!r}, which no authorized cluster member requested",
+            )
         if failed != bool(state.failures):
             site.judge.cooldown(self)
         if self.said.holds != before.holds and not starting and not state.failures:

@@ -312,17 +312,25 @@ class PlacementScenario:
             "changes", f"{name} is to hold {_describe_layers(holds)}{' (urgent)' if computer.state.urgent else ''}"
         )
         if computer.said.fixed or (holds is not None and not computer.room.takes(holds, LAYERS)):
-            raise Violation("room", f"{name} was assigned layers that exceed its memory or override its owner's choice")
+            raise Violation(
+                "room",
+                f"{name} was assigned model layers although they exceed its memory or its user pinned its roles",
+            )
         self._changes[name] += 1
         if self._changes[name] > self._events:
             raise Violation(
                 "flap",
                 "placement is unstable: "
-                f"{name} changed layers {self._changes[name]} times for only {self._events} events",
+                f"the model layers assigned to {name} changed {self._changes[name]} times "
+                f"after only {self._events} cluster events",
             )
         before, self._changed[name] = self._changed.get(name, -inf), self.lan.now
         if max(self._struck, self._measured) < before - PEER_TIMEOUT_S - PROPAGATION_S:
-            raise Violation("flap", f"{name} changed layers again, though nothing happened since its last change")
+            raise Violation(
+                "flap",
+                f"placement is unstable: the model layers assigned to {name} changed again, "
+                "though nothing happened in the cluster since the last change",
+            )
 
     def measured(self, computer: Computer) -> None:
         """Record that a machine reports a new speed."""
@@ -399,8 +407,8 @@ class PlacementScenario:
         if self.lan.now > owed[0] + RECOVERY_TIMEOUT_S + self._loading:
             raise Violation(
                 "answers",
-                f"the cluster served no answer within {RECOVERY_TIMEOUT_S:g} "
-                f"s (+{self._loading:.0f} s to load) of {owed[1]}",
+                f"the cluster did not recover: it served no request within {RECOVERY_TIMEOUT_S:g} s "
+                f"(plus {self._loading:.0f} s to load the model) after {owed[1]}",
             )
         if self._judged:
             self._ask(2, False, STEP)
@@ -428,7 +436,9 @@ class PlacementScenario:
             raise Violation("mid-answer", f"a response was interrupted though no machine had failed: {answer.broken}")
         if answer.quorum and now > max(answer.began, self._struck) + RECOVERY_TIMEOUT_S:
             raise Violation(
-                "survives", f"a `quorum` response stalled at {answer.tokens} tokens for {RECOVERY_TIMEOUT_S:g} s"
+                "survives",
+                "a replicated (`quorum`) response must survive failures, "
+                f"but stalled at {answer.tokens} tokens for {RECOVERY_TIMEOUT_S:g} s",
             )
         if not answer.done:
             return

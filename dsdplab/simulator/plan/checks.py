@@ -40,7 +40,7 @@ def check(scenario: Scenario) -> None:
         if not groups:
             raise ScenarioError("group", f"no group has the role {role!r}; nothing can be answered without one")
         if all(group.join or group.leave for group in groups):
-            text = f"every group with the role {role!r} joins later or leaves; one has to be there all the time"
+            text = f"every group with the role {role!r} joins later or leaves; one must be present for the whole run"
             raise ScenarioError("group", text)
     _check_links(scenario, names)
     _check_workload(scenario)
@@ -63,7 +63,7 @@ def _check_stages(scenario: Scenario) -> None:
         known = [each for each, other in scenario.device.items() if isinstance(other, Affine | Table)]
         for stage in device.stages:
             if stage not in known:
-                text = f"no affine or profiled device {stage!r}; there are {', '.join(known) or 'none'}"
+                text = f"no device {stage!r} of kind 'affine' or 'table'; there are {', '.join(known) or 'none'}"
                 raise ScenarioError(path, text + nearest(stage, known))
         if any(group.computes_on("drafter")[1] == name for group in scenario.group if "drafter" in group.roles):
             raise ScenarioError(path, "only targets can be split across machines; a drafter runs on one")
@@ -90,9 +90,9 @@ def _check_group(scenario: Scenario, group: Group) -> None:
         text = f"acceptance has no entry {group.draft_model!r}; there are {', '.join(known) or 'none'}"
         raise ScenarioError(f"{path}.draft_model", text + nearest(group.draft_model, known))
     if "voter" in group.roles and "leader" not in group.roles:
-        raise ScenarioError(f"{path}.roles", "a voter takes over as a leader: give the group both roles")
+        raise ScenarioError(f"{path}.roles", "a voter must be able to replace a failed leader: add the role 'leader'")
     if scenario.commit == "quorum" and "leader" in group.roles and "voter" not in group.roles:
-        raise ScenarioError(f"{path}.roles", "under commit = 'quorum' a leader must be a voter as well")
+        raise ScenarioError(f"{path}.roles", "with commit = 'quorum', leaders also vote: add the role 'voter'")
 
 
 def _check_stay(group: Group) -> None:
@@ -100,7 +100,9 @@ def _check_stay(group: Group) -> None:
     if group.leave and group.leave <= group.join:
         raise ScenarioError(f"{path}.leave", f"{group.leave:g} s must be later than the group's join time")
     if group.apart and not group.join and not group.leave:
-        raise ScenarioError(f"{path}.apart", "staggers joining and leaving, so it has no effect without join or leave")
+        raise ScenarioError(
+            f"{path}.apart", "is the interval between nodes joining or leaving; set `join` or `leave` too, or remove it"
+        )
 
 
 def is_live(scenario: Scenario) -> bool:
@@ -126,7 +128,7 @@ def _check_live(scenario: Scenario) -> None:
     modelled = [path for path in used if path not in live]
     if live and modelled:
         text = (
-            f"is modelled, while {live[0]} is live: real tokens mean nothing to modelled devices. "
+            f"is modelled (timing only), while {live[0]} is live (runs a real model); the two cannot be mixed. "
             "Make all devices live, or none"
         )
         raise ScenarioError(modelled[0], text)
@@ -136,7 +138,11 @@ def _check_live(scenario: Scenario) -> None:
         text = "live verifiers use real text; omit this key, and give them prompts with a common prefix"
         raise ScenarioError("shared.count", text)
     if live and scenario.state.move != "compute":
-        raise ScenarioError("state.move", "live verifiers always prefill; omit this key, or make all devices modelled")
+        raise ScenarioError(
+            "state.move",
+            "live verifiers (which run a real model) cannot transfer a KV cache here; "
+            "omit this key, or make all devices modelled",
+        )
 
 
 def _check_links(scenario: Scenario, names: list[str]) -> None:
@@ -207,14 +213,15 @@ def _check_acceptance(scenario: Scenario) -> None:
             rows = {"good": model.good, "bad": model.bad}
             if model.worsens + model.improves > 1.0:
                 text = (
-                    f"the probabilities worsens + improves = {model.worsens + model.improves:g}; "
-                    "at most 1 is allowed (else use 'iid')"
+                    f"the probabilities `worsens` and `improves` add up to {model.worsens + model.improves:g}; "
+                    "at most 1 is allowed (for independent acceptance per token, use kind 'iid')"
                 )
                 raise ScenarioError(f"acceptance.{name}", text)
             if model.worsens + model.improves == 0.0:
                 raise ScenarioError(
                     f"acceptance.{name}",
-                    "worsens and improves are both 0, so the acceptance state never changes; set one above 0",
+                    "the probabilities `worsens` and `improves` are both 0, so draft acceptance never switches "
+                    "between the `good` and `bad` rates; set one above 0",
                 )
         for key, rates in rows.items():
             if not rates:

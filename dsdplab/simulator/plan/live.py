@@ -60,7 +60,8 @@ class LiveModels:
         """Return the model for a device that drafts for ``target``. Raises like :meth:`target`."""
         if device.layers_times != 1:
             raise ScenarioError(
-                f"{where}.layers_times", "is for verifiers only: remove it, since a drafter runs its model unchanged"
+                f"{where}.layers_times",
+                "is for verifiers only, where it emulates a deeper target model; remove it from the drafter's device",
             )
         key = (device.model, target.model)
         if key not in self._drafts:

@@ -126,7 +126,11 @@ def put(holder: Any, names: list[str], value: Any, key: str) -> None:
             for item in holder:
                 put(item, names, value, key)
         else:
-            raise ScenarioError(key, f"cannot be set: {first!r} does not select a table in this list")
+            raise ScenarioError(
+                key,
+                f"cannot be set: {first!r} must be the name or index of a table in this list, "
+                "followed by a key of that table",
+            )
         return
     if not isinstance(holder, dict):
         raise ScenarioError(key, f"cannot set {first!r} inside {holder!r}, which is not a table")

@@ -42,7 +42,7 @@ def waste(rows: Mapping[str, Figures], width: str = "page") -> Figure:
         wasted = {cause: part or 0.0 for cause, part in speculation["waste"].items()}
         parts.append({} if share is None else {"accepted": share} | wasted)
     if not any(parts):
-        raise ScenarioError("", "no completed response had draft tokens: there is no waste to draw")
+        raise ScenarioError("", "no completed response had draft tokens, so wasted draft tokens cannot be plotted")
     shown = [cause for cause in ("accepted", *CAUSES) if cause == "accepted" or any(part.get(cause) for part in parts)]
     legend = 0.2 * -(-len(shown) // (2 if width == "page" else 1))
     figure, (axis,) = new_figure(1, width, 0.65 + legend + 0.27 * len(rows))

@@ -24,10 +24,12 @@ class RecordedProcess:
             raise ScenarioError(f"{where}.file", str(error)) from None
         drafters = list(dict.fromkeys([stream.drafter for stream in streams]))
         if given.drafter and given.drafter not in drafters:
-            text = f"{given.file} has no drafts of {given.drafter!r}; there are those of {', '.join(drafters)}"
+            text = (
+                f"{given.file} has no records for the drafter {given.drafter!r}; its drafters are {', '.join(drafters)}"
+            )
             raise ScenarioError(f"{where}.drafter", text + nearest(given.drafter, drafters))
         if not given.drafter and set(drafters) == set(METHODS):
-            text = f"{given.file} has the drafts of {' and '.join(drafters)}: name one of them"
+            text = f"{given.file} has records for the drafters {' and '.join(drafters)}: name one of them"
             raise ScenarioError(f"{where}.drafter", text)
         streams = [stream for stream in streams if given.drafter in ("", stream.drafter)]
         self.lengths = tuple((stream.prompt_tokens, stream.tokens) for stream in streams)

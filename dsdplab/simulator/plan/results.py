@@ -110,7 +110,9 @@ class Results:
             )
             return cls(body["scenario"], tuple(body["settings"]), axes, points, body["source"])
         except (KeyError, TypeError) as error:
-            raise ScenarioError("", f"is damaged: {error!r} is missing or of the wrong kind", file) from None
+            raise ScenarioError(
+                "", f"is not a valid sweep result: a field is missing or has the wrong type ({error!r})", file
+            ) from None
 
     def write(self, path: Path) -> None:
         """As CSV if the name ends so, else as JSON. Raises OSError."""
@@ -171,7 +173,7 @@ def figure(figures: dict[str, Any], path: str) -> float | None:
     parts = path.split(".")
     below = [name for name in known if name.split(".")[: len(parts)] == parts]
     if below:
-        hint = f"; below it are {', '.join(name[len(path) + 1 :] for name in below[:12])}"
+        hint = f"; it is a group with the metrics {', '.join(name[len(path) + 1 :] for name in below[:12])}"
     raise ScenarioError(path, f"is not a metric of the report{hint}")
 
 

@@ -128,7 +128,7 @@ def joined(sources: Iterable[tuple[str, Source]]) -> Source:
             if names.count(name) > 1:
                 unique = Path(file).name if name == Path(file).stem else f"{Path(file).stem}: {name}"
             if unique in whole.curves:
-                raise ScenarioError("", f"two sources are called {unique}; give one of the files another name", file)
+                raise ScenarioError("", f"two results to plot are both named {unique}; rename one of the files", file)
             whole.curves[unique] = curves
             if name in source.runs:
                 whole.runs[unique] = source.runs[name]

@@ -106,7 +106,10 @@ def _check(wishes: Wishes) -> None:
             device = getattr(machine, key)
             if device and not isinstance(wishes.device.get(device), Affine | Table):
                 known = list(wishes.device)
-                text = f"no affine or profiled device {device!r}; there are {', '.join(known)}{nearest(device, known)}"
+                text = (
+                    f"no device {device!r} of kind 'affine' or 'table'; "
+                    f"there are {', '.join(known)}{nearest(device, known)}"
+                )
                 raise ScenarioError(f"machine.{machine.name}.{key}", text)
     if not any(machine.asks for machine in wishes.machine):
         raise ScenarioError("machine", "no machine sends requests: one entry needs asks = true")

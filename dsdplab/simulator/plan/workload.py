@@ -107,7 +107,7 @@ class Workload:
         lines = read_trace(self._folder / given.file)
         # A repeated trace goes on after its usual gap.
         if lines[0].at / given.speed >= self.scenario.duration:
-            text = f"its first request comes after {lines[0].at / given.speed:g} s, when the scenario is over"
+            text = f"the trace's first request comes after {lines[0].at / given.speed:g} s, when the scenario is over"
             raise ScenarioError("workload.file", text, given.file)
         span = lines[-1].at * (1.0 + 1.0 / max(1, len(lines) - 1)) or 1.0
         number = 0

@@ -321,7 +321,7 @@ class PlanNode(SimNode):
             elif kind is AfterSent:
                 self._after_sent(effect)
             else:
-                raise LocalError(f"{kind.__name__} is not an effect that a driver performs")
+                raise LocalError(f"the simulator cannot perform {kind.__name__}: unknown action type")
 
     def die(self, kept: int) -> None:
         SimNode.die(self, kept)

@@ -65,7 +65,7 @@ def check(render: Render, messages: Sequence[Message], tools: Sequence[Tool]) ->
     for found in TAG.finditer(prompt):
         positions.setdefault(found[0], []).append(found.start())
     if lost := next((label for tag, label in labels.items() if tag not in positions), None):
-        raise ContentLost(f"the template leaves out {lost} when it renders the conversation")
+        raise ContentLost(f"the chat template leaves out {lost} when it renders the conversation")
     end = -1
     for sequences in order[leading_system_count(messages) :]:
         start = end

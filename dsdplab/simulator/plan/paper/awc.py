@@ -71,7 +71,9 @@ def net_of(body: dict[str, Any]) -> ResidualNet:
         net = ResidualNet(np.array(body["mean"], dtype=float), np.array(body["scale"], dtype=float), layers)
         net.forward(np.zeros((1, 5)))
     except (KeyError, TypeError, ValueError) as error:
-        raise ScenarioError("awc", f"the window controller's weights do not fit together: {error!r}") from None
+        raise ScenarioError(
+            "awc", f"the weights of the network that chooses the draft length do not fit together: {error!r}"
+        ) from None
     return net
 
 
@@ -82,7 +84,7 @@ def load_net(path: Path = WEIGHTS) -> ResidualNet:
         body = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         text = (
-            f"the window controller has no weights: {error}; "
+            f"cannot read the weights of the network that chooses the draft length: {error}; "
             "make them with python -m dsdplab.simulator.plan.paper.train_awc"
         )
         raise ScenarioError("awc", text, str(path)) from None

@@ -132,7 +132,10 @@ class Cluster:
         scenario = self.scenario
         model = device_model(scenario.device[device], Path(scenario.folder), role, f"device.{device}", scenario.device)
         if model.message:
-            raise Interferes("messages take time on a device (per_message), which needs message-level simulation")
+            raise Interferes(
+                "messages take time to process on a device (per_message is set), "
+                "so the run needs the slower, message-level simulation"
+            )
         return model
 
     def _leader(self, group: Group, name: str, model: DeviceModel, config: LeaderConfig) -> Leader:

@@ -167,7 +167,8 @@ class Drafter:
         """Start drafting for a session."""
         if len(self.drafts) >= self.max_sessions:
             raise Interferes(
-                f"a drafter has {len(self.drafts)} sessions, which is its limit; that needs message-level simulation"
+                f"a drafter has {len(self.drafts)} sessions, which is its limit, "
+                "so the run needs the slower, message-level simulation"
             )
         draft.flush = FlushPolicy(self.now)
         self.drafts[draft.number] = draft

@@ -79,7 +79,8 @@ class Leader:
         request, now, config = question.request, self.world.now, self.config
         if self.sessions >= config.max_sessions:
             raise Interferes(
-                f"{self.name} has {self.sessions} sessions, which is its limit; that needs message-level simulation"
+                f"{self.name} has {self.sessions} sessions, which is its limit, "
+                "so the run needs the slower, message-level simulation"
             )
         self.sessions += 1
         end = request.prompt + request.output

@@ -59,8 +59,8 @@ class Verifier:
         """Admit a new session."""
         if not self.admission.arrive(session):
             raise Interferes(
-                f"{len(self.admission.inside)} sessions fill {self.leader.name}, "
-                "and others wait for room, which needs message-level simulation"
+                f"{self.leader.name} is full with {len(self.admission.inside)} sessions "
+                "and others wait for room, so the run needs the slower, message-level simulation"
             )
         if session.missing:
             self._behind[session.key] = session
@@ -97,7 +97,8 @@ class Verifier:
         positions = self.admission.positions
         if positions is not None and sum([each.size for each in self.admission.inside.values()]) > positions:
             raise Interferes(
-                f"the sessions of {self.leader.name} outgrow its memory, which needs message-level simulation"
+                f"the sessions of {self.leader.name} outgrow its memory (KV cache), "
+                "so the run needs the slower, message-level simulation"
             )
         batch, prefill, piece = self._next()
         if not batch and prefill is None:
