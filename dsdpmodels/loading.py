@@ -41,15 +41,22 @@ def load_target(
     Raises UnsupportedModel or ModelError.
     """
     if files.kind not in _TARGETS:
-        raise ModelError(f"{files.name} is a draft model only; a target is smollm2, tm-1, a model directory or a .gguf")
+        raise ModelError(
+            f"{files.name} is a draft model only; as the target model, give smollm2, tm-1 (the "
+            "test model), a model directory or a .gguf file"
+        )
     if layers_times != 1 and files.kind != "llama":
         raise ModelError(
-            f"{files.name} has no layers that could be multiplied by {layers_times} to emulate a larger model"
+            f"{files.name} has no layers that could be multiplied by {layers_times} to emulate a larger "
+            "model; use a model that the built-in engine runs"
         )
     if layers_times != 1 and compute.device == "auto":
         compute = replace(compute, device="cpu")
     if layers_times != 1 and choose(files, compute).engine != OWN:
-        raise ModelError(f"{files.name}: only the built-in engine multiplies layers; omit --engine and --device")
+        raise ModelError(
+            f"{files.name}: only the built-in engine multiplies layers to emulate a larger "
+            "model; omit --engine and --device"
+        )
     engine, request = _chosen(_request(files, compute, say, cache_tokens, max_context))
     with context_asked_for(request.compute.max_context is not None):
         return engine.load_target(replace(request, layers_times=layers_times))
@@ -102,7 +109,10 @@ def _splitting(files: ModelFiles) -> SplitsModels:
     """The engine that knows the layers of a target. Raises ModelError."""
     name = None if files.device else _TARGETS.get(files.kind)
     if name is None or not isinstance(engine := engine_for(files, name), SplitsModels):
-        raise ModelError(f"{files.name}: {NO_PARTS}, and neither supports it: {files.refusal or 'it has no layers'}")
+        raise ModelError(
+            f"{files.name} cannot be split by layers: {NO_PARTS}, and neither supports it: "
+            f"{files.refusal or 'it has no layers'}"
+        )
     return engine
 
 
@@ -114,7 +124,9 @@ def _for_layers(request: LoadRequest, part: range) -> tuple[SplitsModels, LoadRe
         raise ModelError(f"{files.name}: some tensors of these layers are not downloaded; {fetch}")
     choice = choose(files, request.compute, in_part=True)
     if not isinstance(engine := engine_for(files, chosen := choice.engine), SplitsModels):
-        raise ModelError(f"{files.name}: {NO_PARTS}, but {chosen} was chosen: omit --engine and --device")
+        raise ModelError(
+            f"{files.name} cannot be split by layers: {NO_PARTS}, but {chosen} was chosen: omit --engine and --device"
+        )
     return engine, replace(request, compute=choice.compute(request.compute))
 
 

@@ -68,7 +68,10 @@ def main() -> None:
         def expand(count: int) -> None:
             draft.expand([ExpandRequest("s", prefix, ids(count), [0] * count, range(1, count + 1))])
 
-        print(f"{draft.name}: ms to expand new nodes below one parent, context 256")
+        print(
+            f"{draft.name}: ms per draft step, by number of sibling draft tokens in the "
+            "step, at a context of 256 tokens"
+        )
         for n in (1, 2, 4, 8):
             print(f"{n:7} {best_ms(partial(expand, n)):7.2f}")
 

@@ -35,7 +35,10 @@ class Device:
         """Parse a string such as "14,2,2.5". Raises BadRequest."""
         found = _FIGURES.fullmatch(text)
         if found is None:
-            raise BadRequest(f"{text!r} is not a device like 14,2,2.5 (ms per forward pass, extra row, prompt token)")
+            raise BadRequest(
+                f"{text!r} is not a device timing like 14,2,2.5 (ms per forward pass, per extra "
+                "token in a pass, and per prompt token)"
+            )
         return cls(*map(float, found.groups()))
 
 

@@ -94,7 +94,9 @@ def answers(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> str:
 
 def _tokens(rng: np.random.Generator, vocab_size: int, most: int) -> list[int]:
     if most < 1 or vocab_size < 1:
-        raise ValueError(f"at least one row and one token are needed, not {most} and {vocab_size}")
+        raise ValueError(
+            f"probing a model needs a batch size and a vocabulary size of at least 1, not {most} and {vocab_size}"
+        )
     return rng.choice(vocab_size, most, replace=vocab_size < most).tolist()
 
 

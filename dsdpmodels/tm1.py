@@ -172,7 +172,9 @@ class Tm1Target:
         contexts = [int.from_bytes(rows[at : at + 8], "big") for at in range(0, len(rows), ROW_BYTES)]
         before = contexts[-2] if len(contexts) > 1 else self._contexts.of(key, prefix[:have])
         if state_row(advance(before, int(prefix[end - 1]))) != rows[-ROW_BYTES:]:
-            raise StateDiffers(f"the imported state of position {end - 1} differs from the one computed here")
+            raise StateDiffers(
+                f"the imported KV cache of position {end - 1} differs from the one computed here, so it is rejected"
+            )
         self._contexts.put(key, prefix[:end], contexts)
         self._check_held()
         return end

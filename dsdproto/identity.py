@@ -75,7 +75,9 @@ def parse_checked(text: str, what: str) -> bytes:
                 " Copy it again."
             )
     if not 3 <= len(plain) <= MAX_CHECKED_CHARACTERS + 2:
-        raise IdentityError(f"{what}: {len(plain)} characters are not a valid {what}. Copy all of it.")
+        raise IdentityError(
+            f"{what}: {len(plain)} characters are too few or too many for a valid {what}. Copy all of it."
+        )
     body, digits = plain[:-2], plain[-2:]
     if _check_digits(body) != digits:
         raise IdentityError(
@@ -85,7 +87,9 @@ def parse_checked(text: str, what: str) -> bytes:
     try:
         data = base64.b32decode(body.upper() + "=" * (-len(body) % 8))
     except ValueError:
-        raise IdentityError(f"{what}: {len(plain)} characters; its length is wrong. Copy it again.") from None
+        raise IdentityError(
+            f"{what}: its length is wrong ({len(plain)} characters cannot be decoded as base32). Copy it again."
+        ) from None
     if checked_text(data) != plain:
         raise IdentityError(f"{what}: the spare bits of its last character are not zero. Copy it again.")
     return data

@@ -205,7 +205,8 @@ class NodeMachine:
             if owner is None:
                 return None
             if self._from_guest(event):
-                error = PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", "a guest only drafts, and may not open a channel")
+                text = "a guest (a peer from outside the cluster) only drafts, and may not open a channel"
+                error = PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", text)
                 out.append(Refuse(event.link, event.channel, error))
                 return None
             if owner is Role.STAGE and owner not in self.roles and Role.VERIFIER in self.roles:

@@ -27,12 +27,17 @@ def read_shipped(
     shared = read_weights(target.path)
     for name in notes.get("shared", ()):
         if name not in shared:
-            raise UnsupportedModel(f"{target.path}: has no tensor {name} for {path.name} to share")
+            raise UnsupportedModel(
+                f"{target.path}: has no tensor {name}, which the draft model {path.name} borrows from its target model"
+            )
         weights[name] = shared[name]
     config = parse_config({"architectures": ["LlamaForCausalLM"], **raw}, str(path / "config.json"))
     shortlist = weights.pop("dsdp.shortlist", None)
     if shortlist is not None:
         shortlist = np.sort(shortlist.astype(np.int32))
         if not len(shortlist) or shortlist[0] < 0 or shortlist[-1] >= config.vocab_rows:
-            raise UnsupportedModel(f"{path}: the shortlist has ids outside the vocabulary of {config.vocab_rows} ids")
+            raise UnsupportedModel(
+                f"{path}: the shortlist has ids outside the vocabulary of {config.vocab_rows} ids, or is empty; "
+                "it lists the tokens that this draft model may propose"
+            )
     return config, weights, shortlist, target.path

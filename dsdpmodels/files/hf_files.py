@@ -148,7 +148,8 @@ def _rope(raw: Mapping[str, Any]) -> tuple[dict[str, Any], float]:
     hidden = (raw.get("rope_parameters") or {}).get("rope_theta", theta)
     if theta != hidden:
         raise UnsupportedModel(
-            f"rope_scaling hides the rope_theta {hidden} of rope_parameters in config.json; merge the two sections"
+            "in config.json, rope_scaling overrides rope_parameters, whose rope_theta "
+            f"{hidden} would be lost; merge the two sections"
         )
     turned = float(section.get("partial_rotary_factor", raw.get("partial_rotary_factor")) or 1)
     if kind == "llama3":

@@ -150,7 +150,10 @@ def locate(name_or_path: str) -> ModelFiles:
         whole = locate(name_or_path.removesuffix(Q4))
         if whole.kind != "llama":
             why = whole.refusal or f"{whole.name} is not one"
-            raise ModelError(f"{name_or_path}: :q4 needs a model with weights that the built-in engine can run; {why}")
+            raise ModelError(
+                f"{name_or_path} cannot be quantized to 4 bits: :q4 needs a model with weights "
+                f"that the built-in engine can run; {why}"
+            )
         return replace(whole, name=whole.name + Q4, options="q4")
     base, _, options = name_or_path.partition(":")
     if base in ("http", "https"):
@@ -250,7 +253,10 @@ def locate_text(name: str, progress: Progress = quiet, *, foreign: bool = False)
         return locate(name) if whole.path is None else replace(whole, name=whole.name + Q4, options="q4")
     hub = parse_name(name)
     if foreign and hub is None and name not in PULLABLE and not name.startswith((PREFIX, "tm-1")):
-        raise ModelError(f"{name!r} is not a model name that every machine can resolve")
+        raise ModelError(
+            f"{name!r} came from another machine and is not a model name that every machine can "
+            "resolve, such as ORG/NAME on the Hugging Face hub"
+        )
     try:
         return _cached(hub) if foreign and hub is not None else locate(name)
     except (ModelError, UnsupportedModel):

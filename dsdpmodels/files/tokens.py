@@ -48,7 +48,10 @@ def vocabulary_of(files: ModelFiles, target: ModelFiles | None = None) -> tuple[
         return _named([str(i) for i in range(TestModel.parse(f"tm-1:{files.options}".rstrip(":")).vocabulary)])
     if files.kind in ("ngram", "draft", "server"):
         if target is None:
-            raise ModelError(f"{files.name} has no vocabulary of its own: name the target that it drafts for")
+            raise ModelError(
+                f"{files.name} is a draft source that has no vocabulary of its own: name the "
+                "target model that it drafts for"
+            )
         return vocabulary_of(target)
     assert files.path is not None
     return vocabulary(files.path)

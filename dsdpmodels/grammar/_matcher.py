@@ -119,7 +119,7 @@ class LibraryMatcher:
                 raise GrammarError(f"{place}: the grammar excludes it")
             why = fault_of(self._matcher)
             self._begin()
-            raise GrammarStuck(f"{place}: {why}")
+            raise GrammarStuck(f"the grammar matcher failed on {place}: {why}")
 
     def allowed(self, stream: Sequence[int]) -> np.ndarray:
         """Return the mask of the tokens that may follow `stream`, bool [size]."""

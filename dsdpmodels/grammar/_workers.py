@@ -242,7 +242,10 @@ class _SharedWorker:
             first = matcher not in self._tenants
             tenant = self._tenants.setdefault(matcher, _Tenant(next(self._slots)))
             if tenant.evicted:
-                raise OverBudget("the open grammars take too much memory together, and this is one of the largest")
+                raise OverBudget(
+                    "this request's grammar was dropped: the open grammars take too much memory "
+                    "together, and this is one of the largest"
+                )
             reply = None
             try:
                 reply = self._exchange(WorkerRequest(matcher.source, forced, stream, seconds, tenant.slot), first)
@@ -350,7 +353,9 @@ class _Starter:
             if worker.reading.read(1):
                 return worker
         worker.end()
-        raise OSError(f"the worker exited at startup; run `{subprocess.list2cmdline(self._command)}` to see why")
+        raise OSError(
+            f"the grammar worker exited at startup; run `{subprocess.list2cmdline(self._command)}` to see why"
+        )
 
     def _fork(self) -> _Worker:
         ours, theirs = socket.socketpair()

@@ -48,7 +48,9 @@ def gguf_of(files: ModelFiles, say: Say = silent) -> Path:
         try:
             check_space(f"a GGUF file of {files.name} for llama.cpp", size, models)
         except ModelError as error:
-            raise ModelError(f"{error}; `--engine own` does not need this file") from None
+            raise ModelError(
+                f"{error}; or use `--engine own` (the built-in engine), which does not need this file"
+            ) from None
         say(f"writing a GGUF file of {files.name} for llama.cpp (first use only)")
         place(file.parent, fill)
     return file

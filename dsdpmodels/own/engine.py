@@ -257,7 +257,9 @@ class Engine:
         self._hidden[ends], self._blank[ends] = hidden, False
         if not self._same_seam(cache):
             cache.cut(have)
-            raise StateDiffers(f"the imported state of position {end - 1} differs from the one computed here")
+            raise StateDiffers(
+                f"the imported KV cache of position {end - 1} differs from the one computed here, so it is rejected"
+            )
         return end
 
     def open_rows(self, key: Hashable, prefix: Sequence[int], start: int) -> tuple[np.ndarray, np.ndarray]:
@@ -298,7 +300,9 @@ class Engine:
         cache.cut(length)
         self._reserve(1, {key})
         if not self._same_seam(cache):
-            raise StateDiffers(f"the imported state of position {length - 1} differs from the one computed here")
+            raise StateDiffers(
+                f"the imported KV cache of position {length - 1} differs from the one computed here, so it is rejected"
+            )
 
     def _same_seam(self, cache: SessionCache) -> bool:
         """Compute the last position again, beside the one that came, and compare all bits (clause ST-10)."""

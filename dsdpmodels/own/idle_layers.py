@@ -28,7 +28,7 @@ def with_idle_layers(
     The copies share the originals' arrays. Raises BadRequest if `times` is below 1.
     """
     if times < 1:
-        raise BadRequest(f"the layer multiplier is {times}; it must be at least 1")
+        raise BadRequest(f"the layer multiplier (to emulate a larger model) is {times}; it must be at least 1")
     found = dict(weights)
     for name, tensor in weights.items():
         if not name.startswith(LAYER):

@@ -108,7 +108,10 @@ def _packing_version(compute: Compute) -> int:
     """Return the requested packing version, or else the latest. Raises ModelError."""
     version = str(compute.packing or os.environ.get(PACKING) or LATEST_PACKING)
     if version not in ("1", str(LATEST_PACKING)):
-        raise ModelError(f"{PACKING} is {version!r}. Set it to 1 or {LATEST_PACKING}, or unset it")
+        raise ModelError(
+            f"{PACKING} is {version!r}, which is not a known version of the packed weight format. "
+            f"Set it to 1 or {LATEST_PACKING}, or unset it"
+        )
     return int(version)
 
 

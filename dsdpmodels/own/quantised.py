@@ -74,8 +74,8 @@ def pack_together(
     largest = np.max(part_by_part(weights, pack_rows))  # which keeps a NaN
     if not largest <= np.finfo(np.float16).max or 0 < largest < SMALLEST:
         raise UnsupportedModel(
-            f"a matrix's largest weight is {largest:g}: four-bit weights need one from {SMALLEST:g} to 65504. Use the "
-            "model as it is, without :q4"
+            f"a matrix's largest weight is {largest:g}, but four-bit quantization needs it to be from "
+            f"{SMALLEST:g} to 65504. Use the model as it is, without :q4"
         )
     return packed
 

@@ -67,7 +67,10 @@ class LlamaStage:
         """Run the layers on float32 `rows`, and return their output rows. Raises BadRequest or ContextFull."""
         model, size = self._model, 4 * self._model.width * len(slots)
         if len(rows) != size:
-            raise BadRequest(f"got {len(rows)} bytes for {len(slots)} rows, which take {size} bytes")
+            raise BadRequest(
+                f"the hidden states have the wrong size: got {len(rows)} bytes for "
+                f"{len(slots)} rows, which take {size} bytes"
+            )
         positions, own = self._places.put(slots, parents), np.array(slots, np.int32)
         paths = paths_of(self._places, own, positions)
         given = np.frombuffer(rows, "<f4").reshape(len(slots), -1)

@@ -27,7 +27,8 @@ class Places:
         """
         if len(slots) != len(parents) or not slots:
             raise BadRequest(
-                f"got {len(slots)} slots and {len(parents)} parents; need one of each per row, and at least one row"
+                f"got {len(slots)} KV cache slots and {len(parents)} parents (slots of the preceding tokens); a "
+                "forward pass needs one of each per token, and at least one token"
             )
         if min(*slots, *parents) < 0 or max(*slots, *parents) >= self.slots:
             raise BadRequest(f"a row refers to a KV cache slot outside 0 to {self.slots - 1}")
@@ -37,7 +38,9 @@ class Places:
         for slot, parent in zip(slots, parents):
             before = NOBODY if parent == slot else known.get(parent, own[parent])
             if before == NOBODY and parent != slot:
-                raise BadRequest(f"KV cache slot {slot} cannot follow slot {parent}, in which nothing was computed")
+                raise BadRequest(
+                    f"the token in KV cache slot {slot} cannot follow slot {parent}, in which nothing was computed"
+                )
             known[slot] = int(before) + 1
         if max(known.values()) >= self.max_context:
             raise ContextFull(f"position {max(known.values())} is beyond max_context {self.max_context}")

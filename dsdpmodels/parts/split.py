@@ -109,8 +109,8 @@ class SplitModel:
                 return rows
             elif len(given.rows) != len(asked.rows):
                 raise BackendError(
-                    f"a pipeline stage returned {len(given.rows)} bytes for {len(slots)} rows, "
-                    f"expected {len(asked.rows)}"
+                    f"a pipeline stage returned {len(given.rows)} bytes for {len(slots)} rows of "
+                    f"hidden states, expected {len(asked.rows)}"
                 )
             else:
                 return np.frombuffer(given.rows, rows.dtype).reshape(rows.shape)

@@ -294,7 +294,10 @@ class TorchStage:
         """Run the layers on float32 `rows`. Each has a cache slot, and `parents` gives the preceding position's."""
         size = 4 * self._model.width * len(slots)
         if len(rows) != size:
-            raise BadRequest(f"got {len(rows)} bytes for {len(slots)} rows, which take {size} bytes")
+            raise BadRequest(
+                f"the hidden states have the wrong size: got {len(rows)} bytes for "
+                f"{len(slots)} rows, which take {size} bytes"
+            )
         positions, own = self._places.put(slots, parents), np.array(slots, np.int32)
         paths, given = paths_of(self._places, own, positions), np.frombuffer(rows, "<f4").reshape(len(slots), -1)
         found = []

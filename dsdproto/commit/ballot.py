@@ -128,7 +128,9 @@ class Ballot:
         """
         if report.committed > report.position:
             raise mismatch(
-                "Q-31", f"a voter claims {report.committed} committed tokens, but its log ends at {report.position}"
+                "Q-31",
+                f"a voter claims {report.committed} committed tokens, but its log ends at "
+                f"{report.position} tokens, which is fewer",
             )
         if self.adopted:
             self.check_known(report, chain)
@@ -163,12 +165,14 @@ class Ballot:
         if chain.position + len(best.tokens) != best.position:
             raise mismatch(
                 "Q-31",
-                f"the most up-to-date voter's log ends at {best.position}, "
-                f"which does not match the {len(best.tokens)} tokens it sent after position {chain.position}",
+                f"the most up-to-date voter contradicts itself: it says its log ends at {best.position}, which does "
+                f"not match the {len(best.tokens)} tokens it sent after position {chain.position}",
             )
         if PrefixChain(chain.digest, best.tokens).digest != best.digest:
             raise mismatch(
-                "Q-31", f"the most up-to-date voter's log from position {chain.position} on does not match its digest"
+                "Q-31",
+                f"the tokens that the most up-to-date voter sent from position {chain.position} on do not "
+                "hash to the digest that it reported for its log",
             )
         chain.extend(best.tokens)
         self.adopted, self.height = True, best.height
@@ -208,11 +212,17 @@ class Ballot:
         Raises PeerError(LEDGER_MISMATCH) for a vote on something that was not proposed.
         """
         if vote.view != self.view or not member.first <= vote.height <= member.sent:
-            sent = f"the leader is in view {self.view} and sent heights {member.first} to {member.sent}"
-            raise mismatch("Q-24", f"unexpected VOTE of view {vote.view} for height {vote.height}; {sent}")
+            sent = f"the leader is in term {self.view} and sent blocks {member.first} to {member.sent}"
+            raise mismatch(
+                "Q-24", f"unexpected VOTE for block {vote.height} in election term (view) {vote.view}; {sent}"
+            )
         named = next((proposal for proposal in self.pending if proposal.height == vote.height), None)
         if named is not None and named.digest != vote.digest:
-            raise mismatch("Q-24", f"VOTE for {vote.digest.hex()[:16]} at height {vote.height}, which was not proposed")
+            raise mismatch(
+                "Q-24",
+                f"VOTE for block {vote.height} has digest {vote.digest.hex()[:16]}, which "
+                "was not proposed for that block",
+            )
         member.voted = max(member.voted, vote.height)
         reached = reached_by_majority((each.voted for each in self.members.values()), len(self.members))
         committed = []

@@ -111,17 +111,25 @@ class Ledger:
         """
         end = prepare.position + len(prepare.tokens)
         if prepare.view != self.promised:
-            raise mismatch("Q-21", f"PREPARE of view {prepare.view} not allowed on a channel of view {self.promised}")
+            raise mismatch(
+                "Q-21",
+                f"PREPARE of election term (view) {prepare.view} is not allowed on a channel "
+                f"opened for term {self.promised}",
+            )
         if prepare.tokens and max(prepare.tokens) >= self.contract.vocabulary_size:
             raise mismatch("Q-25", f"PREPARE holds id {max(prepare.tokens)}, outside the vocabulary")
         if prepare.position < len(self.contract.prompt) or not self.chain.names(prepare.position, prepare.base):
             raise mismatch(
                 "Q-22",
-                f"PREPARE extends {prepare.base.hex()[:16]} at {prepare.position}, which is not in this log; "
-                f"it ends at {self.chain.position}, {self.committed} are committed",
+                f"PREPARE extends prefix {prepare.base.hex()[:16]} at position {prepare.position}, which is not in "
+                f"this log; the log ends at position {self.chain.position}, and {self.committed} tokens are committed",
             )
         if PrefixChain(prepare.base, prepare.tokens).digest != prepare.digest:
-            raise mismatch("Q-25", f"PREPARE at {prepare.position}: its tokens do not hash to its digest")
+            raise mismatch(
+                "Q-25",
+                f"PREPARE at position {prepare.position} is inconsistent: its `digest` is not "
+                "the hash of its prefix and tokens",
+            )
         if self.view == self.promised and prepare.height <= self.height:
             return self._repeated(prepare, end)
         self._check_committed(prepare, end)
@@ -142,8 +150,9 @@ class Ledger:
         if end > self.chain.position or self.chain.digest_at(end) != prepare.digest:
             raise mismatch(
                 "Q-23",
-                f"PREPARE of height {prepare.height}, but this log holds other tokens up to {self.height} "
-                f"of view {self.view}: a leader must not propose two blocks at one height",
+                f"PREPARE for block {prepare.height} conflicts with the tokens that this log holds up to "
+                f"block {self.height} of election term (view) {self.view}: a leader must not propose two "
+                "blocks with the same number",
             )
 
     def _check_committed(self, prepare: Prepare, end: int) -> None:
@@ -156,18 +165,26 @@ class Ledger:
         if same and self.finished:
             same = (end, prepare.digest, prepare.finish) == (self.chain.position, self.chain.digest, self.finish)
         if not same:
-            text = f"PREPARE from {prepare.position} to {end} would change what is committed up to {self.committed}"
+            text = (
+                f"PREPARE for positions {prepare.position} to {end} would change what is committed: "
+                f"the first {self.committed} tokens are final"
+            )
             raise mismatch("Q-22", text)
 
     def commit(self, commit: Commit) -> bool:
         """Learn how far the stream is committed; returns whether that is news. Raises PeerError(LEDGER_MISMATCH)."""
         if commit.view != self.promised:
-            raise mismatch("Q-21", f"COMMIT of view {commit.view} not allowed on a channel of view {self.promised}")
+            raise mismatch(
+                "Q-21",
+                f"COMMIT of election term (view) {commit.view} is not allowed on a channel "
+                f"opened for term {self.promised}",
+            )
         held = (self.view, self.height) >= (commit.view, commit.height)
         if not held or not self.chain.names(commit.position, commit.digest):
             raise mismatch(
                 "Q-39",
-                f"COMMIT names block {commit.height} at position {commit.position}, which this log does not hold",
+                f"COMMIT names block {commit.height} at position {commit.position}, which "
+                "this voter's log does not hold",
             )
         if commit.height <= self.committed_height or commit.position < self.committed:
             return False
@@ -194,7 +211,10 @@ class Ledger:
         self.chain.truncate(record.position + common)
         self.chain.extend(record.tokens[common:])
         if self.chain.digest != record.digest:
-            raise PrefixError(f"the stored block {record.height} of view {record.view} does not fit the log before it")
+            raise PrefixError(
+                f"the stored block {record.height} of election term (view) {record.view} does not "
+                "fit the log before it: the hashes differ"
+            )
         self.view, self.height, self.finish = record.view, record.height, record.finish
         # A commit position that was not stored is learned again from the next leader.
         self.committed = max(self.committed, record.committed)

@@ -171,7 +171,10 @@ class Sized:
 
     def __post_init__(self) -> None:
         if self.size < 0 or self.ahead < 0 or self.patience <= 0.0:
-            raise ValueError(f"invalid window of {self.size} tokens, {self.ahead} ahead, timeout {self.patience:g} s")
+            raise ValueError(
+                f"invalid draft window of {self.size} tokens, {self.ahead} drafted ahead, timeout "
+                f"{self.patience:g} s: the counts must not be negative, and the timeout must be positive"
+            )
 
     def choose(self, outlook: Outlook) -> Choice:
         size = min(self.size, outlook.room)

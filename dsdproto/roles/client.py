@@ -171,7 +171,10 @@ class Client:
     def open(self, link: int, channel: int) -> list[Effect]:
         """Ask the leader behind ``link`` to run the session in a fresh ``channel``."""
         if self.state is not ClientState.IDLE:
-            raise LocalError(f"open() in state {self.state.value}: a client machine runs one session, make a new one")
+            raise LocalError(
+                f"open() was called in state {self.state.value}: a client object runs only "
+                "one session, so create a new one"
+            )
         self.state = ClientState.OPENING
         self.at = (link, channel)
         message = Open(
@@ -257,7 +260,8 @@ class Client:
                     raise PeerError(
                         ErrorCode.PREFIX_UNKNOWN,
                         "S-7",
-                        f"OPENED names position {message.position}, but this client holds {self.chain.position} tokens",
+                        f"OPENED names position {message.position} as the end of the session's prefix, but "
+                        f"this client holds {self.chain.position} tokens",
                     )
                 self._check_answer(message)
                 return self._opened(message)
@@ -289,19 +293,23 @@ class Client:
         """The target must be the one that the contract names, where it names one (clause S-14)."""
         wanted, profile = self.contract.model, self.contract.profile
         if (opened.group is None) != (self.contract.commit_profile == CommitProfile.SOLO):
-            text = "OPENED must name a group of voters if and only if the commit profile is `quorum`"
+            text = (
+                "OPENED must name a group of voters if and only if the session commits tokens by "
+                "majority vote (commit profile `quorum`)"
+            )
             raise PeerError(ErrorCode.MESSAGE_INVALID, "Q-1", text, scope=Scope.SESSION)
         if wanted not in ("", opened.model):
             raise PeerError(
                 ErrorCode.MODEL_UNAVAILABLE,
                 "S-14",
-                f"OPENED reports model {opened.model!r}, but the contract names {wanted!r}",
+                f"OPENED reports model {opened.model!r}, but the client asked for {wanted!r}",
             )
         if profile not in (None, opened.profile):
             raise PeerError(
                 ErrorCode.PROFILE_MISMATCH,
                 "S-14",
-                f"OPENED reports profile {opened.profile.hex()[:16]}, but the contract names {profile.hex()[:16]}",
+                "OPENED reports numeric profile (ID of the model's exact arithmetic) "
+                f"{opened.profile.hex()[:16]}, but the client asked for {profile.hex()[:16]}",
             )
 
     def _block(self, block: Block) -> list[Effect]:
@@ -356,7 +364,10 @@ class Client:
             return
         ends = [len(self.contract.prompt), *(stretch.position for stretch in end.receipt)]
         if not self.receipt or ends[-1] != end.position or ends != sorted(set(ends)):
-            text = f"END's receipt is unrequested, or its stretches {ends[1:]} don't span {ends[0]} to {end.position}"
+            text = (
+                "END's receipt (the verifiers' signatures of the output) was not requested, or its signed ranges, "
+                f"ending at {ends[1:]}, don't span positions {ends[0]} to {end.position}"
+            )
             raise PeerError(ErrorCode.ADVANCE_INVALID, "S-24", text, scope=Scope.SESSION)
 
 

@@ -310,15 +310,16 @@ class Drafter(Speaker):
             raise PeerError(
                 ErrorCode.ADVANCE_INVALID,
                 "D-7",
-                f"ADVANCE's ref {advance.ref} is not a node of this channel's draft tree below the last prefix",
+                f"ADVANCE accepts draft tree node {advance.ref} (`ref`), which is not a node of this "
+                "channel's draft tree that continues the current prefix",
             )
         path = [*tree.path_to(node), *advance.tokens]
         if advance.position != tree.root.position + len(path):
             raise PeerError(
                 ErrorCode.ADVANCE_INVALID,
                 "D-7",
-                f"ADVANCE names position {advance.position}, "
-                f"but the prefix of {tree.root.position} tokens grew by {len(path)} tokens",
+                f"ADVANCE names the wrong position, {advance.position}: the accepted prefix of "
+                f"{tree.root.position} tokens grew by {len(path)} tokens",
             )
         if path:
             self._learn(session.acceptance, tree.root, path)
@@ -506,7 +507,9 @@ class Drafter(Speaker):
 
     def _computed(self, event: Computed, now: float) -> None:
         if self.job is None or event.job != self.job[0]:
-            raise LocalError(f"job {event.job} ended, but the job in flight is {self.job and self.job[0]}")
+            raise LocalError(
+                f"got a result for compute job {event.job}, but the job in flight is {self.job and self.job[0]}"
+            )
         chosen = self.job[1]
         self.job = None
         done: DraftDone | None = event.result

@@ -136,7 +136,11 @@ class EngineSeats:
             case Release() | Error():
                 self._drop(key)
             case Seat():
-                raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "LY-2", "this verifier's engine cannot compute layers")
+                raise PeerError(
+                    ErrorCode.MODEL_UNAVAILABLE,
+                    "LY-2",
+                    "this verifier's engine cannot compute layers as a pipeline stage for another node",
+                )
             case _:
                 text = f"unexpected {type(message).__name__.upper()} from a leader to a verifier"
                 raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "V-1", text)
@@ -144,7 +148,10 @@ class EngineSeats:
     def _assign(self, key: Key, assign: Assign, effects: list[Effect]) -> None:
         stream = self.streams.get(assign.session)
         if key[0] != LOCAL_FAR or stream is None:
-            text = f"{self.offer.name!r} only serves requests that were started through its host inference engine"
+            text = (
+                f"the verifier of {self.offer.name!r} runs inside an inference engine, and only serves "
+                "requests that were started through that engine"
+            )
             raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "V-19", text)
         check_target(assign, self.offer, *METHODS)
         if assign.logprobs is not None:
@@ -153,7 +160,8 @@ class EngineSeats:
         check_notary(assign, None)
         if parameters_of(assign.contract) is not None and assign.contract.parameters != self._applied[assign.session]:
             text = (
-                f"the contract's sampling parameters differ from those that {self.offer.name!r} uses for this request"
+                "the session's sampling parameters differ from those that the inference engine of "
+                f"{self.offer.name!r} uses for this request"
             )
             raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-PAR-1", text)
         chain = prefix_of(assign, self.offer.max_context)
@@ -161,7 +169,8 @@ class EngineSeats:
             raise PeerError(
                 ErrorCode.PREFIX_UNKNOWN,
                 "V-19",
-                "ASSIGN's `committed` tokens differ from what the inference engine generated",
+                "the output so far (`committed` in the leader's ASSIGN) and the tokens that "
+                "the inference engine generated differ",
             )
         self._seats[assign.session] = _EngineSession(key, assign.contract, chain)
         self._by_key[key] = assign.session

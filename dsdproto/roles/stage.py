@@ -136,7 +136,10 @@ class Stage(Speaker):
         first, last = (0, 0) if offer is None or offer.layers is None else offer.layers
         if offer is None or not first <= seat.first < seat.last <= last:
             there = ", ".join([f"{each.name!r}, {said(*each.layers)}" for each in self.offers if each.layers])
-            text = f"this stage lacks {said(seat.first, seat.last)} of {seat.model!r}; it has {there or 'nothing'}"
+            text = (
+                f"this pipeline stage lacks {said(seat.first, seat.last)} of "
+                f"{seat.model!r}; it has {there or 'nothing'}"
+            )
             raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "LY-2", text)
         if seat.max_context > offer.max_context:
             text = f"a context of {seat.max_context} was requested, but these layers support {offer.max_context}"
@@ -163,12 +166,12 @@ class Stage(Speaker):
         positions, seat = tenant.positions, tenant.work
         for slot, parent in zip(rows.slots, rows.parents, strict=True):
             if slot >= seat.slots:
-                raise _invalid(f"KV cache slot {slot} is out of range: there are {seat.slots}")
+                raise _invalid(f"KV cache slot {slot} is out of range: this pipeline stage reserved {seat.slots} slots")
             if slot != parent and parent not in positions:
-                raise _invalid(f"KV cache slot {slot} cannot follow slot {parent}, which is empty")
+                raise _invalid(f"the token in KV cache slot {slot} cannot follow slot {parent}, which is empty")
             positions[slot] = 0 if slot == parent else positions[parent] + 1
             if positions[slot] >= seat.max_context:
-                raise _invalid(f"position {positions[slot]} does not fit in a context of {seat.max_context}")
+                raise _invalid(f"position {positions[slot]} does not fit in a context of {seat.max_context} tokens")
         tenant.job = rows.job
         tenant.waiting.append(rows)
 
@@ -206,7 +209,9 @@ class Stage(Speaker):
 
     def _computed(self, event: Computed) -> None:
         if self._job is None or event.job != self._job[0]:
-            raise LocalError(f"job {event.job} ended, but the one in flight is {self._job and self._job[0]}")
+            raise LocalError(
+                f"got a result for compute job {event.job}, but the one in flight is {self._job and self._job[0]}"
+            )
         (_, tenant), self._job = self._job, None
         if tenant is None or tenant is not self.tenant:
             return  # The head that requested it is gone.

@@ -87,12 +87,12 @@ class StageSeat:
         """Return the chunk that a PASSED belongs to. Raises PeerError if it is out of order or has the wrong size."""
         due = self.job - len(self._unanswered) + 1
         if not self._unanswered or passed.job != due:
-            text = f"got a response to job {passed.job}, expected {due}"
+            text = f"a pipeline stage answered out of order: got a response to job {passed.job}, expected {due}"
             raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "LY-5", text, scope=Scope.SESSION)
         piece, back, sent = self._unanswered.popleft()
         size = len(piece.work.rows) if back else 0
         if len(passed.rows) != size:
-            text = f"got {len(passed.rows)} bytes of rows, expected {size}"
+            text = f"a pipeline stage returned {len(passed.rows)} bytes of hidden states, expected {size}"
             raise PeerError(ErrorCode.MESSAGE_INVALID, "LY-5", text, scope=Scope.SESSION)
         # Exclude the time spent waiting for the previous response.
         seconds = now - max(sent, self._answered)

@@ -23,7 +23,10 @@ def check_verdict(
     if verdict.round != number:
         raise _invalid("V-2", f"verdict for round {verdict.round}, expected {number}")
     if verdict.accepted > len(subtree.tokens):
-        raise _invalid("V-6", f"the verdict accepted node {verdict.accepted} of a tree of only {len(subtree.tokens)}")
+        raise _invalid(
+            "V-6",
+            f"the verdict accepted node {verdict.accepted} of a draft tree that has only {len(subtree.tokens)} nodes",
+        )
     path = path_to(verdict.accepted, subtree.parents)
     tokens = tuple(subtree.tokens[node - 1] for node in path)
     if verdict.token is not None:
@@ -31,7 +34,9 @@ def check_verdict(
     if verdict.forced is not None:
         if verdict.token is None or not has_grammar(contract):
             raise _invalid(
-                "V-22", "a verdict may have forced tokens only after a sampled token, and only with a grammar"
+                "V-22",
+                "a verdict may have forced tokens (those that a grammar dictates) only after a sampled "
+                "token, and only in a session with a grammar",
             )
         tokens += verdict.forced
     if len(tokens) > MAX_VERDICT:
@@ -50,7 +55,11 @@ def check_verdict(
     if short != verdict.digest:
         raise _invalid("V-6", f"verdict has digest {verdict.digest.hex()[:16]}, but its tokens give {short.hex()[:16]}")
     if (None if finish is None else int(finish)) != verdict.finish:
-        raise _invalid("V-6", f"verdict has finish {verdict.finish}; the contract implies {finish and int(finish)}")
+        raise _invalid(
+            "V-6",
+            f"verdict has finish reason {verdict.finish}, but the session's stop "
+            f"conditions imply {finish and int(finish)}",
+        )
     if finish is None and verdict.token is None:
         raise _invalid("V-6", "the verdict has no token from the target, although the stream continues")
     return path, tokens

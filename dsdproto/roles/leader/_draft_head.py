@@ -50,9 +50,18 @@ def check(session: Session, asked: int, verdict: Verdict) -> None:
     guesses, scores = verdict.guesses or (), verdict.guess_scores
     most = asked if verdict.finish is None else 0
     if len(guesses) > most:
-        raise PeerError(ErrorCode.VERDICT_INVALID, "GS-2", f"{len(guesses)} draft head guesses; the limit is {most}")
+        raise PeerError(
+            ErrorCode.VERDICT_INVALID,
+            "GS-2",
+            f"VERDICT carries {len(guesses)} draft tokens (`guesses`) from the "
+            f"verifier's draft head; the limit is {most}",
+        )
     if scores is not None and len(scores) != len(guesses):
-        raise PeerError(ErrorCode.VERDICT_INVALID, "GS-2", f"got {len(scores)} scores for {len(guesses)} guesses")
+        raise PeerError(
+            ErrorCode.VERDICT_INVALID,
+            "GS-2",
+            f"VERDICT has {len(scores)} scores for {len(guesses)} draft tokens (`guesses`); each needs exactly one",
+        )
     check_token_ids(guesses, session.contract, "VERDICT.guesses", "GS-2", ErrorCode.VERDICT_INVALID)
 
 

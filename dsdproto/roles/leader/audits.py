@@ -161,7 +161,10 @@ def from_judge(leader: LeaderState, key: Key, message: object, now: float) -> No
     match message:
         case Assigned():
             if (message.model, message.profile) != (part.answers.model, part.answers.profile):
-                text = f"the verifier responded with {message.model!r}, which is not the target being audited"
+                text = (
+                    f"the verifier asked to recheck the output serves {message.model!r}, which is not "
+                    "the exact model that generated that output"
+                )
                 raise PeerError(ErrorCode.PROFILE_MISMATCH, "L-5", text)
         case Followed():
             _check(message, part)
@@ -188,7 +191,10 @@ def _check(message: Followed, part: Part) -> None:
         fits = part.start <= message.differs < part.end and message.token is not None
         fits = fits and message.token != part.tokens[message.differs - len(part.contract.prompt)]
     if not fits:
-        text = f"FOLLOWED does not match the audited positions {part.start} to {part.end}: {message}"
+        text = (
+            f"FOLLOWED, a verifier's result of rechecking output positions {part.start} to "
+            f"{part.end}, does not match that request: {message}"
+        )
         raise PeerError(ErrorCode.VERDICT_INVALID, "V-25", text[:200], scope=Scope.SESSION)
 
 

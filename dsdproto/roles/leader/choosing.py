@@ -126,10 +126,13 @@ def check_wishes(session: Session, neighbour: Neighbour, offer: ModelOffer) -> N
         text = f"the client requested logprobs, which the verifier of {offer.name!r} does not support"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-23", text)
     if session.receipt and not neighbour.has(Feature.RECEIPTS):
-        text = f"the client requested a receipt, but the verifier of {offer.name!r} cannot sign receipts"
+        text = (
+            "the client requested a receipt (signed proof of the output), but the verifier "
+            f"of {offer.name!r} cannot sign receipts"
+        )
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-24", text)
     if not speaks_of(contract, neighbour.up.features):
-        text = f"the contract has parameters, which the verifier of {offer.name!r} does not support"
+        text = f"the session sets extended sampling parameters, which the verifier of {offer.name!r} does not support"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-PAR-1", text)
     check_engine(parameters_of(contract, applies=False), offer)
 
@@ -232,15 +235,24 @@ def assign_of(
 def check_assigned(session: Session, message: Assigned) -> None:
     """Raise PeerError if ASSIGNED conflicts with the contract or the output so far (clauses S-6, S-14, L-5)."""
     model, profile = session.contract.model, session.contract.profile
-    said = f"a verifier of {message.model!r} with profile {message.profile.hex()[:16]} answered"
+    said = (
+        f"a verifier answered with model {message.model!r} and numeric profile (ID of its "
+        f"exact arithmetic) {message.profile.hex()[:16]}"
+    )
     if profile not in (None, message.profile):
-        text = f"{said}, but the contract asks for profile {profile.hex()[:16]}"
+        text = (
+            f"the verifier would not give bit-identical output: {said}, but the client "
+            f"asked for profile {profile.hex()[:16]}"
+        )
         raise PeerError(ErrorCode.PROFILE_MISMATCH, "S-6", text)
     if model not in ("", message.model):
-        raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "S-14", f"{said}, the contract asks for model {model!r}")
+        raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "S-14", f"{said}, but the client asked for model {model!r}")
     began = session.answers
     if began is not None and not same_target(began, Answers(message.model, message.profile, message.profile_text)):
-        text = f"{said}, but the stream began with {began.model!r}, profile {began.profile.hex()[:16]}"
+        text = (
+            f"the target model must not change mid-stream: {said}, but the stream began with "
+            f"{began.model!r}, profile {began.profile.hex()[:16]}"
+        )
         raise PeerError(ErrorCode.PROFILE_MISMATCH, "L-5", text)
 
 

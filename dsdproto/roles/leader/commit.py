@@ -47,7 +47,10 @@ def form_group(
     """
     own = links[LOCAL_NEAR].up.peer
     if Role.VOTER not in own.roles:
-        text = "this leader has no voter on its own node, so it cannot lead sessions of the quorum profile"
+        text = (
+            "this leader has no voter on its own node, so it cannot lead sessions whose tokens are "
+            "committed by majority vote (commit profile `quorum`)"
+        )
         raise PeerError(ErrorCode.QUORUM_UNAVAILABLE, "Q-3", text, scope=Scope.SESSION)
     here = {each.node_id: each.up.peer for each in links.values() if each.does(Role.VOTER)}
     here.pop(own.node_id)

@@ -111,7 +111,9 @@ def _leader(peers: Mapping[int, LinkUp], config: LeaderConfig | None = None) -> 
     """Return a temporary leader state with these links, for old signatures that took no leader."""
 
     def open_channel(link: int) -> int:
-        raise LocalError(f"cannot open a channel on link {link}: this leader runs without a node")
+        raise LocalError(
+            f"cannot open a channel on link {link}: this leader is a temporary stand-in without network access"
+        )
 
     links = {link: Neighbour(up) for link, up in peers.items()}
     return LeaderState(config or LeaderConfig(), open_channel, links=links)

@@ -19,7 +19,11 @@ def collect(session: Session, seat: VerifierSeat, verdict: Verdict, position: in
     """
     there = (seat.certificate, verdict.signed_at, verdict.signature)
     if any((part is not None) != session.receipt for part in there):
-        text = "the requested signature is missing" if session.receipt else "a signature was sent but not requested"
+        text = (
+            "the verifier did not sign its verdict, although the client requested a signed receipt"
+            if session.receipt
+            else "the verifier sent a signature, although the client requested no signed receipt"
+        )
         raise PeerError(ErrorCode.VERDICT_INVALID, "S-24", text, scope=Scope.SESSION)
     if seat.certificate is not None and verdict.signed_at is not None and verdict.signature is not None:
         if session.stretches and session.stretches[-1][0] == seat.key:

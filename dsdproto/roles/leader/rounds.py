@@ -70,11 +70,17 @@ def take_proposal(session: Session, seat: DrafterSeat, message: Propose, max_use
     seat.spoke = True
     if len(seat.known) > seat.credit:
         raise PeerError(
-            ErrorCode.CREDIT_EXCEEDED, "D-6", f"{len(seat.known)} draft nodes exceed the credit of {seat.credit}"
+            ErrorCode.CREDIT_EXCEEDED,
+            "D-6",
+            f"the drafter sent {len(seat.known)} draft tree nodes, which exceed the credit of "
+            f"{seat.credit} that the leader allowed it",
         )
     seat.useless += not result.added
     if seat.useless > max_useless:
-        text = f"the drafter's {seat.useless} messages since the last ADVANCE added no new node to the draft tree"
+        text = (
+            f"the drafter sent too many useless messages: {seat.useless} since the last "
+            "ADVANCE added no new node to the draft tree"
+        )
         raise PeerError(ErrorCode.FLOODED, "D-19", text, scope=Scope.SESSION)
 
 

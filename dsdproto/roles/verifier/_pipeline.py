@@ -321,14 +321,16 @@ class Pipeline(Speaker):
         kept = self.run.kept.setdefault(seat.key, bytearray())
         kept += state
         if len(kept) > self.run.piece * (seat.last - seat.first) * self._sizes[1]:
-            raise _invalid(f"a stage sent {len(kept)} bytes of KV cache, more than any ROWS can produce")
+            raise _invalid(
+                f"a pipeline stage sent {len(kept)} bytes of KV cache, more than one prefill chunk (ROWS) can produce"
+            )
 
     def _passed(self, seat: StageSeat, piece: Piece, rows: bytes, now: float) -> None:
         run, places = self.run, piece.work.slots
         assert run is not None
         state, due = bytes(run.kept.pop(seat.key, b"")), len(places) * (seat.last - seat.first) * self._sizes[1]
         if len(state) != due:
-            raise _invalid(f"got {len(state)} bytes of state, expected {due}")
+            raise _invalid(f"a pipeline stage sent {len(state)} bytes of KV cache for a prefill chunk, expected {due}")
         piece.of.append(state)
         if seat is run.seats[0] and not piece.number:
             run.session.assisted_runs += 1
