@@ -71,7 +71,7 @@ def parameters_of(contract: Contract, *, applies: bool = True) -> Parameters | N
         text = f"logit bias for token {asked.bias_tokens[-1]}; the vocabulary has {contract.vocabulary_size} entries"
         raise PeerError(ErrorCode.CONTRACT_INVALID, "S-PAR-1", text)
     if asked.grammar is not None and not contract.stop_tokens:
-        text = "the contract has a grammar, but no stop token: the text could never end"
+        text = "the request has a grammar, but no stop token: the text could never end"
         raise PeerError(ErrorCode.CONTRACT_INVALID, "S-PAR-4", text)
     return None if asked == NOTHING else asked
 
@@ -139,7 +139,7 @@ def check_siblings(tokens: tuple[int, ...], parents: tuple[int, ...], where: str
             raise PeerError(
                 ErrorCode.PROPOSAL_INVALID,
                 clause,
-                f"{where}: node {number} repeats token {pair[1]} below node {pair[0]}; siblings must differ",
+                f"{where}: draft tree node {number} repeats token {pair[1]} below node {pair[0]}; siblings must differ",
             )
         seen.add(pair)
 

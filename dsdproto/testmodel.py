@@ -121,7 +121,7 @@ class TestModel:
         """From a name such as `tm-1:v=4096,s=7,a=52429,d=1`; keys in any order, each at most once."""
         match = _NAME.match(name)
         if match is None:
-            raise ModelNameError(f"{name!r} is not a TM-1 name; an example is tm-1:v=4096,s=7,a=52429,d=1")
+            raise ModelNameError(f"{name!r} is not a valid test model name; an example is tm-1:v=4096,s=7,a=52429,d=1")
         values: dict[str, int] = {}
         for part in match[1].split(",") if match[1] else ():
             key, _, digits = part.partition("=")

@@ -65,12 +65,14 @@ class DraftTrie:
         max_parked: int = 16,
     ) -> None:
         if len(digest) != DIGEST_SIZE:
-            raise TrieError(f"the root needs the full {DIGEST_SIZE}-byte digest, got {len(digest)} bytes")
+            raise TrieError(
+                f"the draft trie's root needs a full {DIGEST_SIZE}-byte prefix hash, got {len(digest)} bytes"
+            )
         for name, value in (("max_nodes", max_nodes), ("max_ahead", max_ahead)):
             if value < 1:
                 raise TrieError(f"{name} = {value}: must be at least 1")
         if history < 0 or max_parked < 0:
-            raise TrieError(f"history = {history}, max_parked = {max_parked}: must not be negative")
+            raise TrieError(f"`history` ({history}) and `max_parked` ({max_parked}) must not be negative")
         self.max_nodes = max_nodes
         self.max_ahead = max_ahead
         self.max_parked = max_parked
@@ -146,7 +148,7 @@ class DraftTrie:
         if base is not None:
             start = self._root if base == self._root.id else self._by_id.get(base)
             if start is None:
-                raise TrieError(f"node {base} is not in the trie: it was committed, evicted or never there")
+                raise TrieError(f"node {base} is not in the draft trie: it was committed, evicted or never added")
         limit = start.position + (self.max_ahead if max_depth is None else max_depth)
         index = {start.id: 0}
         tokens: list[int] = []
@@ -318,7 +320,9 @@ class DraftTrie:
         for token in tokens:
             check_token(token)
         if accepted is not None and not 0 <= accepted <= len(tokens):
-            raise TrieError(f"accepted = {accepted} of {len(tokens)} committed tokens is out of range")
+            raise TrieError(
+                f"`accepted` is {accepted}, but must be in 0..{len(tokens)}, the number of tokens committed"
+            )
         self._journal = Counter()
         origins: list[tuple[Source, ...]] = []
         gained: Counter[Source] = Counter()

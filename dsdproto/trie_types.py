@@ -103,9 +103,9 @@ def check_proposal(
     position: int, digest: bytes, tokens: Sequence[int], parents: Sequence[int], costs: Sequence[int]
 ) -> None:
     if position < 0:
-        raise TrieError(f"base position {position} is negative")
+        raise TrieError(f"the draft starts at position {position}, which must not be negative")
     if len(digest) not in (SHORT_SIZE, DIGEST_SIZE):
-        raise TrieError(f"base digest of {len(digest)} bytes: expected {SHORT_SIZE} or {DIGEST_SIZE}")
+        raise TrieError(f"the draft's prefix hash has {len(digest)} bytes: expected {SHORT_SIZE} or {DIGEST_SIZE}")
     if not len(tokens) == len(parents) == len(costs):
         raise TrieError(f"{len(tokens)} tokens, {len(parents)} parents, {len(costs)} costs: counts must be equal")
     for n, (token, parent, cost) in enumerate(zip(tokens, parents, costs)):

@@ -46,11 +46,11 @@ def negotiate(mine: Hello, peer: Hello) -> Negotiated:
     for feature in peer.features:
         if feature % 2 == 0 and feature not in KNOWN_FEATURES:
             raise _unsupported(
-                "R-1", f"unknown even feature {feature:#06x} in your HELLO; only odd ones may be ignored"
+                "R-1", f"unknown even feature {feature:#06x} in your HELLO; only odd-numbered features are optional"
             )
     for role in peer.roles:
         if role % 2 == 0 and role not in KNOWN_ROLES:
-            raise _unsupported("R-1", f"unknown even role {role} in your HELLO; only odd ones may be ignored")
+            raise _unsupported("R-1", f"unknown even role {role} in your HELLO; only odd-numbered roles are optional")
     theirs = frozenset(peer.features)
     features = tuple(feature for feature in mine.features if feature in theirs and feature not in GREASE_FEATURES)
     return Negotiated(version, features, min(mine.limits.heartbeat_ms, peer.limits.heartbeat_ms))

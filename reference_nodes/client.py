@@ -169,9 +169,9 @@ async def open_session(
         raise LocalError("open_session() needs a node with the client role")
     quorum = contract.commit_profile == CommitProfile.QUORUM
     if quorum and logprobs is not None:
-        raise LocalError("logprobs require the commit profile `solo`: voters do not store them")
+        raise LocalError("logprobs require the commit profile `solo` (no replication): voters do not store them")
     if quorum and receipt:
-        raise LocalError("receipts require the commit profile `solo`: voters do not store signatures")
+        raise LocalError("receipts require the commit profile `solo` (no replication): voters do not store signatures")
     link = await node.leader_link(leader, wait, voting=quorum, features=_needed(contract, logprobs, receipt))
     if domain is None and node.identity is not None:
         domain = node.identity.secret("dsdp domain")

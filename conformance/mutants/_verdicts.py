@@ -90,7 +90,7 @@ MUTANTS: tuple[Mutant, ...] = (
            "    if session.pending is not None or session.in_job:\n        raise PeerError(ErrorCode.OVERLOADED, \"V-3\", ", "    if verify.round == session.round:\n        raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, \"V-3\", scope=Scope.SESSION, text="),
     # V-3.3
     broken("after-a-stop-token", "takes VERIFY behind a VERDICT whose `finish` is 0", "V-3", "verifier/verify-after-stop-token", RESULTS, "session.ended = finish is not None", "session.ended = bool(finish)"),
-    broken("hangs-up-after-the-end", "ends the connection for a VERIFY behind the end", "V-3", "verifier/verify-after-finish", REQUESTS, "has ended\", scope=Scope.SESSION", "has ended\""),
+    broken("hangs-up-after-the-end", "ends the connection for a VERIFY behind the end", "V-3", "verifier/verify-after-finish", REQUESTS, "had ended\", scope=Scope.SESSION", "had ended\""),
     # V-4.1
     broken("drops-a-committed-token", "leaves the last token of `committed` out of its prefix", "V-4", "verifier/assign-in-the-middle", CHECKS,
            "    chain = chain_of(contract, assign.committed)\n", "    chain = chain_of(contract, assign.committed[:-1])\n"),

@@ -125,7 +125,7 @@ MUTANTS = (
     _at("commit.ledger", "keeps-the-end-of-older-views", "keeps an end that a later view has cut off", "Q-23", "voter/a-finish-is-cut-off",
         "self.view, self.height, self.finish = record.view, record.height, record.finish", "self.view, self.height, self.finish = record.view, record.height, self.finish or record.finish"),
     _at("roles.voter", "groups-without-it", "takes part in groups that it is not in", "Q-11", "voter/receiver-outside-the-group",
-        "        if self.node_id not in group:\n            raise mismatch(\"Q-11\", \"ENLIST refused: this node is not in its group of voters\")\n", "        if self.node_id not in group:\n            group = (*group[:-1], self.node_id)\n"),
+        "        if self.node_id not in group:\n            raise mismatch(\"Q-11\", \"ENLIST refused: this node is not one of the voters that it lists\")\n", "        if self.node_id not in group:\n            group = (*group[:-1], self.node_id)\n"),
     _at("roles.voter", "commits-within-the-prompt", "takes an ENLIST that knows less than the prompt", "Q-17", "voter/committed-within-the-prompt",
         Unchecked("Q-17")),
     _at("roles.voter", "own-view-twice", "promises a view to its own leader twice", "Q-15", "voter/the-same-view-from-its-own-leader",

@@ -193,9 +193,11 @@ class Voter:
         sender = self._peers.get(key[0])
         group = self._group_of(message)
         if sender != group[leader_of(message.view, len(group))]:
-            raise mismatch("Q-11", f"ENLIST refused: its sender is not the leader of view {message.view}")
+            raise mismatch("Q-11", f"ENLIST refused: its sender is not the leader of election term {message.view}")
         if message.committed < len(message.contract.prompt):
-            raise mismatch("Q-17", f"ENLIST reports {message.committed} committed tokens, fewer than the prompt has")
+            raise mismatch(
+                "Q-17", f"ENLIST refused: its committed length, {message.committed}, is shorter than the prompt"
+            )
         seat = self.seats.get(message.session)
         if message.session in self.forgotten:
             raise self._unknown(message.session, "Q-63")
@@ -206,7 +208,7 @@ class Voter:
         ledger = seat.ledger
         if seat.leader is not None:  # of the same view, or this one would have been refused (clause Q-14)
             self._by_leader.pop(seat.leader, None)
-            text = f"the leader of view {message.view} opened another channel, which replaces this one"
+            text = f"the leader of election term {message.view} opened another channel, which replaces this one"
             effects.append(Refuse(*seat.leader, PeerError(ErrorCode.SESSION_EXISTS, "Q-16", text)))
         if (message.model, message.profile) != (ledger.model, ledger.profile):
             text = "the stream continues with another model or numeric profile; resume the session"
@@ -223,7 +225,7 @@ class Voter:
         except ValueError as error:
             raise mismatch("Q-1", f"group: {error}") from error
         if self.node_id not in group:
-            raise mismatch("Q-11", "ENLIST refused: this node is not in its group of voters")
+            raise mismatch("Q-11", "ENLIST refused: this node is not one of the voters that it lists")
         return group
 
     def _found(self, message: Enlist, group: tuple[bytes, ...], now: float, effects: list[Effect]) -> Seat:
@@ -261,14 +263,14 @@ class Voter:
         ledger = seat.ledger
         if (message.contract, group) != (ledger.contract, ledger.group):
             raise mismatch(
-                "Q-12", "ENLIST refused: it has a different contract or group than this session started with"
+                "Q-12", "ENLIST refused: the request parameters or the voters differ from those the session began with"
             )
         if message.view < ledger.promised or (own and message.view == ledger.promised):
             clause = "Q-13" if message.view < ledger.promised else "Q-15"
-            text = f"ENLIST of view {message.view} refused: this voter has already promised view {ledger.promised}"
+            text = f"ENLIST for election term {message.view} is stale: this voter already joined term {ledger.promised}"
             raise PeerError(ErrorCode.VIEW_STALE, clause, text, scope=Scope.SESSION)
         if message.view > ledger.promised and seat.leader is not None:
-            text = f"ENLIST of view {message.view} refused: the leader of view {ledger.promised} is connected"
+            text = f"ENLIST for election term {message.view} refused: term {ledger.promised} still has a live leader"
             raise PeerError(ErrorCode.LEADER_ALIVE, "Q-14", text, scope=Scope.SESSION)
 
     # ------------------------------------------------------------ blocks

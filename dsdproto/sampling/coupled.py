@@ -85,7 +85,7 @@ class CoupledSampler:
         Takes and raises what `choose` does. Returns fewer where fewer candidates exist.
         """
         if width < 1:
-            raise RowError(f"invalid width {width}: ask for at least one token")
+            raise RowError(f"invalid width {width}: the number of top tokens to return must be at least 1")
         best = self._top(logits, position, max(width, _FIELD), ids)
         return [Ranked(token, score, cost) for (score, token), cost in zip(best, self._costs(best))][:width]
 
@@ -257,7 +257,9 @@ def _pairs(logits: Sequence[float], ids: Sequence[int] | None) -> list[Candidate
     if ids is None:
         ids = range(len(logits))
     elif len(ids) != len(logits) or len(set(ids)) != len(ids):
-        raise RowError(f"{len(logits)} logits for {len(ids)} token ids: give distinct ids, one each")
+        raise RowError(
+            f"{len(logits)} logits for {len(ids)} token ids: each logit needs one id, and the ids must be distinct"
+        )
     row = [(float(logit), int(token)) for logit, token in zip(logits, ids) if logit != -_INF]
     for logit, token in row:
         if logit != logit:

@@ -91,7 +91,7 @@ class TableEngine:
             legal, *following = grammar[STATE_BYTES * state : STATE_BYTES * (state + 1)]
             if not 0 < legal < 2 * COMPLETE:
                 raise GrammarError(
-                    f"grammar state {state} has the invalid token mask {legal}; 1 to {2 * COMPLETE - 1} are allowed"
+                    f"grammar state {state} has the invalid token mask {legal}; it must be in 1..{2 * COMPLETE - 1}"
                 )
             if max(following) >= states:
                 raise GrammarError(f"grammar state {state} leads to state {max(following)}; there are only {states}")
@@ -126,7 +126,7 @@ class TableMatcher:
         state = 0
         for at, token in enumerate(stream):
             if token in self._stops or not self._table[STATE_BYTES * state] >> token % RESIDUES & 1:
-                raise GrammarError(f"token {token} at {at} of the stream is not allowed in grammar state {state}")
+                raise GrammarError(f"token {token} at output index {at} is not allowed in grammar state {state}")
             state = self._after(state, token)
         return state
 

@@ -125,7 +125,7 @@ class Holder:
         """Raise a transfer's flow control limit. Raises PeerError if the new limit is lower."""
         transfer = self.transfers[key]
         if message.until < transfer.until:
-            text = f"a state transfer's limit must not decrease: {message.until} bytes granted after {transfer.until}"
+            text = f"a KV transfer's byte limit must not decrease: {message.until} bytes granted after {transfer.until}"
             raise PeerError(ErrorCode.STATE_INVALID, "ST-4", text)
         transfer.until, transfer.heard = message.until, now
 

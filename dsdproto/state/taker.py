@@ -81,7 +81,7 @@ class Portion:
         block, found = bytes(self._data), self._hash.digest()
         self._data, self._hash = bytearray(), hashlib.sha256()
         if found != digest:
-            text = f"a state block has the digest {found.hex()[:16]}, but {digest.hex()[:16]} was announced"
+            text = f"a received KV cache block hashes to {found.hex()[:16]}, but {digest.hex()[:16]} was announced"
             raise PeerError(ErrorCode.STATE_INVALID, "ST-7", text)
         return number, block
 

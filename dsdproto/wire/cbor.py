@@ -179,7 +179,7 @@ class _Reader:
             raise _error(ErrorCode.CBOR_MALFORMED, "B-1", f"reserved additional information {info}", at)
         size = 1 << (info - 24)
         if at + 1 + size > len(payload):
-            raise _error(ErrorCode.CBOR_MALFORMED, "B-1", "the payload ends within a head of a CBOR item", at)
+            raise _error(ErrorCode.CBOR_MALFORMED, "B-1", "the payload ends in the middle of a CBOR item's header", at)
         value = int.from_bytes(payload[at + 1 : at + 1 + size], "big")
         if value < (24, 1 << 8, 1 << 16, 1 << 32)[info - 24]:
             text = f"{value} encoded in {size} bytes, which is not the shortest form"

@@ -171,13 +171,17 @@ def _verify(verify: messages.Verify) -> None:
 @_check(messages.Verdict)
 def _verdict(verdict: messages.Verdict) -> None:
     if verdict.token is None and verdict.finish is None:
-        raise field_fault(CLAUSE_VERDICT, "token", "is required when the verdict has no `finish`")
+        raise field_fault(
+            CLAUSE_VERDICT, "token", "is missing; a VERDICT needs a next token unless `finish` ends generation"
+        )
 
 
 @_check(messages.Seat)
 def _seat(seat: messages.Seat) -> None:
     if seat.first >= seat.last:
-        raise field_fault(CLAUSE_SEAT, "last", f"{seat.last} must be above the first layer, {seat.first}")
+        raise field_fault(
+            CLAUSE_SEAT, "last", f"the end of the layer range, {seat.last}, must be above its start, {seat.first}"
+        )
 
 
 @_check(messages.Rows)
@@ -185,7 +189,9 @@ def _rows(rows: messages.Rows) -> None:
     count = len(rows.slots)
     if len(rows.parents) != count:
         raise field_fault(
-            CLAUSE_ROWS, "parents", f"has {len(rows.parents)} entries for {count} slots; there must be one per slot"
+            CLAUSE_ROWS, "parents", f"has {len(rows.parents)} entries, but `slots` has {count}; the counts must match"
         )
     if len(rows.rows) % count:
-        raise field_fault(CLAUSE_ROWS, "rows", f"{len(rows.rows)} bytes do not divide into {count} equal rows")
+        raise field_fault(
+            CLAUSE_ROWS, "rows", f"{len(rows.rows)} bytes of activations do not divide into {count} equal rows"
+        )

@@ -81,6 +81,6 @@ def payload_item(frame: Frame) -> dict[int, Any]:
         error.message_type = frame.type
         raise
     if type(item) is not dict:
-        text = f"the payload is a {type(item).__name__}, not a map"
+        text = f"the frame's payload must be a CBOR map, but is a {type(item).__name__}"
         raise PeerError(ErrorCode.CBOR_MALFORMED, "B-8", text, offset=0, message_type=frame.type)
     return item

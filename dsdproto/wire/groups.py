@@ -17,7 +17,8 @@ def split_group(group: bytes) -> tuple[bytes, ...]:
     members = tuple(group[at : at + NODE_ID_BYTES] for at in range(0, len(group), NODE_ID_BYTES))
     if len(group) % NODE_ID_BYTES or not 1 <= len(members) <= MAX_GROUP or len(members) % 2 == 0:
         raise ValueError(
-            f"{len(group)} bytes; a group is an odd number of node ids, up to {MAX_GROUP}, of {NODE_ID_BYTES} bytes"
+            f"invalid voter list of {len(group)} bytes: expected an odd number of {NODE_ID_BYTES}-byte node ids, "
+            f"at most {MAX_GROUP}"
         )
     if len(set(members)) != len(members):
         raise ValueError("a node id appears twice in the commit group; voters must be distinct")

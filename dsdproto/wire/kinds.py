@@ -155,9 +155,9 @@ class Uints(Kind):
 
     def _checked(self, items: list[Any]) -> list[int]:
         if len(items) > self.max_items:
-            raise bounds_fault(f"{len(items)} items; at most {self.max_items} are allowed")
+            raise bounds_fault(f"the array has {len(items)} items; at most {self.max_items} are allowed")
         if len(items) < self.min_items:
-            raise bounds_fault(f"{len(items)} items; at least {self.min_items} are required")
+            raise bounds_fault(f"the array has {len(items)} items; at least {self.min_items} are required")
         for index, item in enumerate(items):
             if type(item) is not int or not 0 <= item <= self.max:
                 raise bounds_fault(f"{shown(item)} is outside 0..{self.max}").inside(f"[{index}]", index)

@@ -45,7 +45,7 @@ def unpack_logprobs(
         raise PeerError(code, "S-23", there, scope=Scope.SESSION)
     width = 1 + 2 * min(wanted, contract.vocabulary_size)
     if len(data) != COST_BYTES * width * count:
-        text = f"`logprobs` has {len(data)} bytes; {count} tokens need {COST_BYTES * width} each"
+        text = f"`logprobs` has {len(data)} bytes, but needs {COST_BYTES * width} for each of {count} tokens"
         raise PeerError(code, "S-23", text, scope=Scope.SESSION)
     numbers = [int.from_bytes(data[at : at + COST_BYTES], "big") for at in range(0, len(data), COST_BYTES)]
     found = []

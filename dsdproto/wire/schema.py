@@ -60,7 +60,7 @@ class Array(Kind):
 
     def _each(self, items: list[Any], convert: Callable[[Any], Any]) -> list[Any]:
         if len(items) > self.max_items:
-            raise bounds_fault(f"{len(items)} items; at most {self.max_items} are allowed")
+            raise bounds_fault(f"the array has {len(items)} items; at most {self.max_items} are allowed")
         out = []
         for index, item in enumerate(items):
             try:
@@ -284,7 +284,8 @@ def record_from_item(cls: type[T], item: Any) -> T:
             if spec.closed:
                 raise Fault(CLAUSE_CLOSED, f"map key {key} is not allowed in this record").inside(f"[{key}]", key)
             if key % 2 == 0:
-                raise Fault(CLAUSE_KEYS, f"unknown even map key {key}; only odd are optional").inside(f"[{key}]", key)
+                text = f"unknown even map key {key}; only odd-numbered keys are optional"
+                raise Fault(CLAUSE_KEYS, text).inside(f"[{key}]", key)
     if spec.check is not None:
         _check(spec.check, spec, built)
     return built

@@ -100,7 +100,7 @@ async def _up(
         )
         if not settings.roles and Role.CLIENT not in certified:
             raise UsageError(
-                "this machine is certified only as a pipeline stage: run `dsdp serve --model MODEL --layers auto`"
+                "this machine's certificate only allows a pipeline stage: run `dsdp serve --model MODEL --layers auto`"
             )
         http = http if Role.CLIENT in certified else None
     running, page, guest_urls = False, None, GuestUrls(place.identity.directory, args.json)

@@ -25,7 +25,7 @@ def tell_stall(stall: Stall) -> None:
     if stall.resumed is None:
         say(f"\nnote: interrupted after {stall.position} tokens: {without_clauses(stall.reason)}; trying to resume")
     elif stall.seconds is None:
-        who = f"a voter took over as leader (view {stall.view})" if stall.view else "reconnected"
+        who = f"a voter took over as leader (election term {stall.view})" if stall.view else "reconnected"
         say(f"note: {who} after {stall.resumed:.2f} s")
     else:
         say(f"note: the response resumed after {stall.seconds:.2f} s")

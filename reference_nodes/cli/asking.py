@@ -98,7 +98,7 @@ async def open_asker(address: str, identity: NodeIdentity, *, seconds: float = S
     if tls.peer_node_id(stream) == identity.node_id:
         await trio.aclose_forcefully(stream)
         raise OwnNode(
-            f"{address} is this machine's node. It is running, but cannot be queried with its own identity.",
+            f"{address} is this machine's node. It is running, but rejects queries that use its own identity.",
             "Start it once with `dsdp up TOKEN` and a new token: that gives this machine a client identity.",
         )
     hello = Hello(

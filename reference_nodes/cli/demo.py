@@ -111,7 +111,7 @@ class Demo:
         measured.draft_bytes = (await self.cluster.wire()).since(before, "draft")
         measured.delivery_bytes = wire_bytes(self.cluster.node, link) - delivery
         if not self.args.json and sys.stderr.isatty():
-            say(self.painter.dim(f"running the target alone, then {repeat - 1} more run(s) of each ..."))
+            say(self.painter.dim(f"timing a run without drafts, then {repeat - 1} more with and without ..."))
         measured.text = measured.drafted[0].text
         measured.plain.append(await self.generate(contract, 0))
         for turn in range(1, repeat):

@@ -61,6 +61,6 @@ async def _join(args: argparse.Namespace) -> int:
     if identity.roles is not None:
         print(f"this node's roles are limited to: {roles_text(identity.roles)}")
     if identity.in_fleet:
-        print(f"this node's certificate (from a fleet token) expires at {identity.expires:%H:%M} UTC unless renewed")
+        print(f"this node's short-lived certificate expires at {identity.expires:%H:%M} UTC unless renewed")
     print("next: run `dsdp up` to choose this machine's roles and start the node")
     return 0

@@ -135,7 +135,7 @@ async def open_leader(args: argparse.Namespace) -> AsyncIterator[Leader]:
             if fault:
                 say(f"note: {fault}")
             if client_name(args) != CLIENT_NAME and not args.peer:
-                say("note: this machine's node cannot be reached with its own identity; rejoin for a client identity")
+                say("note: this machine's node rejects clients that use its own identity; rejoin to get a separate one")
             raise
         link, offers = await _with_model(args, node, link, quorum)
         if not offers and not args.model:

@@ -69,6 +69,6 @@ def run(args: argparse.Namespace) -> int:
     print(f"This machine has left its cluster. Its keys and saved options are now in {folder}.")
     for identity in valid:
         if identity.name != CLIENT_NAME and not has_authority:
-            print(f"To invalidate the keys, run on the CA's machine: dsdp revoke {node_id_text(identity.node_id)}")
+            print(f"To invalidate the keys, run on the cluster's CA host: dsdp revoke {node_id_text(identity.node_id)}")
     print("Next: `dsdp up TOKEN` joins a cluster, and `dsdp up` starts a new one.")
     return 0

@@ -100,19 +100,21 @@ def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[S
     from reference_nodes.trust.revoked import read_revoked, revoke_fleet
 
     if args.node is not None or args.undo:
-        raise UsageError("--fleet cannot be combined with NODE or --undo; `dsdp token --fleet` makes a new fleet")
+        raise UsageError(
+            "--fleet cannot be combined with NODE or --undo; to readmit the machines, run `dsdp token --fleet`"
+        )
     fleet, nodes = args.fleet.lower(), []
     matches = [token for token in fleets if fleet and token.id.startswith(fleet)]
     if len(matches) == 1:
         fleet, nodes = matches[0].id, [seat.node_id for seat in matches[0].seats(time.time())]
     elif not re.fullmatch("[0-9a-f]{16}", fleet):
-        raise UsageError(f"{args.fleet!r} matches {len(matches)} fleets; `dsdp revoke` lists them")
+        raise UsageError(f"{args.fleet!r} matches {len(matches)} fleet token ids, not one; `dsdp revoke` lists them")
     elif not args.force and fleet_entry(fleet) not in read_revoked(cluster.directory).nodes:
-        raise UsageError(f"this machine has no record of fleet {fleet}; if the id is right, add --force")
+        raise UsageError(f"this machine has no record of fleet token {fleet}; if the id is right, add --force")
     _reject_own_identity(args, [fleet_entry(fleet)])
     delivery = run_trio(publish, args, cluster, lambda: revoke_fleet(cluster, fleet, time.time()))
     if unlisted := set(nodes) - set(read_revoked(cluster.directory).nodes):
-        say(f"note: {len(unlisted)} fleet machines do not fit in the revocation list; dsdp <= 0.4.0 still accepts them")
+        say(f"note: the revocation list is full: dsdp <= 0.4.0 still accepts {len(unlisted)} of the revoked machines")
     return _report(args, cluster, f"fleet {fleet}", delivery, {"fleet": fleet, "revoked": [*map(node_id_text, nodes)]})
 
 
@@ -176,7 +178,9 @@ def _reject_own_identity(args: argparse.Namespace, entries: Sequence[bytes]) -> 
 
     for identity in local_identities(home_of(args)):
         if entries_for(identity.certificate).intersection(entries):
-            raise UsageError(f"cannot revoke {identity.name}: it is on this machine, which has the cluster's CA")
+            raise UsageError(
+                f"cannot revoke {identity.name}: it is this machine's own identity, and this machine is the CA"
+            )
 
 
 def _list(joined: Sequence[Member], fleets: Sequence[StoredToken], revoked: frozenset[bytes], as_json: bool) -> int:

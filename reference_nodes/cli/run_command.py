@@ -104,7 +104,7 @@ def _check_receipt(args: argparse.Namespace) -> None:
     if args.prompts is not None:
         raise UsageError("--receipt is for one prompt, not for --prompts")
     if args.commit != "solo":
-        raise UsageError(f"--receipt requires --commit solo, not {args.commit}: voters do not store signatures")
+        raise UsageError(f"--receipt requires --commit solo, not {args.commit}: replicas store no signatures")
     if args.receipt.is_dir() or not args.receipt.absolute().parent.is_dir():
         raise UsageError(f"--receipt {args.receipt}: the path is a directory, or its parent directory does not exist")
 

@@ -298,7 +298,7 @@ def _roles_with(layers: str, model: str | None, roles: tuple[Role, ...] | None) 
         return (Role.LEADER, Role.VERIFIER) if first else (Role.STAGE,)
     if first or Role.VERIFIER not in roles:
         return roles if first else tuple(sorted({*roles, Role.STAGE}))
-    raise UsageError(f"a node with layers {layers} cannot be the verifier, which needs layer 0. Omit --roles")
+    raise UsageError(f"a node with layers {layers} cannot be the verifier, which must hold layer 0. Omit --roles")
 
 
 async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: NodeIdentity) -> int:

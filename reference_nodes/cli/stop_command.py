@@ -47,7 +47,7 @@ async def _check_model(args: argparse.Namespace) -> None:
         return  # Draining reports that the node is not running.
     advice = "To stop the node anyway, omit the model."
     if (loaded := nodes[args.name]) is None:
-        raise NodeError("the node was not stopped: it did not respond, so its models are unknown.", advice)
+        raise NodeError("the node was not stopped: it did not respond when asked whether it runs that model.", advice)
     names = names_of(args.model)
     if not any(each.model in names for each in loaded):
         raise NodeError(f"{args.model} is not loaded on this machine; see `dsdp ps`.", advice)

@@ -101,7 +101,7 @@ def run(args: argparse.Namespace) -> int:
     from reference_nodes.trust import load_cluster
 
     if args.fleet is not None and (args.count > 1 or args.host or args.port):
-        raise UsageError("--fleet tokens use the node's own port: omit --count, --host and --port; see --advertise")
+        raise UsageError("--fleet cannot be combined with --count, --host or --port; set the address with --advertise")
     if args.fleet is None and args.lifetime is not None:
         raise UsageError("--lifetime requires --fleet")
     if args.fleet is None and (args.ttl or TTL) >= LONGEST_TTL:

@@ -95,7 +95,9 @@ def checked(value: object, kind: type[Value], name: str) -> Value:
 def read_json(body: bytes) -> Any:
     """Parse a JSON body in UTF-8, UTF-16 or UTF-32, with or without a byte order mark. Raises :class:`ApiError`."""
     if (commas := body.count(b",")) > MAX_VALUES:
-        raise ApiError(413, f"The body is too large: {commas} commas, more than {MAX_VALUES}.", code="too_large")
+        raise ApiError(
+            413, f"The JSON body has too many values: {commas} commas, and the limit is {MAX_VALUES}.", code="too_large"
+        )
     try:
         found = json.loads(body, object_pairs_hook=_reject_duplicate_keys, parse_constant=_no_constant)
         if deeper_than(found, DEEPEST):

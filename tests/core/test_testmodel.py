@@ -108,7 +108,7 @@ def test_candidate_places_are_spread_over_the_vocabulary():
 @pytest.mark.parametrize(
     ("name", "why"),
     [
-        ("gpt-2", "is not a TM-1 name"),
+        ("gpt-2", "is not a valid test model name"),
         ("tm-1:q=3", "unknown key 'q'"),
         ("tm-1:s=1,s=2", "gives 's' twice"),
         ("tm-1:v=10", "must be a multiple of 4"),

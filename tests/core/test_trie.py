@@ -207,7 +207,7 @@ def test_the_best_subtree_is_greedy_by_path_cost():
     t.commit([1])
     assert t.best_subtree(10, base=node).tokens == (2, 3)
     t.commit([2])
-    with pytest.raises(TrieError, match="not in the trie"):
+    with pytest.raises(TrieError, match="not in the draft trie"):
         t.best_subtree(10, base=node)
 
 
@@ -234,7 +234,7 @@ def test_the_end_of_the_session_leaves_nothing():
     ("arguments", "why"),
     [
         ((-1, bytes(16), [1], None, "a"), "position -1"),
-        ((0, bytes(8), [1], None, "a"), "of 8 bytes"),
+        ((0, bytes(8), [1], None, "a"), "has 8 bytes"),
         ((0, bytes(16), [1, 2], [0], "a"), "2 tokens, 1 parents"),
         ((0, bytes(16), [1, 2], [0, 2], "a"), "token 2 has parent 2"),
         ((0, bytes(16), [1], [-1], "a"), "token 1 has parent -1"),
@@ -254,7 +254,7 @@ def test_malformed_commits_change_nothing():
     t.graft(*name(), [1], None, "a")
     with pytest.raises(TrieError, match="token -1"):
         t.commit([1, -1])
-    with pytest.raises(TrieError, match="accepted = 2 of 1"):
+    with pytest.raises(TrieError, match=r"`accepted` is 2, but must be in 0\.\.1,"):
         t.commit([1], accepted=2)
     assert t.position == 0 and len(t) == 1
     for bounds in ({"max_nodes": 0}, {"max_ahead": 0}, {"history": -1}):

@@ -48,7 +48,7 @@ def check_target(assign: Assign, offer: ModelOffer, *methods: Method) -> None:
         raise PeerError(
             ErrorCode.PROFILE_MISMATCH,
             "S-6",
-            f"numeric profile {contract.profile.hex()[:16]} asked for, this verifier has "
+            f"the session needs output bit-exact with numeric profile {contract.profile.hex()[:16]}; this verifier has "
             f"{(offer.profile or b'').hex()[:16]} ({offer.profile_text})",
         )
 
@@ -81,7 +81,7 @@ def prefix_of(assign: Assign, max_context: int) -> PrefixChain:
         raise PeerError(
             ErrorCode.CONTRACT_INVALID,
             "V-9",
-            f"nothing to verify: the stream has ended already ({finish.name}) after {len(assign.committed)} tokens",
+            f"nothing to verify: generation has ended already ({finish.name}) after {len(assign.committed)} tokens",
         )
     return chain
 
@@ -98,14 +98,14 @@ def audited_prefix(assign: Assign, start: int, max_context: int) -> PrefixChain:
         raise PeerError(ErrorCode.CONTEXT_TOO_LONG, "S-7", text)
     if not prompt <= start < chain.position or not assign.follow:
         text = (
-            f"invalid audit: it needs `follow` (got {assign.follow}) and a start (got {start}) "
-            f"within the output, positions {prompt} to {chain.position}"
+            f"invalid audit request: ASSIGN must set `follow` (got {assign.follow}), and the audit start ({start}) "
+            f"must be within the output, positions {prompt} to {chain.position}"
         )
         raise PeerError(ErrorCode.CONTRACT_INVALID, "V-25", text)
     for position, token in enumerate(assign.committed[:-1], start=prompt + 1):
         finish = finish_at(contract, position, token, max_context)
         if finish is not None:
-            text = f"the stream ends ({finish.name}) at position {position}, but the audited sequence continues"
+            text = f"invalid audit: the tokens continue past position {position}, where generation ends ({finish.name})"
             raise PeerError(ErrorCode.CONTRACT_INVALID, "V-25", text)
     return chain
 
@@ -116,20 +116,19 @@ def check_verify(verify: Verify, session: Asked, max_nodes: int, max_context: in
         raise PeerError(
             ErrorCode.MESSAGE_INVALID,
             "V-2",
-            f"VERIFY of round {verify.round} after round {session.round}; rounds must increase by one",
+            f"VERIFY has round number {verify.round}, but the next round is {session.round + 1}",
             scope=Scope.SESSION,
         )
     if (verify.position, verify.base) != (session.chain.position, session.chain.short):
         raise PeerError(
             ErrorCode.PREFIX_UNKNOWN,
             "V-4",
-            f"base {verify.base.hex()[:16]} at position {verify.position} is not this verifier's prefix, "
+            f"VERIFY extends prefix {verify.base.hex()[:16]} at position {verify.position}, but this verifier has "
             f"{session.chain.short.hex()[:16]} at {session.chain.position}; ASSIGN the session again",
         )
     if len(verify.tokens) > max_nodes:
-        raise PeerError(
-            ErrorCode.PROPOSAL_INVALID, "V-5", f"VERIFY has {len(verify.tokens)} nodes; ASSIGNED allowed {max_nodes}"
-        )
+        text = f"VERIFY has {len(verify.tokens)} draft tokens, but ASSIGNED allowed at most {max_nodes}"
+        raise PeerError(ErrorCode.PROPOSAL_INVALID, "V-5", text)
     check_token_ids(verify.tokens, session.contract, "VERIFY.tokens", "V-5")
     check_siblings(verify.tokens, parents_of(verify.tokens, verify.parents), "VERIFY", "V-5")
     depth = tree_depth(verify.tokens, verify.parents)
@@ -147,12 +146,12 @@ def check_follow(follow: Follow, session: Asked, max_context: int) -> None:
         raise PeerError(
             ErrorCode.PREFIX_UNKNOWN,
             "V-14",
-            f"base {follow.base.hex()[:16]} at position {follow.position} is not this verifier's prefix, "
+            f"FOLLOW extends prefix {follow.base.hex()[:16]} at position {follow.position}, but this verifier has "
             f"{session.chain.short.hex()[:16]} at {session.chain.position}; ASSIGN the session again",
         )
     check_token_ids(follow.tokens, session.contract, "FOLLOW.tokens", "V-14", ErrorCode.ADVANCE_INVALID)
     for position, token in enumerate(follow.tokens, start=follow.position + 1):
         finish = finish_at(session.contract, position, token, max_context)
         if finish is not None:
-            text = f"FOLLOW must not reach the stream's end ({finish.name}) at position {position}"
+            text = f"FOLLOW must not include the token that ends generation ({finish.name}, position {position})"
             raise PeerError(ErrorCode.ADVANCE_INVALID, "V-14", text)

@@ -164,7 +164,7 @@ class Exchange(Speaker):
         """Raise PeerError if one peer would use all upload slots, leaving none for others (clause ST-5)."""
         taker = self.links[link].peer.node_id
         if sum([self.links[each].peer.node_id == taker for each, _ in self.holder.transfers]) >= MAX_TRANSFERS - 1:
-            raise PeerError(ErrorCode.OVERLOADED, "ST-5", "the requester already uses its share of state transfers")
+            raise PeerError(ErrorCode.OVERLOADED, "ST-5", "the requester has too many KV cache transfers in progress")
 
     def received(self, event: Received, prefixes: Iterable[Prefix], now: float) -> None:
         """Handle a message. ``prefixes``: all that the model has computed. Errors become Refuse effects."""

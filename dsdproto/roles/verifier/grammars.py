@@ -25,7 +25,7 @@ def opened(session: Session, event: Computed) -> None:
     """Store the compiled matcher. Raises PeerError(GRAMMAR_INVALID), or COMPUTE_FAILED if the engine failed."""
     done: GrammarDone | None = event.result
     if done is None:
-        raise PeerError(ErrorCode.COMPUTE_FAILED, "V-8", f"the grammar could not be opened: {event.error}")
+        raise PeerError(ErrorCode.COMPUTE_FAILED, "V-8", f"failed to compile the grammar: {event.error}")
     if done.matcher is None:
         raise PeerError(ErrorCode.GRAMMAR_INVALID, "S-PAR-8", done.error)
     session.opening, session.matcher, session.begins = False, done.matcher, done.begins

@@ -45,7 +45,7 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     if audit is None and key[0] != LOCAL_FAR:
         _check_share(verifier, leader, bool(assign.follow), now)
     if audit is not None and not verifier.config.checks:
-        text = "this verifier's target is not batch-invariant, so it cannot audit other verifiers"
+        text = "this verifier's model is not batch-invariant, so it cannot audit other verifiers"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "V-25", text)
     chain = prefix_of(assign, longest) if audit is None else audited_prefix(assign, audit, longest)
     since = now - (assign.age_ms or 0) / 1000
@@ -77,7 +77,7 @@ def _check_share(verifier: VerifierState, leader: bytes, follow: bool, now: floa
     if (places := verifier.queue.free_places) > 0:  # A full queue gives its own refusal.
         free = min(free, places)
     if not within_share(held, free, GATEWAY_RATIO):
-        text = f"this leader has {held} sessions, which is its share of this verifier's limit"
+        text = f"session refused: this leader has {held} sessions, which is its share of this verifier's limit"
         retry = verifier.queue.turnover.come_back(now, len(verifier.queue.admission.inside))
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=retry)
 
@@ -141,7 +141,7 @@ def take_verify(verifier: VerifierState, key: Key, verify: Verify, now: float) -
         raise PeerError(ErrorCode.OVERLOADED, "V-3", "a VERIFY of this session is waiting for its verdict already")
     if session.ended:
         raise PeerError(
-            ErrorCode.MESSAGE_UNEXPECTED, "V-3", "the stream of this session has ended", scope=Scope.SESSION
+            ErrorCode.MESSAGE_UNEXPECTED, "V-3", "VERIFY arrived after generation had ended", scope=Scope.SESSION
         )
     check_verify(verify, session, verifier.config.max_nodes, verifier.config.offer.max_context)
     verifier.followers.asked = now
@@ -175,7 +175,7 @@ def take_follow(verifier: VerifierState, key: Key, follow: Follow, now: float) -
             ErrorCode.SESSION_UNKNOWN, "V-1", "FOLLOW is not allowed before ASSIGN opens a session on the channel"
         )
     if session.pending is not None or session.in_job or session.ended:
-        text = "FOLLOW is not allowed while a VERIFY waits for its verdict, or after the end of the stream"
+        text = "FOLLOW is not allowed while a VERIFY waits for its verdict, or after generation has ended"
         raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "V-1", text, scope=Scope.SESSION)
     check_follow(follow, session, verifier.config.offer.max_context)
     if key not in verifier.followers.all:
@@ -184,7 +184,7 @@ def take_follow(verifier: VerifierState, key: Key, follow: Follow, now: float) -
         session.away = False
     follower = verifier.followers.heard(key)
     if len(follower.owed) >= MOST_OWED:
-        text = f"{len(follower.owed)} FOLLOWED responses are already outstanding for this session"
+        text = f"FOLLOW refused: {len(follower.owed)} earlier FOLLOW messages of this session are still unanswered"
         raise PeerError(ErrorCode.OVERLOADED, "V-15", text)
     # Spot-check the other verifier: score some FOLLOW messages like drafts instead of only prefilling them.
     if verifier.config.checks and not session.missing and not follower.told % CHECK_EVERY:
@@ -197,7 +197,7 @@ def take_follow(verifier: VerifierState, key: Key, follow: Follow, now: float) -
 
 def _begin_to_follow(verifier: VerifierState, session: Session, owed: list[int]) -> None:
     if not verifier.followers.take(session, owed, verifier.queue.admission):
-        text = "no capacity to follow another session alongside the active ones"
+        text = "this verifier has no capacity for a standby copy of another session alongside its active ones"
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text)
 
 

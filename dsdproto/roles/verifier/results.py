@@ -25,7 +25,7 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
     """
     job = verifier.running.pop(event.job, None)
     if job is None:
-        raise LocalError(f"job {event.job} ended, but the jobs in flight are {list(verifier.running)}")
+        raise LocalError(f"got a result for unknown compute job {event.job}; jobs in flight: {list(verifier.running)}")
     begun, verifier.ended = max(job.started, verifier.ended), now  # Count the overlap of concurrent jobs once.
     if job.gives:
         # The job only exported a KV block: pass it to the upload that requested it.

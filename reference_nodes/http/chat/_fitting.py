@@ -67,6 +67,6 @@ def _prompt_with_prefix(target: Target, request: Request, begun: str) -> tuple[l
     except (TooLong, RequestError) as error:
         if isinstance(error, RequestError) and error.code != TOO_LONG:
             raise
-        why = f"The prompt and the response so far fill the {most}-token context of {target.name}."
+        why = f"Cannot continue: the prompt and the response so far fill the {most}-token context of {target.name}."
         raise RequestError(why, param="begun", code=TOO_LONG) from error
     return prompt + more, left_out

@@ -61,7 +61,7 @@ class PageApi(Api):
             self.thought = checked(document.get("thought", ""), str, "thought")
             document = {name: value for name, value in document.items() if name not in ("begun", "thought")}
             if (self.begun or self.thought) and document.get("json_schema"):
-                raise invalid("json_schema", "cannot be used to continue a response. Regenerate it instead.")
+                raise invalid("json_schema", "cannot be used to continue a response. Regenerate the response instead.")
         return read_chat(document)
 
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:

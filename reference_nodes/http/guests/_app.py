@@ -109,7 +109,7 @@ class GuestApp:
     async def _part(self, http: Http) -> Response:
         image, part = self._offering.offer.image, http.path_params["part"]
         if image is None or image.manifest["digest"] != http.path_params["digest"]:
-            raise ApiError(404, "This draft model is no longer offered.", code="draft_model_gone")
+            raise ApiError(404, "This server no longer offers that draft model for download.", code="draft_model_gone")
         if part == "manifest":
             return JSONResponse(image.manifest)
         if part in KINDS:
