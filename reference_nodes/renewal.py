@@ -171,7 +171,7 @@ def _reissue(cluster: Cluster, old: x509.Certificate, name: str, address: str) -
     if fleet is None:
         return issue(cluster, key, name, roles=certified_roles(old), client_of=parent_node(old))
     if (kept := load_token(cluster, fleet)) is None:
-        raise TokenExhausted(f"the node's join token (fleet {fleet}) no longer exists; rejoin with a new token.")
+        raise TokenExhausted(f"the node's multi-use join token {fleet} no longer exists; rejoin with a new token.")
     return kept.seat(key, name, address, time.time())
 
 

@@ -214,7 +214,9 @@ class Session:
         old = self._earlier[at : at + len(block.tokens)]
         if block.tokens[: len(old)] != old:
             return Failed(
-                None, "E-4", "after reconnecting to the leader, the target model did not reproduce its earlier tokens"
+                None,
+                "E-4",
+                "after reconnecting to the leader, the regenerated tokens differ from those already received",
             )
         if len(old) == len(block.tokens):
             return None

@@ -115,7 +115,9 @@ def _request(
         logprobs=logprobs,
     )
     if found.quorum and logprobs is not None:
-        raise invalid("logprobs", 'cannot be combined with `commit`: "quorum", because voters do not store them.')
+        raise invalid(
+            "logprobs", 'cannot be combined with `commit`: "quorum", which replicates tokens but not logprobs.'
+        )
     if found.ignore_eos and found.shape is not None:
         raise invalid("ignore_eos", f"cannot be combined with `{found.shape.param}`, which ends the response.")
     # Fields of other servers: LABELS never affect the output, and SAME_ANYWAY lists the no-op values of others.
@@ -129,7 +131,11 @@ def _request(
 def _unknown(fields: Fields) -> tuple[str, ...]:
     """Return the names of unknown fields. Raises :class:`ApiError` for one that may be meant to affect the output."""
     if len(fields.left) > MOST_UNKNOWN:
-        raise ApiError(400, f"The request has {len(fields.left)} unknown fields.", code="unsupported_parameter")
+        raise ApiError(
+            400,
+            f"The request has {len(fields.left)} unknown fields; at most {MOST_UNKNOWN} are ignored.",
+            code="unsupported_parameter",
+        )
     for name, value in fields.left.items():
         if name in KNOWN:
             raise invalid(name, "is not valid for this endpoint.", "unsupported_parameter")

@@ -151,7 +151,7 @@ def calls_in(text: str, names: set[str]) -> list[Call]:
 def _wanted(item: object, names: set[str]) -> Call:
     """Convert a JSON object to a call. Raises ValueError if it does not call a known tool."""
     if not isinstance(item, dict) or not isinstance(name := item.get("name"), str) or name not in names:
-        raise ValueError("the model's output is not a call of a known tool")
+        raise ValueError("the model's output is not a call of any tool that the request declares")
     arguments = item.get("arguments", item.get("parameters", {}))
     return Call(name, arguments if isinstance(arguments, str) else json.dumps(arguments))
 

@@ -47,7 +47,9 @@ class JoinHandler:
             return redeem(self._cluster, token, request, address, self._clock(), lambda: self._count_wrong(token))
         except (OSError, TrustError) as fault:
             log.warning("refusing a join request, because its stored token cannot be used: %s", fault)
-            raise refusal("J-4", "the first machine cannot use this token's files; see its log") from None
+            raise refusal(
+                "J-4", "the machine that issued this join token cannot access its record of it; see its log"
+            ) from None
 
     def _count_wrong(self, token: StoredToken) -> None:
         if token.terms.machines is None:

@@ -101,7 +101,8 @@ async def join(
     if clock() > identity.expires.timestamp():
         ahead = clock() - (certificate.not_valid_before_utc + CLOCK_SLACK).timestamp()
         raise Expired(
-            f"this machine's clock is {ahead:.0f} s ahead of the first machine's, so its new certificate has expired.",
+            f"this machine's clock is {ahead:.0f} s ahead of the clock of the machine that issued its certificate, "
+            "so the new certificate has already expired.",
             "Set both clocks (for example: timedatectl set-ntp true).",
         )
     return identity
@@ -137,7 +138,7 @@ def _client_key(base: Path, token: JoinToken) -> PrivateKey | None:
     if client.cluster_id == token.cluster:
         return client.key
     log.warning(
-        "this machine's client stays in cluster %s, so `dsdp run` and `dsdp status` still go there. "
+        "this machine's client identity stays in cluster %s, so `dsdp run` and `dsdp status` still use that cluster. "
         "To move the whole machine, run `dsdp leave` and join again.",
         client.cluster_id.hex()[:8],
     )

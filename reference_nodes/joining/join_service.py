@@ -163,7 +163,7 @@ class JoinDesk:
     def decide(self, request: Join, address: str = "") -> Joined:
         """Admit or refuse. Raises PeerError(JOIN_REFUSED) with the clause and a text for the newcomer."""
         if self.closed:
-            raise refusal("J-8", "the join service has closed after too many wrong secrets; ask for a new token")
+            raise refusal("J-8", "joining is closed after too many wrong secrets in join tokens; ask for a new token")
         if not hmac.compare_digest(request.secret_id, self.token.secret_id):
             raise refusal("J-4", UNKNOWN)
         return redeem(self.cluster, _DeskToken(self, self._terms), request, address, self.clock(), self._count_wrong)
@@ -203,7 +203,7 @@ def redeem(
         raise refusal("J-6", str(fault)) from None
     except (OSError, DsdpError) as fault:
         log.warning("refused the join request of %s, because it cannot be recorded: %s", request.name, fault)
-        raise refusal("J-6", "the first machine cannot record the join; see its log") from None
+        raise refusal("J-6", "the machine that issued the token cannot record the join; see its log") from None
     return joined
 
 
@@ -217,7 +217,7 @@ def check_request(request: Join) -> None:
         for key, proof in keys:
             payload = join_payload(request.secret_id, request.secret, key)
             if not verify(load_public_key(key), JOIN_CONTEXT, payload, proof):
-                raise refusal("J-5", "the join request's proof is not a signature by the joining node's key")
+                raise refusal("J-5", "the join request's `proof` is not a signature by the joining node's key")
         check_name(request.name)
     except (UnsupportedKey, BadName) as fault:
         raise refusal("J-5", str(fault)) from None

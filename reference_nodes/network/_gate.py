@@ -146,7 +146,7 @@ class Gate:
         own = _lru_insert(self._budgets, source, self._budgets.get(source) or _TokenBucket(*FAILURE_LIMIT))
         budgets = [own] if source in self._friends else [own, self._all]
         if any(budget.spent for budget in budgets):
-            raise NodeError("rejecting the connection: too many handshakes have failed recently.")
+            raise NodeError("rejecting an incoming connection (rate limit): too many handshakes have failed recently.")
         try:
             met = await meet(arrival)
         except BaseException:

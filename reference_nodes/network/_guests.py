@@ -41,7 +41,7 @@ class _GuestLink(Link):
         if isinstance(event, LinkUp):
             roles = {*event.peer.roles, *(offer.role for offer in event.peer.models)}
             if {role for role in roles if role in KNOWN_ROLES} != {Role.DRAFTER}:
-                text = "a guest must have the drafter role and no other"
+                text = "a guest (a browser that is not a cluster member) must have only the drafter role"
                 return self.refuse(0, PeerError(ErrorCode.ROLE_UNSUPPORTED, "G-3", text, scope=Scope.CONNECTION))
             event = replace(event, guest=True)
         elif isinstance(event, Received) and event.channel == 0 and not isinstance(event.message, StatusRequest):

@@ -117,7 +117,7 @@ async def accept_guest(
     keys = [word.removeprefix("key.") for word in request.subprotocols if word.startswith("key.")]
     if request.target != TUNNEL_PATH or GUEST_PROTOCOL not in request.subprotocols or not (keys and takes(keys[0])):
         await transport.send_all(_refusal("403 Forbidden"))
-        raise NoGuest(f"{where} was refused a guest connection: its guest key, path or subprotocol is invalid.")
+        raise NoGuest(f"refused the guest browser at {where}: its WebSocket key, path or subprotocol is invalid.")
     await stream.tell(events.AcceptConnection(subprotocol=GUEST_PROTOCOL))
     return stream, keys[0]
 
@@ -207,7 +207,7 @@ async def _reach_proxy(proxy: SplitResult, reach: Reach) -> trio.SocketStream:
         return await reach(*place)
     except OSError as fault:
         found = explain(f"the proxy {address_text(*place)}", fault)
-        raise type(found)(found.text, "See $HTTPS_PROXY and $NO_PROXY.") from fault
+        raise type(found)(found.text, "Cannot reach the proxy; check $HTTPS_PROXY and $NO_PROXY.") from fault
 
 
 async def _connect(transport: trio.abc.Stream, proxy: SplitResult, target: str) -> None:
@@ -240,5 +240,7 @@ async def _wrap_tls(transport: trio.abc.Stream, name: str) -> trio.abc.Stream:
                 f"this system does not trust the certificate of {name}: {cause.verify_message or cause}.",
                 "To trust a private CA, set $SSL_CERT_FILE to its certificate file.",
             ) from fault
-        raise ConnectError(explain(name, fault).text, "Check scheme and port.") from fault
+        raise ConnectError(
+            explain(name, fault).text, "The TLS handshake failed; check the URL's scheme and port."
+        ) from fault
     return stream

@@ -71,7 +71,7 @@ def encode_txt(description: Description) -> dict[str, str]:
         raise LocalError(f"mDNS TXT record: {low}-{high} is not a range of versions")
     roles = sorted(set(description.roles))
     if len(roles) > MAX_ROLES or not all(0 <= role <= _U16 for role in roles):
-        raise LocalError(f"cannot announce roles {roles}: a TXT record holds at most {MAX_ROLES} numbers of 16 bits")
+        raise LocalError(f"cannot announce roles {roles} by mDNS: at most {MAX_ROLES} 16-bit role numbers fit")
     fields = {
         "v": f"{low}-{high}",
         "id": _plain(description.node_id),

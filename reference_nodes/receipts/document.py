@@ -142,14 +142,14 @@ def _contract(document: Mapping[str, Any], seed: Any) -> Contract:
     """
     known = {field.name for field in fields(Contract)}
     if strange := sorted(set(document) - known):
-        raise ValueError(f"the receipt's `contract` has the unknown field {strange[0]!r}")
+        raise ValueError(f"the receipt's request parameters (`contract`) have the unknown field {strange[0]!r}")
     values = {name: document[name] for name in known}
     values |= {name: bytes.fromhex(values[name]) for name in BYTES if values[name] is not None}
     values |= {name: tuple(values[name]) for name in LISTS}
     sampling = Sampling(**values["sampling"])
     if seed is not None:
         if float(int(_text(seed))) != float(sampling.seed):
-            raise ValueError("the receipt's `seed` does not match the seed in its `contract` field")
+            raise ValueError("the receipt's `seed` differs from the seed in its request parameters (`contract`)")
         sampling = replace(sampling, seed=int(seed))
     contract = Contract(**{**values, "sampling": sampling})
     contract = decode_payload(Contract, encode_payload(contract))

@@ -73,8 +73,8 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
         here = (offer.profile_text or "").splitlines()
         other = [line for line in receipt.profile_text.splitlines() if line not in here]
         raise CannotCheck(
-            f"{offer.name} has another numeric profile on this machine, so its output may legitimately differ. "
-            f"The receipt's profile has {', '.join(other)}.",
+            f"cannot replay the response: {offer.name} has another numeric profile (weights, precision or engine) "
+            f"on this machine, so its output may legitimately differ. The receipt's profile has {', '.join(other)}.",
             "Check it on a machine like the one that generated it, or select the same model with --model.",
         )
     asked = parameters_of(contract)

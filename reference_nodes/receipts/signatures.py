@@ -39,18 +39,19 @@ def check_signatures(receipt: Receipt) -> list[Signer]:
     if not receipt.stretches:
         raise BadReceipt("this receipt is not signed.")
     if any(receipt.profile) and sha256(receipt.profile_text.encode()).digest() != receipt.profile:
-        raise BadReceipt("in this receipt, the text of the numeric profile does not match its digest.")
+        raise BadReceipt("the receipt's description of the model and engine does not hash to its `profile` digest.")
     contract, prompt = receipt.contract, len(receipt.contract.prompt)
     for number, token in enumerate(receipt.tokens[:-1], 1):
         if finish_at(contract, prompt + number, token, NO_LIMIT) is not None:
-            raise BadReceipt(f"the receipt's response continues after token {number}, which should have ended it.")
+            raise BadReceipt(f"the receipt's response continues after token {number}, which meets a stop condition.")
     authority = receipt.authority
     _check_issued(authority, authority, "the CA certificate")
     chain, start, signers = chain_of(contract, receipt.tokens), prompt, []
     for stretch in receipt.stretches:
         if not start < stretch.position <= chain.position:
             raise BadReceipt(
-                f"a signature covers the invalid range {start} to {stretch.position} of {chain.position} tokens."
+                f"a signature in the receipt covers positions {start} to {stretch.position}, "
+                f"a range that is empty or exceeds the {chain.position} tokens of prompt and response."
             )
         certificate = x509.load_der_x509_certificate(stretch.certificate)
         covered = f"tokens {start - prompt + 1} to {stretch.position - prompt}"
@@ -68,7 +69,7 @@ def check_signatures(receipt: Receipt) -> list[Signer]:
         except DsdpError as fault:
             raise BadReceipt(f"the certificate for {covered}: {fault}.") from fault
         if not verify(key, RECEIPT_CONTEXT, payload, stretch.signature):
-            raise BadReceipt(f"the signature of {covered} does not match this prompt, parameters and tokens.")
+            raise BadReceipt(f"the signature of {covered} does not match the receipt's prompt, parameters and tokens.")
         signers.append(Signer(node_id_of(key), start - prompt + 1, stretch.position - prompt, signed_at))
         start = stretch.position
     if start != chain.position:

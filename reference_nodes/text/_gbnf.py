@@ -121,7 +121,7 @@ class _Reader:
                 raise self._fault("`)` is expected")
             return group
         if self._next() in ("<", "!"):
-            raise self._fault("a grammar cannot name tokens here; write their text in quotes")
+            raise self._fault("a grammar cannot name tokens, as in `<[7]>`; write the tokens' text in quotes")
         raise self._fault("a rule name, a string, a character class or a group is expected")
 
     def _string(self) -> Text:

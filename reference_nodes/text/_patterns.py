@@ -60,7 +60,7 @@ def _unanchored(pieces: list[str], begun: bool, ended: bool) -> str:
         if inner[:1] == ["("] and _end(inner, 1, ")") == len(inner) - 1:
             options.append(_unanchored(inner[1:-1], begun or begins, ended or ends))
         elif {"^", "$"} & set(inner):
-            raise Unenforceable("an anchor (^ or $) in the middle of the regex")
+            raise Unenforceable("an unsupported anchor (^ or $) in the middle of the regex")
         else:
             options.append(f"{ANY}*" * (not (begun or begins)) + "".join(inner) + f"{ANY}*" * (not (ended or ends)))
     return f"({'|'.join(options)})"
@@ -93,7 +93,7 @@ def _class_end(pattern: str, begin: int) -> int:
     for sign in CHAR_OR_ESCAPE.finditer(pattern, at):
         if sign[0] == "]":
             return sign.end()
-    raise Unenforceable(f"a character class that is not closed, from character {begin} on")
+    raise Unenforceable(f"a character class that lacks its closing `]`, at offset {begin} of the regex")
 
 
 def _end(pieces: Sequence[str], begin: int, wanted: str) -> int:
@@ -111,7 +111,7 @@ def _written(pieces: Sequence[str], dots: bool) -> str:
     for piece in pieces:
         if UNSUPPORTED_SYNTAX.fullmatch(piece):
             kind = "look-around" if piece[0] == "(" else "a word boundary" if piece[1] in "bB" else "a back-reference"
-            raise Unenforceable(f"{kind}, `{piece}`")
+            raise Unenforceable(f"{kind}, `{piece}` (unsupported regex syntax)")
     return "".join(piece if SYNTAX.fullmatch(piece) or (dots and piece == ".") else _set(piece) for piece in pieces)
 
 

@@ -130,7 +130,11 @@ def _keys(patterns: Mapping[str, Any]) -> dict[str, Any]:
     for pattern, values in patterns.items():
         first, *more = translated(pattern)
         if more or first in found:
-            raise Unenforceable("look-around" if more else "the same meaning as another pattern")
+            raise Unenforceable(
+                "look-around, which is unsupported here"
+                if more
+                else "the same regex as another key, which is unsupported"
+            )
         found[first] = values
     return found
 

@@ -111,7 +111,7 @@ def from_document(document: Any) -> Revoked:
     try:
         number, nodes = int(document["number"]), tuple(map(parse_node_id, document["nodes"]))
         if not 0 <= number < 1 << 32:
-            raise ValueError("the revocation list's number is out of range")
+            raise ValueError("the revocation list's version number is out of range (0 to 2^32 - 1)")
         return Revoked(number, nodes, bytes.fromhex(document["signature"]))
     except (KeyError, TypeError, OverflowError, DsdpError) as error:
         raise ValueError(str(error)) from error
@@ -130,7 +130,9 @@ def read_revoked(directory: Path) -> Revoked:
     except OSError as error:
         raise TrustError(f"{path} cannot be read: {error.strerror}.") from error
     except ValueError as error:
-        raise TrustError(f"{path} is damaged: {error}.", "Remove it: every member has a copy of the list.") from error
+        raise TrustError(
+            f"{path} is damaged: {error}.", "Delete the file: every cluster member has a copy of this revocation list."
+        ) from error
 
 
 def keep_revoked(directory: Path, revoked: Revoked) -> None:

@@ -104,8 +104,8 @@ class StoredToken:
             raise TokenExhausted(USED)
         if terms.machines is not None and not self._has_room(public_key, terms.machines, now):
             raise TokenExhausted(
-                f"the token has reached its limit of {terms.machines} machine(s); "
-                f"unused slots expire within {terms.lifetime.total_seconds():.0f} s"
+                f"the join token has reached its limit of {terms.machines} machine(s); "
+                f"slots of departed machines are freed within {terms.lifetime.total_seconds():.0f} s"
             )
         return issue(
             self.cluster,
@@ -254,4 +254,6 @@ def _reading(path: Path) -> Iterator[None]:
     try:
         yield
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError) as error:
-        raise TrustError(f"{path} is damaged: {error!r}.", f"Remove {path.parent}, and make a new token.") from error
+        raise TrustError(
+            f"{path} is damaged: {error!r}.", f"Remove {path.parent}, and create a new join token."
+        ) from error

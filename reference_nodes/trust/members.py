@@ -83,7 +83,9 @@ def members(directory: Path) -> list[Member]:
             found[node] = Member(node, client or None, row["name"], row["address"], row["joined"])
         except (ValueError, KeyError, TypeError, IdentityError):  # Earlier versions left half a line on a full disk.
             log.warning(
-                "%s, line %d is damaged; the member recorded there can be revoked only by its full id", path, number
+                "%s, line %d is damaged; the member recorded there can be revoked only by its full id, not by name",
+                path,
+                number,
             )
     return list(found.values())
 

@@ -74,7 +74,9 @@ def revoke_nodes(cluster: Cluster, nodes: Collection[bytes], now: float, *, undo
             if not undo:
                 entries[node] = None
             elif (expiry := entries.pop(node)) and expiry.fleet:
-                raise TrustError(f"cannot reinstate a machine that was revoked with fleet token {expiry.fleet}.")
+                raise TrustError(
+                    f"cannot reinstate a machine that was revoked with fleet (multi-use) join token {expiry.fleet}."
+                )
     return bool(changed)
 
 
@@ -155,7 +157,9 @@ def _epoch(cluster: Cluster) -> bytes:
     except FileNotFoundError:
         return FIRST_EPOCH
     except (ValueError, OverflowError) as error:
-        raise TrustError(f"{path} is damaged.", "Write 16 random hexadecimal digits into it.") from error
+        raise TrustError(
+            f"{path} is damaged.", "Replace the file's contents with 16 random hexadecimal digits."
+        ) from error
 
 
 def _read_expiries(directory: Path) -> dict[bytes, _Expiry]:
@@ -166,7 +170,10 @@ def _read_expiries(directory: Path) -> dict[bytes, _Expiry]:
     except FileNotFoundError:
         return {}
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError) as error:
-        raise TrustError(f"{path} is damaged: {error}.", "Remove it. No revocation is lost.") from error
+        raise TrustError(
+            f"{path} is damaged: {error}.",
+            "Delete the file: it holds only the expiry times of revoked certificates, which stay revoked.",
+        ) from error
 
 
 def _write_expiries(directory: Path, entries: _Entries) -> None:

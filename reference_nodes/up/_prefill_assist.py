@@ -57,7 +57,7 @@ def helping(part: Part, model: str, nodes: Sequence[Peer], compute: Compute) -> 
     Raises ModelError, UnsupportedModel.
     """
     if not _is_free(part):
-        raise ModelError("--assist-prefill is for machines that do not run the target, but this one does. Omit it")
+        raise ModelError("--assist-prefill cannot be used on a machine that runs the target model; omit the flag")
     files = ensure_layers(model, compute=compute)
     if why := _unsupported_reason(files):
         raise ModelError(f"--assist-prefill needs the built-in engine and a model without recurrent layers, but {why}")

@@ -331,7 +331,9 @@ class Reconciler:
             try:
                 room, layers, stored, weights = yield e.ProbeMemory(state.location(name), known)
                 if room != Room() and desired and desired.weights not in ("", weights):
-                    raise ModelError("local model files differ from the cluster's. Copy those and set --model to them")
+                    raise ModelError(
+                        "local model files differ from the cluster's; copy the cluster's here and pass them to --model"
+                    )
             except ModelError as error:
                 room, layers, stored, unfit = Room(), 1, False, str(error)
                 if unfit != state.unfit:

@@ -156,7 +156,7 @@ class Runner:
             loaded = load_some(request.location, "{}:{}".format(*request.span), silent, self._compute)
         offer = loaded.plan if isinstance(loaded, LoadedHead) else loaded.offer
         if offer.name != request.name:
-            raise ModelError(f"{request.location} is served as {offer.name}, not under the requested model name")
+            raise ModelError(f"the model at {request.location} is named {offer.name}, but {request.name} was requested")
         served.remember(offer.name, offer.vocabulary_digest, loaded.files)
         return loaded
 

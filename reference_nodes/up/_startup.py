@@ -66,7 +66,7 @@ def _resume(state: NodeState) -> Steps[Memory]:
     except Exception as error:
         if saved.keeps or saved.pinned or saved.asked is None or not HOLDING & set(part.roles):
             raise
-        state.say(f"note: this machine starts without the model: {error}")
+        state.say(f"note: this machine starts without the model, which it could not reload: {error}")
         roles = tuple(role for role in part.roles if role not in (Role.LEADER, *HOLDING))
         part = replace(part, roles=roles, layers=None, why="it could not load the model again")
         yield Restore(part)

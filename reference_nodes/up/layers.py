@@ -112,7 +112,7 @@ def whole_or_first(model: str, compute: Compute) -> tuple[ModelFiles, str | None
             files = ensure_layers(model, compute=compute)
             layers = layers_here(files, (), compute)
         except ModelError as reason:
-            raise NoRoom(f"{error}. It cannot be split across machines: {reason}") from None
+            raise NoRoom(f"{error}. The model cannot be split across machines either: {reason}") from None
         if layers is None:
             raise
         return ensure_layers(model, layers, compute), layers

@@ -117,7 +117,7 @@ async def explore(
             likely = partial(first_draft, name, compute=compute, apart=True)
             draft, guess = await trio.to_thread.run_sync(likely, abandon_on_cancel=True)
             return Part((Role.DRAFTER,), name, draft, AS_ASKED), guess
-        say(f"asking {served} for {TOKENS} tokens, to benchmark draft models on them")
+        say(f"generating {TOKENS} sample tokens with {served}, to benchmark draft models against them")
         contract = make_contract(
             (vocabulary.size, vocabulary.digest),
             vocabulary.encode(USUAL[1]),

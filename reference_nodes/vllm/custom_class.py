@@ -52,7 +52,7 @@ class Worker(Base):  # type: ignore[misc]
             proposer.runner = runner
         if (self.vllm_config.additional_config or {}).get("dsdp", {}).get("coupled"):
             if self.vllm_config.scheduler_config.async_scheduling:
-                raise ValueError("coupled sampling needs the previous step's tokens: add --no-async-scheduling")
+                raise ValueError("the DSDP option `coupled` needs synchronous scheduling: add --no-async-scheduling")
             runner._sample = partial(sample, runner, runner._sample)
 
 

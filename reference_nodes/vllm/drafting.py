@@ -180,7 +180,10 @@ class Drafting:
         worst = int(behind.argmax())
         if behind[worst] > TOO_FAR and self._clock() >= self._relieved + RELIEF:
             self._relieved = self._clock()
-            log.info("DSDP: the node cannot keep up with %d requests; one continues without drafts", len(self._slots))
+            log.info(
+                "DSDP: drafting cannot keep up with %d requests; the one that lags most continues without drafts",
+                len(self._slots),
+            )
             self._end(requests[worst])
 
     def _end(self, request: str) -> None:
@@ -194,8 +197,8 @@ class Drafting:
 
 def drafting_for(vllm_config: Any, options: Options, drafts: int) -> Drafting:
     """Create the :class:`Drafting` for one engine. ``drafts`` is the maximum per request and step."""
-    whose = "the coupled rule: text is a function of seed and prompt" if options.coupled else "vLLM's own sampler"
-    log.info("DSDP: up to %d drafts a step from the cluster's draft nodes; tokens are chosen by %s", drafts, whose)
+    whose = "DSDP's sampler, so output depends only on seed and prompt" if options.coupled else "vLLM's own sampler"
+    log.info("DSDP: draft nodes propose up to %d tokens per step; output tokens are chosen by %s", drafts, whose)
     return Drafting(partial(_start, vllm_config.model_config, options, drafts), options.requests)
 
 

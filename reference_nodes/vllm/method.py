@@ -26,8 +26,8 @@ class Method(SpeculatorConfig):  # type: ignore[misc]
             return
         if "processed" in str(model.logprobs_mode):
             raise ValueError(
-                f"speculator_options.coupled leaves one token in each row of logits, and logprobs_mode "
-                f"{model.logprobs_mode!r} would report those masked rows; write raw_logprobs or raw_logits"
+                f"speculator_options.coupled masks all logits but the chosen token's, so logprobs_mode "
+                f"{model.logprobs_mode!r} would report masked values; write raw_logprobs or raw_logits"
             )
         processors = list(model.logits_processors or ())
         if PROCESSOR not in processors:

@@ -91,8 +91,8 @@ def _guard(path: Path) -> IO[bytes]:
         fault: JournalError = _busy(path)
     except locks.NoLocks as error:
         way = (
-            "Move DSDP_HOME to a local disk, or run without a voter: `dsdp up --roles leader,verifier,drafter`, or "
-            "`dsdp serve --no-voter`."
+            "The vote journal needs file locks. Move DSDP_HOME to a local disk, or run without a voter: "
+            "`dsdp up --roles leader,verifier,drafter`, or `dsdp serve --no-voter`."
         )
         fault = JournalError(error.text, way)
     guard.close()

@@ -134,7 +134,10 @@ class SqliteJournal:
             ordered.append(record)
         last, acknowledged = max((row.batch for row in rows), default=0), self._acknowledged()
         if acknowledged > last:
-            text = f"{self.path}: write {acknowledged} was acknowledged but is missing; the last one stored is {last}."
+            text = (
+                f"{self.path}: write {acknowledged} was acknowledged but is missing; "
+                f"the last one stored is {last}. The vote journal has lost data."
+            )
             raise JournalDamaged(text, advice(self.path))
         self._batch = 1 + last
         self._number = 1 + max((row.number for row in rows), default=0)

@@ -148,7 +148,7 @@ class Reception:
         self._service.access.check_change(http.headers)
         guest = next((key for key in self._rooms if key.hex() == http.path_params["id"]), None)
         if guest is None:
-            raise ApiError(404, "There is no such guest.", code="unknown_guest")
+            raise ApiError(404, "No guest device with this id is registered on this machine.", code="unknown_guest")
         await self._book.remove(guest)
         if (room := self._rooms.pop(guest, None)) is not None:
             self._node.guests.put_out(guest)

@@ -95,7 +95,9 @@ def _item(body: Translation, item: object, where: str) -> None:
         body.give(fields.raw("call_id"), fields.raw("output"), where)
         body.call(f"messages[{len(body.messages) - 1}].content", f"{where}.output")
     elif kind == "item_reference":
-        raise invalid(where, "is a reference, and nothing is stored here: send the item itself.", "unsupported_value")
+        raise invalid(
+            where, "is an `item_reference`, but this server stores no items: send the item itself.", "unsupported_value"
+        )
     elif kind == "reasoning":
         parts = fields.take("content", list) or []  # reasoning without plain content is only usable by its producer
         said = [part["text"] for part in parts if isinstance(part, dict) and isinstance(part.get("text"), str)]

@@ -345,7 +345,7 @@ class Reader:
                 yield from cursor.run(NAME_CHARS)
             elif isinstance(element, str | tuple) and not (yield from cursor.mark(*choices_of(element))):
                 return False
-        raise AssertionError(f"the tool call format {form.name} defines no arguments element")
+        raise AssertionError(f"bug: the definition of the tool call format {form.name} has no place for arguments")
 
     def _name(self) -> Waits[str]:
         """Consume and return the name of a declared tool, or return an empty string."""

@@ -62,7 +62,7 @@ class Arguments:
         try:
             objects = [option for option in self._options(self._whole) if option["type"] == "object"]
             if not objects or any("enum" in option for option in objects):
-                raise Unenforceable("tool arguments that are not an object with properties")
+                raise Unenforceable("an unsupported schema for tool arguments (not an object with properties)")
             return either(self._object(option, top=True) for option in objects)
         except (Unenforceable, RecursionError) as error:
             what = error if isinstance(error, Unenforceable) else "circular schema references"
@@ -96,7 +96,7 @@ class Arguments:
         """Yield the alternatives of a schema, each with one `type` and no top-level references or choices."""
         self._steps += 1
         if self._steps > MAX_STEPS:
-            raise Unenforceable(f"a schema that expands to more than {MAX_STEPS} choices")
+            raise Unenforceable(f"an overly complex JSON schema that expands to more than {MAX_STEPS} choices")
         if schema is False:
             return
         rest = {} if schema is True else {key: value for key, value in schema.items() if key not in SHARED}
@@ -113,7 +113,7 @@ class Arguments:
 
     def _target(self, reference: Any) -> Any:
         if not isinstance(target := resolve(reference, self._whole), dict | bool):
-            raise Unenforceable(f"a `$ref`, {reference!r}, that points to no schema")
+            raise Unenforceable(f"an invalid `$ref`, {reference!r}, that points to no schema")
         return target
 
     def _both(self, one: Any, other: Schema) -> Any:
@@ -208,7 +208,7 @@ class Arguments:
             name = self._named[key] = self._rules.name()
             options = [self._plain(option) for option in self._options(schema)]
             if not options:
-                raise Unenforceable("a schema that no value matches")
+                raise Unenforceable("an unsatisfiable JSON schema (no value matches it)")
             self._rules.define(name, either(options))
         return self._named[key]
 
@@ -287,7 +287,7 @@ class Arguments:
         if others:
             found.append(f"{self._json(others[0] if len(others) == 1 else {'anyOf': others})} {' '.join(atoms)}")
         if not found:
-            raise Unenforceable("a schema that no value matches")
+            raise Unenforceable("an unsatisfiable JSON schema (no value matches it)")
         return either(found)
 
 
