@@ -1,4 +1,6 @@
-"""Leader cases for section 11.7: routing of sessions with grammars or penalties, and grammar-forced tokens."""
+"""Leader cases for section 11.7: routing of sessions with grammars or penalties, and grammar-forced tokens.
+`hands` connects mock peers. Their `twist` hook can delay or replace the `right` answer. `solo` makes a session.
+"""
 
 from __future__ import annotations
 

@@ -141,10 +141,10 @@ def check_verdict(verdict: Verdict, wanted: Walked, round_: int) -> None:
     finish = None if wanted.finish is None else int(wanted.finish)
     for clause, said, right, got in (
         ("V-2", "VERDICT names another round than its VERIFY", round_, verdict.round),
-        ("S-SAMP-12", "`accepted` is not where the target's walk leaves the tree", wanted.accepted, verdict.accepted),
+        ("S-SAMP-12", "`accepted` is not the deepest draft that the target chose", wanted.accepted, verdict.accepted),
         ("V-10", "`token` is not the target's own after the accepted path", wanted.own, verdict.token),
-        ("V-4", "`digest` does not name the prefix after path and token", wanted.digest[:16], verdict.digest),
-        ("S-SAMP-9", "`margin` is not the smallest one of the walk", wanted.margin, verdict.margin),
+        ("V-4", "`digest` is not the hash of the newly verified prefix", wanted.digest[:16], verdict.digest),
+        ("S-SAMP-9", "`margin` is not the round's smallest top-2 score gap", wanted.margin, verdict.margin),
         ("S-9", "`finish` is wrong for this position of the stream", finish, verdict.finish),
     ):
         if right != got:

@@ -47,7 +47,7 @@ BAD = [
     ("bbffffffffffffffff", "B-1", 9, "ends where"),
     ("5bffffffffffffffff", "B-1", 0, "of which only 0"),
     ("7bffffffffffffffff00", "B-1", 0, "of which only 1"),
-    ("1901", "B-1", 0, "within a head"),
+    ("1901", "B-1", 0, "middle of a CBOR item's header"),
     ("1c", "B-1", 0, "additional information 28"),
     ("1f", "B-1", 0, "additional information 31"),
     ("20", "B-2", 0, "negative"),

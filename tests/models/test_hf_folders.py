@@ -102,7 +102,7 @@ def test_ropes(tmp_path: Path, fields: dict[str, Any]) -> None:
     ("fields", "why"),
     [
         ({"rope_scaling": {"type": "dynamic", "factor": 2.0}}, "rope_type is 'dynamic'"),
-        ({"rope_scaling": LINEAR, "rope_parameters": ROPE | {"rope_theta": 5.0}}, "hides the rope_theta 5.0"),
+        ({"rope_scaling": LINEAR, "rope_parameters": ROPE | {"rope_theta": 5.0}}, "rope_theta 5.0 would be lost"),
         ({"rope_scaling": LINEAR | {"partial_rotary_factor": 0.5}}, "partial_rotary_factor is set"),
         ({"rope_scaling": {"type": "linear"}}, "missing or malformed field .*factor"),
         ({"rope_parameters": [1]}, "missing or malformed field"),

@@ -1,4 +1,6 @@
-"""Leader cases for the end of a session: finish reason, last token, release of peers, and isolation of others."""
+"""Leader cases for the end of a session: finish reason, last token, release of peers, and isolation of others.
+`hands` connects mock peers. Their `twist` hook can delay or replace the `right` answer. `solo` makes a session.
+"""
 
 from __future__ import annotations
 

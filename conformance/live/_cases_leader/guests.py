@@ -1,4 +1,6 @@
-"""Cases for guests: drafters from outside the cluster (section 4.5). None may ever receive another user's prompt."""
+"""Cases for guests: drafters from outside the cluster (section 4.5). None may ever receive another user's prompt.
+`hands` connects mock peers. Their `twist` hook can delay or replace the `right` answer. `solo` makes a session.
+"""
 
 from __future__ import annotations
 

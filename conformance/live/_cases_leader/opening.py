@@ -1,4 +1,6 @@
-"""Leader cases from OPEN to OPENED: which peers are given a session, and what the client receives."""
+"""Leader cases from OPEN to OPENED: which peers are given a session, and what the client receives.
+`hands` connects mock peers to the node under test, `t`. `solo` makes a session.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Cases for drafting from past answers (section 12.3). No answer may leak to another domain (tenant) or leader."""
+"""Cases for drafting from past answers (section 12.3). No answer may leak to another domain (tenant) or leader.
+`hands` connects mock peers to the node under test, `t`. `solo` makes a session.
+"""
 
 from __future__ import annotations
 

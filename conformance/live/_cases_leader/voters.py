@@ -1,4 +1,6 @@
-"""Leader cases for sections 16.6 and 16.10: how it handles votes and a voter's refusals."""
+"""Leader cases for sections 16.6 and 16.10: how it handles votes and a voter's refusals.
+`hands` connects mock peers. Their `twist` hook can delay or replace the `right` answer.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Cases for sections 16.7 and 16.8: when a node takes over a session, from which log, and with which target."""
+"""Cases for sections 16.7 and 16.8: when a node takes over a session, from which log, and with which target.
+`hands` connects mock peers. Their `twist` hook can delay or replace the `right` answer.
+"""
 
 from __future__ import annotations
 
