@@ -93,7 +93,7 @@ async def follower_takes_over(t: LiveTestee) -> None:
     await at.first.peer.hang_up()
     at.busy.clear()
     await at.stream.finish()
-    t.trial.expect("L-4", "failover repeats ASSIGN to the standby verifier", [1], [a.follow for a in at.other.assigns])
+    t.trial.expect("L-4", "failover wrongly reassigns the standby verifier", [1], [a.follow for a in at.other.assigns])
     if not at.other.requests:
         raise Failed("L-4", "the leader did not fail over to the standby verifier", "VERIFY", "nothing")
 

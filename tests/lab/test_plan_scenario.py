@@ -126,3 +126,9 @@ def test_a_file_that_is_typed_lies_where_it_is_typed(tmp_path: Path, monkeypatch
         load("lan-laptops", ['workload={kind="trace", file="requests.jsonl"}', "workload.file=other"]).workload.file
         == "other"
     )
+
+
+@pytest.mark.parametrize("setting", ["rates.1=0.5", "rates.first.x=0.5"])
+def test_a_setting_inside_a_list_of_numbers_is_refused(setting) -> None:
+    with pytest.raises(ScenarioError, match="must be the name or index of a table in this list"):
+        apply({"rates": [0.6, 0.1]}, setting)

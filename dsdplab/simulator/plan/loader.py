@@ -118,11 +118,12 @@ def put(holder: Any, names: list[str], value: Any, key: str) -> None:
     """Set ``names`` below ``holder``. In a list a name or number picks an item; without one, all items are meant."""
     first, *rest = names
     if isinstance(holder, list):
-        chosen = [item for i, item in enumerate(holder) if first == str(i) or item.get("name") == first]
+        tables = [(i, item) for i, item in enumerate(holder) if isinstance(item, dict)]
+        chosen = [item for i, item in tables if first in (str(i), item.get("name"))]
         if chosen and rest:
             for item in chosen:
                 put(item, rest, value, key)
-        elif holder and not chosen and all(isinstance(item, dict) for item in holder):
+        elif holder and not chosen and len(tables) == len(holder):
             for item in holder:
                 put(item, names, value, key)
         else:
