@@ -144,21 +144,14 @@ class ClientSeat(Seat):
         lead = self.lead
         assert lead is not None
         message = told.message if told is not None else None
-        if self.quorum and self.answered and not isinstance(message, End):
-            # The session continues without its client (clauses L-7, L-14), unless the leader resigns.
-            if (
-                isinstance(message, Error)
-                and told is not None
-                and told.by is self.answerer
-                and message.code in RESIGNED
-            ):
-                lead.end(self.closed_at, "the leader has resigned", "Q-43")
-            return
+        refused = isinstance(message, Error) and told is not None and told.by is self.answerer
         if isinstance(message, End):
             lead.end(self.closed_at, "the stream has ended")
-        elif isinstance(message, Error) and told is not None and told.by is self.answerer:
+        elif refused and not (self.quorum and self.answered):
             lead.end(self.closed_at, "the session has failed")
-        else:
+        elif refused and isinstance(message, Error) and message.code in RESIGNED:
+            lead.end(self.closed_at, "the leader has resigned", "Q-43")
+        elif not self.quorum:  # Under `quorum` it may go on without its client, even before OPENED (clause Q-38).
             lead.end(self.closed_at, "the client has left")
 
     # ------------------------------------------------------------ pending obligations

@@ -546,6 +546,14 @@ def test_under_quorum_close_is_answered_after_the_vote_on_the_closing_block() ->
     assert Cluster().tell(*FOUNDED, ("k", m.Close()), (">x", closing), (">k", end)).clauses == ["Q-37"]
 
 
+def test_under_quorum_a_session_may_go_on_if_its_client_leaves_before_opened() -> None:
+    cluster = Cluster().tell(*FOUNDED[:5])
+    cluster.links["k"].end(cluster.now)
+    assert ("a", "L-13") not in cluster.debts
+    cluster.tell((">x", m.Dismiss(reason=DismissReason.SESSION_ENDED)))
+    assert ("a", "L-13") in cluster.debts and not cluster.clauses, "if it ends instead, it must release all its peers"
+
+
 def test_a_lost_verifier_is_replaced_while_votes_are_outstanding() -> None:
     cluster = Cluster().tell(*FOUNDED, (">x", FIRST))
     assert ("a", "L-4") not in cluster.debts
