@@ -316,10 +316,10 @@ async def assign_with_profile(t: LiveTestee) -> None:
 async def assign_in_full(t: LiveTestee) -> None:
     """`sources` has cases of its own."""
     model = await t.model()
-    for features, more in (((1, 3, 5), {}), ((1, 3, 5, 7), {"follow": 0})):
+    for features, more in (((1, 3, 5), {}), ((1, 3, 5, 7), {"follow": 0}), ((1, 3, 5, 37), {"assist": 1})):
         peer = await t.connect(Role.LEADER, features=features)
-        if 7 in features and 7 not in peer.features:
-            continue  # `follow` belongs to a feature that the testee has not
+        if more and features[-1] not in peer.features:
+            continue  # The node lacks the feature that the field belongs to.
         session = await t.session(profile=None if model.profile == NO_PROFILE else model.profile, max_tokens=4)
         options = {"model": model.name, "domain": t.rng.randbytes(32), "age_ms": (1 << 32) - 1, **more}
         await decode(await assign(peer, session, **options))

@@ -209,6 +209,7 @@ async def attach(
     window: int = 4,
     width: int = 1,
     domain: bytes | None = None,
+    cache_domain: bytes | None = None,
 ) -> Attachment:
     """Open a draft channel for ``session``."""
     message = Attach(
@@ -219,6 +220,7 @@ async def attach(
         window=window,
         width=width,
         domain=domain,
+        cache_domain=cache_domain,
     )
     if peer.site is not None:
         await peer.site.limit.reserve(peer)

@@ -78,6 +78,7 @@ async def largest_report(t: LiveTestee) -> None:
                 models=(failed,) * MAX_LOCAL_MODELS,
                 api="x" * 256,
             ),
+            load=m.LeaderLoad(drafters=(m.ModelName(name=name),) * m.MAX_MODELS, crowd=100, forward_us=(m.U32,) * 16),
         )
     )
     await _alive(peer, "PL-1")

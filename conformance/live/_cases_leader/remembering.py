@@ -40,7 +40,7 @@ async def apart(t: LiveTestee) -> None:
 
     async def probe(who: str, peer: Peer, named: bytes | None, secret: tuple[int, ...]) -> None:
         session = await t.session(max_tokens=2 * SECRET, temperature=0)  # Sampling noise could hide a leak.
-        work = await attach(peer, session, model, credit=0, domain=named)
+        work = await attach(peer, session, model, credit=0, domain=named, cache_domain=another)
         await work.advance(secret[:HINT], credit=16)
         await work.chance()
         await settle(work)
