@@ -116,7 +116,7 @@ async def _up(
     async def beside(node: Node) -> None:
         """Run the background tasks that last as long as the node."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(controller.run, node)
+            nursery.start_soon(controller.run)
             nursery.start_soon(maintain_addresses, node, place.identity.directory, args.peer, args.interface)
             if place.cluster is not None:
                 nursery.start_soon(suggest_backup, place.cluster, node)
@@ -134,7 +134,16 @@ async def _up(
             advice = await trio.to_thread.run_sync(advise, config.target) if config.target and not part.layers else None
             computed = config.target or config.draft, config.compute, part.layers is not None
             rows = await trio.to_thread.run_sync(engine_rows, *computed, abandon_on_cancel=True)
-        return await serve(config, http, ready, command="up", as_json=args.json, clients=args.json, beside=beside)
+        return await serve(
+            config,
+            http,
+            ready,
+            command="up",
+            as_json=args.json,
+            clients=args.json,
+            beside=beside,
+            opened=controller.attach,
+        )
     except Exception:
         if place.how == "joined" and not running:
             say("this machine has joined; after fixing the error, run `dsdp up` without the token")

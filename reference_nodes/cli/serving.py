@@ -61,6 +61,7 @@ async def serve(
     until_eof: bool = False,
     clients: bool = True,
     beside: Callable[[Node], Awaitable[None]] | None = None,
+    opened: Callable[[Node], Awaitable[None]] | None = None,
 ) -> int:
     """Run a node until SIGINT, SIGTERM, `dsdp drain` or, with ``until_eof``, the end of stdin. Return the exit code.
 
@@ -70,6 +71,7 @@ async def serve(
     :param command: the subcommand's name, for messages.
     :param clients: also report links to nodes that are only clients.
     :param beside: a background task that runs as long as the node.
+    :param opened: awaited before the node serves HTTP and is reported as ready.
 
     Raises what :func:`reference_nodes.node.open_node` raises, and ConfigError from the HTTP server.
     """
@@ -108,6 +110,8 @@ async def serve(
                     running.append(node)
                     if identity is not None:
                         nursery.start_soon(persist, node.host.machine, identity.directory)
+                    if opened is not None:
+                        await opened(node)
                     side = None if http is None else await node.nursery.start(serve_http, node, http)
                     ready(node, side)
                     if beside is not None:

@@ -65,7 +65,7 @@ def with_part(config: NodeConfig, part: Part) -> NodeConfig:
 
 
 class Controller:
-    """The :class:`~reference_nodes.running.Upkeep` of a node. Call :meth:`prepare`, open the node, and :meth:`run`."""
+    """A node's :class:`~reference_nodes.running.Upkeep`. Call ``prepare``, open the node, ``attach`` it and ``run``."""
 
     def __init__(self, identity: NodeIdentity, settings: UpSettings, tell: Tell) -> None:
         self._directory: Path = identity.directory
@@ -91,17 +91,21 @@ class Controller:
             actions += self._reconciler.handle(done, trio.current_time())
         return self.state.part
 
-    async def run(self, node: Node) -> None:
-        """Run until cancelled."""
+    async def attach(self, node: Node) -> None:
+        """Inspect the opened node's models, so that :meth:`run` can take charge without a delay."""
         self._node, self.runner = node, Runner(node, self._settings.compute, self._tell)
         locations = dict.fromkeys(Role, node.config.target) | {Role.DRAFTER: node.config.draft}
+        self._initial = await trio.to_thread.run_sync(
+            lambda: tuple(self.runner.describe(x, locations[role_of(x)] or "") for x in self.runner.models.all())
+        )
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        node = self._node
         try:
-            initial = await trio.to_thread.run_sync(
-                lambda: tuple(self.runner.describe(x, locations[role_of(x)] or "") for x in self.runner.models.all())
-            )
             (self._directory / REQUEST_FILE).unlink(missing_ok=True)  # It was meant for an earlier process.
             async with trio.open_nursery() as self._nursery:
-                self._dispatch(replace(self._observe(), initial=initial))
+                self._dispatch(replace(self._observe(), initial=self._initial))
                 node.upkeep, node.reports.polls_legacy = self, True
                 for task in (self._scan_disk, self._take_requests, self._report):
                     self._nursery.start_soon(task)

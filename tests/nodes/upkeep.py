@@ -135,7 +135,8 @@ class Swarm:
         with trio.CancelScope() as member.scope:
             async with open_node(config) as member.node:
                 self.living.append(member)
-                member.node.nursery.start_soon(member.controller.run, member.node)
+                await member.controller.attach(member.node)
+                member.node.nursery.start_soon(member.controller.run)
                 await self.until(lambda: member.node.upkeep, 1)
                 task_status.started()
                 await trio.sleep_forever()
