@@ -150,7 +150,7 @@ def test_draft_files_that_do_not_fit(pair: tuple[ModelFiles, ModelFiles], tmp_pa
         load_draft(pair[1])
     with pytest.raises(UnsupportedModel, match="only format 1 is supported"):
         load_draft(write_draft(tmp_path / "newer", format=2), pair[0])
-    with pytest.raises(UnsupportedModel, match=r"has no tensor no\.such for other to share"):
+    with pytest.raises(UnsupportedModel, match=r"has no tensor no\.such, which the draft model other borrows"):
         load_draft(write_draft(tmp_path / "other", shared=["no.such"]), pair[0])
     far = write_draft(tmp_path / "far").path
     assert far is not None

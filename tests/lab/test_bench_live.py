@@ -73,6 +73,7 @@ def test_live_measures_every_layout(monkeypatch, tmp_path, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.skipif(physical_cores() < 2, reason="two machines need two cores")
 def test_scaling_compares_two_machines_with_one(monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))

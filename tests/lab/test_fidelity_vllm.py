@@ -266,7 +266,7 @@ def test_the_whole_of_it_with_a_pretended_vllm(
     monkeypatch.setattr("os.cpu_count", lambda: cores)
     monkeypatch.setattr("dsdplab.bench.vllm_engine.find_spec", lambda name: object())
     monkeypatch.setattr("dsdplab.bench.fidelity_vllm.Engine", Saying)
-    monkeypatch.setattr("dsdplab.bench.fidelity_vllm.version", lambda name: "0.32.0")
+    monkeypatch.setattr("dsdplab.bench.fidelity_vllm.vllm_version", lambda: "0.32.0")
     models = ["--model", "tm-1:v=512,s=7", "--draft-model", "tm-1:v=512,s=7,a=52429,d=1"]
     few = ["--rtt", "0,20", "--sessions", "1,2", "--max-prompts", "2", "--max-tokens", "8", "--repeat", "1"]
     asked = ["bench", "fidelity", "--engine", "vllm", *models, *few, "--profile-every", "4", "--keep", str(tmp_path)]
@@ -276,6 +276,7 @@ def test_the_whole_of_it_with_a_pretended_vllm(
     assert all(cell["live"]["tpot_ms"] == 10.0 and cell["live"]["tokens_per_round"] == 1.0 for cell in found["cells"])
     # TM-1 does not say 7 again and again. So drafts are wrong, and what is predicted is the step that was profiled.
     assert [cell["predicted"]["tpot_ms"] for cell in found["cells"]] == pytest.approx([step_ms] * 4, rel=0.1)
+    found.pop("machine_load", None)  # Only a live run on a busy machine reports it.
     assert predict_all(tmp_path) == found
 
 

@@ -53,7 +53,7 @@ def test_the_same_requests(text: str, tmp_path: Path) -> None:
             "line 2: TIMESTAMP is '15:46.7', which is a time without a date; give the column",
         ),
         (azure("11/16/2023 18:15", "11/16/2023 18:15"), "line 2: .* which is a time without seconds"),
-        (azure("45246,7609", "45246,7610"), "line 2: TIMESTAMP counts days"),
+        (azure("45246,7609", "45246,7610"), "line 2: TIMESTAMP holds spreadsheet day numbers"),
         (azure("05/10/2024 10:00:00", "05/11/2024 10:00:00"), "line 3: .* day and month cannot be told apart"),
         (f"{OWN}500;700;50\n2.500;1200;7\n", "line 3: arrival_ms is '2.500', which may have a decimal or"),
         (f"{OWN}0,5;700;50\n1,5;700;50\nx;1200;7\n", "line 4: arrival_ms is 'x', which is not a number"),

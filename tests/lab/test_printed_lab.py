@@ -112,7 +112,8 @@ def desk(tmp_path_factory: pytest.TempPathFactory) -> Desk:
 @pytest.mark.parametrize("printed", LINES, ids=lambda each: each.line)
 def test_it_works_as_printed(desk: Desk, printed: Printed) -> None:
     code, said = desk.type(printed, page_of(printed))
-    assert "Traceback" not in said, said
+    # Ctrl-C can arrive when a command is already exiting, and Python then reports it itself.
+    assert "Traceback" not in re.sub(r"(?s)Exception ignored in atexit.*?KeyboardInterrupt", "", said), said
     if code and LACKS in said:
         pytest.skip(said.splitlines()[0])
     elif code == 2 and re.search("bench vllm|--engine vllm", printed.line):

@@ -290,7 +290,7 @@ STEP = {"rows": 1, "sessions": 1, "context": 1, "seconds": [1, 1, 1], "n": 1}
         (_broken(steps=[STEP | {"seconds": [2, 1, 1]}]), "do not ascend"),
         (_broken(prefill=[{"positions": 0, "context": 0, "seconds": [1, 1, 1], "n": 1}]), "positions is 0"),
         (_broken(node={"draft_overhead_s": -1}), "none below 0"),
-        (_broken(beside=[1]), "beside is list"),
+        (_broken(beside=[1]), "`beside` is list"),
         (_broken(beside={"model": "t", "steps": [3]}), r"beside: steps\[0\]"),
     ],
 )

@@ -113,7 +113,7 @@ LINE = {
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        ({"v": 2}, "v is 2"),
+        ({"v": 2}, "the format version v is 2"),
         ({"ranks": []}, "ranks must be"),
         ({"ranks": [0, 256]}, "ranks must be"),
         ({"ranks": [0, 0]}, r"ranks\[1\] is 0, but there are 0 scores"),

@@ -68,4 +68,4 @@ def test_the_command_explains_a_violation(capsys: pytest.CaptureFixture[str]) ->
     name = "lost-layers-are-not-taken"
     assert main(["sim", "swarm", "--mutant", name, "--seeds", str(CAUGHT[name][0]), "--jobs", "1"]) == 1
     text = capsys.readouterr().out
-    assert "answers: no answer" in text and "a joins with" in text and "the limit is 55 s" in text
+    assert "answers: the cluster did not recover" in text and "a joins with" in text and "the limit is 55 s" in text

@@ -38,7 +38,7 @@ PROGRAMS = {
     '"--permanent --add-service="*|"--permanent --add-port="*/tcp) ;; *) exit 2 ;; esac',
     "ufw": 'case "$*" in "allow from "*" to any port "*" proto tcp"|"allow "*/udp|"allow "*/tcp) ;; *) exit 2 ;; esac',
 }
-SERVES = {"up": r"Press Ctrl-C", "serve": r"  found ", "token": r"for a machine to join at"}
+SERVES = {"up": r"Press Ctrl-C", "serve": r"  discovery ", "token": r"for a machine to join at"}
 """What a command says that then goes on until Ctrl-C."""
 LAPTOP = bytes(range(1, 33))
 """The node id of examples: it begins with aebagb."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+from pathlib import Path
 
 import pytest
 
-from reference_nodes.cli.main import EXAMPLES
 from reference_nodes.joining.join import machine_name
 from reference_nodes.paths import home, models_dir
 from tests.lan.lan import namespaces_fault
@@ -39,29 +39,30 @@ def test_up_and_up_again(machines: Machines) -> None:
 
 
 @pytest.mark.slow
-def test_the_commands_of_the_help_work_as_printed(machines: Machines) -> None:
-    """The longer way: each line of it, in order. The test model takes the place of one that would be fetched."""
-    by_hand = EXAMPLES.partition("the same by hand:\n")[2].partition("\n\n")[0]
-    steps = [line.strip().split("$ ", 1) for line in by_hand.splitlines()]
-    assert [machine for machine, _ in steps] == ["one", "two", "one", "two"]
+def test_the_commands_for_manual_roles_work_as_printed(machines: Machines) -> None:
+    """Each line of the guide, in order. The test model replaces those that would be downloaded."""
+    guide = (Path(__file__).parents[2] / "docs/cluster.md").read_text("utf-8").partition("## Assign roles manually")[2]
+    steps = re.findall(r"^(big|small)\$ +(.*)", guide, re.MULTILINE)
+    assert [machine for machine, _ in steps] == ["big", "big", "small", "big", "small"]
     serving, token = [], ""
-    for machine, line in steps:
-        for command in line.split(" && "):
-            typed = command.replace("smollm2:q4", drafter(1)).replace("smollm2", TARGET).replace("TOKEN", token)
-            terminal = machines.type(machine, typed)
-            if command == "dsdp token":
-                token = terminal.shows(r"dsdp join (\S+)")
-            elif " serve " in command:
-                terminal.shows("found ")
-                serving.append(terminal)
-            else:
-                terminal.ends()
+    for name, command in steps:
+        machine = "one" if name == "big" else "two"
+        typed = command.replace("smollm2:q4", drafter(1)).replace("smollm2-1.7b", TARGET).replace("TOKEN", token)
+        terminal = machines.type(machine, typed)
+        if command == "dsdp token":
+            token = terminal.shows(r"dsdp join (\S+)")
+        elif " serve " in command:
+            terminal.shows("  discovery ")
+            serving.append(terminal)
+        else:
+            terminal.ends()
     for terminal in serving:
         terminal.shows(r"linked .* at 10\.77\.0\.")
     assert "ended by length" in machines.type("two", f"dsdp run hi -m {TARGET} -n 10").ends()
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.model
 def test_drafts_of_the_second_machine_reach_a_chat(machines: Machines) -> None:
     """`dsdp up` and `dsdp up TOKEN`, nothing else."""

@@ -178,7 +178,7 @@ def test_a_window_bounds_the_context(family: str, fields: dict[str, Any], positi
     ],
 )
 def test_what_the_forward_lacks_is_named(family: str, fields: dict[str, Any], why: str) -> None:
-    with pytest.raises(UnsupportedModel, match=f"here: {why}"):
+    with pytest.raises(UnsupportedModel, match=f"here: .*{why}"):
         parse_config(config_of(family, **fields), "here")
 
 

@@ -198,7 +198,7 @@ def test_a_joining_machine_is_judged_by_its_gpu(far: ModelFiles, gpu: Any, monke
     monkeypatch.setattr(forecast, "_load_dummy", lambda files, compute: timed.append(compute.engine) or compute.device)
     monkeypatch.setattr(forecast, "_seconds", lambda device, drafts: 0.1 if device == "cpu" else 0.01)
     whole = trial.forward_here("m", AUTO, said.append).seconds
-    assert timed == [LLAMA_CPP] and said[-1].endswith("100% of it on G")
+    assert timed == [LLAMA_CPP] and said[-1].endswith("100% of the model on G")
     gpu.free = 8 * GB
     assert trial.forward_here("m", AUTO, said.append).seconds == pytest.approx(whole * (0.88 + 1.2), rel=0.03)
     gpu.shared = True

@@ -171,7 +171,7 @@ def test_a_place_is_a_function_of_the_stream(tongue: Tongue) -> None:
         fresh = tongue.open(schema)
         assert np.array_equal(moved.allowed(stream[:at]), fresh.allowed(stream[:at]))
         assert moved.forced(stream[:at]) == fresh.forced(stream[:at])
-    with pytest.raises(GrammarError, match="at output index 1 is"):
+    with pytest.raises(GrammarError, match="at 1 of the stream"):
         moved.allowed([stream[0], stream[0]])
     assert moved.allowed(stream)[STOP], "a wrong stream does no harm to what comes later"
 

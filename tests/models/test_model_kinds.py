@@ -124,7 +124,7 @@ def test_what_ollama_has_pulled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 def test_weights_whose_file_has_gone_are_missed_in_one_line(tmp_path: Path) -> None:
     files = locate(str(write_gguf(tmp_path / "m.gguf")))
     (tmp_path / "m.gguf").unlink()
-    with pytest.raises(UnsupportedModel, match=r"m\.gguf is missing or has changed"):
+    with pytest.raises(UnsupportedModel, match=r"m\.gguf, which is missing or has changed"):
         read_weights(folder(files))
 
 

@@ -140,7 +140,7 @@ def test_questions_from_elsewhere_come_in_any_encoding(kind: type[io.BytesIO]) -
         assert list(piped(kind(text.encode(encoding)))) == ["Naïve?", "And „so“\u2028on?"]
     assert list(piped(kind(b""))) == []
     latin = piped(kind(b"Hi\nNa\xefve?\n"))
-    with pytest.raises(TextError, match="stdin is not UTF-8: byte 0xef in line 2 after 'Na'"):
+    with pytest.raises(TextError, match="stdin is not valid UTF-8: byte 0xef in line 2 after 'Na'"):
         list(latin)
 
 

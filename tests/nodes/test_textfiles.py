@@ -31,11 +31,11 @@ def test_any_bytes_are_text_or_refused(data: bytes) -> None:
     try:
         assert "\r" not in decode(data, "it")
     except TextError as error:
-        assert "it is not UTF-" in error.text and "line " in error.text
+        assert "it is not valid UTF-" in error.text and "line " in error.text
 
 
 def test_an_old_code_page_is_not_guessed() -> None:
-    with pytest.raises(TextError, match=r"it is not UTF-8: byte 0xe9 in line 2 after 'a caf'.*iconv"):
+    with pytest.raises(TextError, match=r"it is not valid UTF-8: byte 0xe9 in line 2 after 'a caf'.*iconv"):
         decode("first\r\na café".encode("cp1252"), "it")
 
 

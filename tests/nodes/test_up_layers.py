@@ -152,6 +152,6 @@ def test_a_model_that_fits_nowhere_is_refused_with_the_reason(
 ) -> None:
     free_memory(monkeypatch, 1000)
     with pytest.raises(
-        NoRoom, match="cannot be split across machines: this machine has too little memory for any layer"
+        NoRoom, match="cannot be split across machines either: this machine has too little memory for any layer"
     ):
         whole_or_first(small_memory, Compute())

@@ -207,7 +207,10 @@ def test_a_start_that_fails_keeps_nothing(machine: Machine) -> None:
     machine.up("--port", "7300")
     machine.meanwhile = fail
     machine.up("--model", "typo", "--peer", "a:1", code=1)
-    assert machine.kept() == {"port": 7300} and f"note: port is set in {machine.file}" in machine.said
+    assert (
+        machine.kept() == {"port": 7300}
+        and f"note: the error may come from port, which is set in {machine.file}" in machine.said
+    )
 
 
 @in_trio

@@ -41,7 +41,6 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
         _followed(verifier, job, job.follower, event, now)
         return
     if event.error is not None:
-        # The whole job failed, so every session in it fails.
         for session in job.sessions:
             _fail(verifier, session, event.error)
         if job.prefill is not None:
@@ -57,14 +56,12 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
             # If the prefill is now complete, tell a leader that is waiting to migrate the session here.
             verifier.queue.has_read(job.prefill, now, verifier.out)
     elif job.prefill is not None:
-        # ``prefilled`` holds an error text instead of a position count.
-        _fail(verifier, job.prefill, str(done.prefilled))
+        _fail(verifier, job.prefill, str(done.prefilled))  # It is an error text here.
     verifier.counters.prefills += job.prefill is not None
     if job.sessions:
         verifier.counters.forwards += 1
         verifier.forward = now - job.started
     verifier.counters.rows += done.rows
-    # Each session's result is either its accepted path through the draft tree or an error text.
     for session, walk in zip(job.sessions, done.walks, strict=True):
         if verifier.sessions.get(session.key) is not session:
             continue  # released or lost while its forward ran
