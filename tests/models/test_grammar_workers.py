@@ -71,7 +71,8 @@ def test_memory_is_capped_where_time_is_not() -> None:
         regex(Workers(None, BYTES, 600.0), GREEDY)
 
 
-def test_workers_are_used_again_and_leave_with_their_matchers(workers: Workers) -> None:
+def test_workers_are_used_again_and_leave_with_their_matchers() -> None:
+    workers = Workers(None, BYTES, 0.4)  # The shared pool keeps the workers of other tests.
     matchers = [regex(workers, f"a{{{count}}}b") for count in range(6)]
     assert len(workers._workers) == 6
     matchers.clear()

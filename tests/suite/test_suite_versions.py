@@ -103,5 +103,6 @@ def test_a_release_answers_by_its_specification(name: str, tmp_path: Path) -> No
 @pytest.mark.parametrize("name", RELEASED)
 def test_nodes_of_a_release_keep_its_specification(name: str, tmp_path: Path) -> None:
     results = judged([*released(name, tmp_path), "--nodes", "reference_nodes.door"], name, Rung.LIVE)
-    assert {case for case in faults(results) if not (name == "draft-1" and case.endswith(UNREAD))} == set()
+    failed = {case for case in faults(results) if not (name == "draft-1" and case.endswith(UNREAD))}
+    assert not failed, [result.outcome for result in results if result.case.id in failed]
     assert passed(results) > 800
