@@ -31,6 +31,9 @@ os.environ["DSDP_NO_GPU"] = "1"  # tests expect the CPU's engines and bits, on a
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
 
+# The default threshold of 700 allocations makes collection and the simulators spend much of their time collecting.
+gc.set_threshold(20_000)
+
 MODEL = "smollm2"
 
 LONG = (

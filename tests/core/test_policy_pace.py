@@ -34,6 +34,7 @@ class Machine:
         return seconds, tokens
 
 
+@pytest.mark.slow
 @given(st.floats(0.9, 4.0), st.integers(1, 8))
 def test_in_the_long_run_never_slower_and_nearly_as_fast_as_the_better_way(slowed: float, brings: int) -> None:
     machine, pace = Machine(slowed, brings), Pace()

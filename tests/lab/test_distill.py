@@ -255,6 +255,7 @@ def test_turns_are_written_then_answered_or_dropped(target):
     assert 0 < kept < 60
 
 
+@pytest.mark.slow
 def test_a_writer_refuses_what_does_not_fit(target):
     with pytest.raises(ValueError, match="must have 1 to 24"):
         list(writer_of(target).write(iter([Job(0, [5] * 25)])))

@@ -69,6 +69,7 @@ def test_the_command_says_what_is_wrong_with_a_file(tmp_path: Path, capsys: pyte
     assert "no machine sends requests" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_the_command_prints_choice_and_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "home.toml"
     path.write_text("duration = 6.0\n" + ready()["home"].read_text(encoding="utf-8"), encoding="utf-8")
