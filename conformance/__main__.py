@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 
 from dsdpsystem._install import install_command
@@ -17,6 +18,7 @@ def main() -> int:
             raise
         print(f"dsdp-conformance: {error.name} is not installed: {install_command()}", file=sys.stderr)
         return 2
+    gc.set_threshold(50_000, 20, 100)  # A run keeps every case's wire log, and full collections would rescan them.
     return run()
 
 

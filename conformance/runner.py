@@ -23,7 +23,7 @@ from conformance import _retry, reference
 from conformance.case import Case, Rung
 from conformance.clauses import Clause, Level, known
 from conformance.expectations import Expectation, applied
-from conformance.lanes import lanes
+from conformance.lanes import Lane, lanes
 from conformance.slowness import Slowness
 from conformance.stalls import StallClock
 from conformance.testee import Door
@@ -251,15 +251,23 @@ class Runner:
 
     async def _side_by_side(self, cases: list[Case]) -> None:
         while left := [case for case in cases if case.id not in self._asked and self._due(case)]:
-            # Serial cases mostly wait, and rung 4 has its own nodes, so it does not wait for them.
-            async with trio.open_nursery() as serial:
-                for rung in (Rung.LIVE, Rung.CHAOS):
-                    async with trio.open_nursery() as parallel:
-                        for lane in lanes([case for case in left if case.rung is rung], self.options.jobs):
-                            nursery = serial if lane.serial else parallel
-                            nursery.start_soon(self._one_after_the_other, lane.cases, lane.width)
+            async with trio.open_nursery() as nursery:
+                live = lanes([case for case in left if case.rung is Rung.LIVE], self.options.jobs)
+                ended = trio.Semaphore(0)
+                for lane in live:
+                    nursery.start_soon(self._run_lane, lane, ended)
+                # Rung 4 has its own nodes. It takes the processor time that serial lanes and the last wide one leave.
+                for _ in range(sum(not lane.serial for lane in live) - 1):
+                    await ended.acquire()
+                for lane in lanes([case for case in left if case.rung is Rung.CHAOS], self.options.jobs):
+                    nursery.start_soon(self._run_lane, lane, ended)
             await self._in_order([case for case in cases if case.id in self._asked])
             self._urgent = False
+
+    async def _run_lane(self, lane: Lane, ended: trio.Semaphore) -> None:
+        await self._one_after_the_other(lane.cases, lane.width)
+        if not lane.serial:
+            ended.release()
 
     async def _one_after_the_other(self, cases: Iterable[Case], width: int) -> None:
         """Up to ``width`` of them at one time."""

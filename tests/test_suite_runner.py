@@ -211,22 +211,23 @@ def test_no_more_live_cases_at_a_time_than_jobs() -> None:
     assert most == 3
 
 
-def test_rung_4_waits_for_parallel_cases_but_not_for_serial_ones() -> None:
+def test_rung_4_starts_when_only_one_parallel_lane_is_left() -> None:
     cases, ended = Registry(), []
 
-    def add(name: str, rung: Rung, turns: int, serial: str = "") -> None:
+    def add(name: str, rung: Rung, turns: int, serial: str = "", role: Role = Role.VERIFIER) -> None:
         async def check(t: Any) -> None:
             for _ in range(turns):
                 await trio.lowlevel.checkpoint()
             ended.append(name)
 
-        case(f"made/{name}", "x", clauses=("V-6",), rung=rung, role=Role.VERIFIER, serial=serial, registry=cases)(check)
+        case(f"made/{name}", "x", clauses=("V-6",), rung=rung, role=role, serial=serial, registry=cases)(check)
 
     add("serial", Rung.LIVE, 1000, "voters")
-    add("parallel", Rung.LIVE, 100)
+    add("first", Rung.LIVE, 100)
+    add("last", Rung.LIVE, 500, role=Role.LEADER)
     add("chaos", Rung.CHAOS, 1)
     Runner(FakeDoor(), Options(seed=1)).run(cases)
-    assert ended == ["parallel", "chaos", "serial"]
+    assert ended == ["first", "chaos", "last", "serial"]
 
 
 # ---------------------------------------------------------------- seeds

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 
 import trio
 
-from conformance.reach.pki import Authority, Identity
+from conformance.reach._handshake import Handshake
+from conformance.reach.pki import TLS_NAME, Authority, Identity
 from conformance.verdict import Gone, leaves
 from dsdproto.errors import DsdpError
 from dsdproto.registry import ALPN
@@ -90,11 +91,11 @@ class Dial:
         """
         # Loading a key takes OpenSSL milliseconds, which would delay all other cases on the event loop.
         context = await trio.to_thread.run_sync(lambda: identity.context(False, alpn=alpn, show=show, version=version))
-        transport = await self.tcp(seconds)
-        stream = trio.SSLStream(transport, context, server_hostname="dsdp.internal", https_compatible=True)
+        handshake = Handshake(await self.tcp(seconds), context, TLS_NAME)
+        stream = handshake.stream
         try:
             with trio.fail_after(seconds):
-                await stream.do_handshake()
+                await handshake.run()
         except trio.TooSlowError as error:
             await trio.aclose_forcefully(stream)
             said = f"{self.address} did not finish the TLS handshake within {seconds:g} s"

@@ -214,7 +214,7 @@ class Link:
                 waiting = self.pings[told.by]
                 waiting[ping.sequence] = told.at
                 if len(waiting) > 1:
-                    raise Broken("H-1", told.by, "PING before the previous PING was answered", min(waiting))
+                    raise Broken("H-1", told.by, "PING before the previous PING was answered", next(iter(waiting)))
             case Pong() as pong:
                 if pong.sequence not in self.pings[told.to]:
                     raise Broken("H-2", told.by, "PONG without a matching PING")
