@@ -490,6 +490,7 @@ MISTAKES: list[tuple[Callable[[str], None], str, str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check, right, wrong", MISTAKES, ids=lambda value: getattr(value, "__name__", None))
 def test_a_wrong_text_is_noticed(check: Callable[[str], None], right: str, wrong: str) -> None:
     assert right in spec(), f"{right!r} is not in SPEC.md: choose another mistake for this test"

@@ -116,6 +116,7 @@ def test_a_good_report_says_so() -> None:
     assert 'id="trouble"' not in made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clause", known().values(), ids=lambda clause: clause.id)
 def test_every_clause_reads_well(clause) -> None:
     """No Markdown is left over outside of code, and no word is lost."""

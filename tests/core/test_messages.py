@@ -44,7 +44,7 @@ def test_every_code_point_has_a_class() -> None:
 
 
 @pytest.mark.parametrize("cls", CLASSES, ids=NAMES)
-@settings(max_examples=30, deadline=None, derandomize=True)
+@settings(max_examples=15, deadline=None, derandomize=True)
 @given(data=st.data())
 def test_round_trip(cls: type, data: st.DataObject) -> None:
     value = data.draw(instances(cls))

@@ -88,6 +88,7 @@ def test_grid_is_every_combination_once() -> None:
 # ---------------------------------------------------------------- running
 
 
+@pytest.mark.slow
 def test_every_point_is_the_run_that_it_says(file: str) -> None:
     results = sweep(file, [axis_of("link.rtt=0.0,0.05")], ["window.kind=static"], repeat=2)
     assert [point.at for point in results.points] == [{"link.rtt": "0.0"}, {"link.rtt": "0.05"}]

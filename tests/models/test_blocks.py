@@ -83,6 +83,7 @@ def test_quantised_files_say_what_llama_cpp_says(tiny: Tinies, tmp_path: Path, k
     assert off(logits_of(own, TEXT[:24]), logits_of(target_of(files, engine="llama.cpp"), TEXT[:24])) < 0.15
 
 
+@pytest.mark.slow
 def test_four_bits_are_what_q4_1_makes_and_are_kept(tiny: Tinies, tmp_path: Path, monkeypatch: Any) -> None:
     monkeypatch.setenv("DSDP_PACKING", "1")
     files, rounded = replace(tiny(MIXTURE).folder, options="q4"), Tiny(MIXTURE, tmp_path, {})

@@ -149,6 +149,7 @@ def test_short_scales_add_next_to_nothing_to_what_four_bits_lose(tmp_path: Path)
     assert np.abs(ours - whole).mean() < 1.05 * np.abs(native_logits(name) - whole).mean(), f"seed {SEED}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_branches_of_a_tree_share_slots_and_leave_each_other_alone(tmp_path: Path, kind: str) -> None:
     best, trunk, last = ("likeliest", 5, []), [0, 1, 2], 2047

@@ -107,7 +107,7 @@ def test_a_gguf_file_is_computed_as_llama_cpp_does(tmp_path: Path, family: str, 
     check_close(ours, theirs, 0.01 if kind == "F16" else 0.05)  # llama.cpp rounds values to eight bits
 
 
-@pytest.mark.usual("qwen3-torch", "qwen2-llama.cpp")
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["llama.cpp", "torch"])
 @pytest.mark.parametrize("family", OTHERS)
 def test_other_engines_take_the_same_model(

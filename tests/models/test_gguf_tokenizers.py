@@ -138,6 +138,7 @@ def test_the_vocabulary_digests_are_those_of_the_specification(tmp_path: Path) -
     assert size == 49152 and digest.hex() in spec()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("splitter", sorted(SPLITTERS.keys() - NEWER.keys() - UNCASED))
 def test_words_are_cut_as_llama_cpp_cuts_them(tmp_path: Path, splitter: str) -> None:
     compare(byte_level_file(tmp_path / "m.gguf", splitter), SAMPLES if splitter in CASED else (*SAMPLES, MARKS))

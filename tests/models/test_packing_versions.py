@@ -58,6 +58,7 @@ def write_k_quants(path: Path, usual: str = "Q4_K", head_dim: int = 64) -> str:
     return str(file)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("head_dim", "layers"),
     [(64, "4-bit weights, i8 values or 6-bit weights, i8 values;"), pytest.param(32, "8-bit", marks=pytest.mark.slow)],
