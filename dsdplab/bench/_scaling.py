@@ -16,6 +16,7 @@ import trio
 from dsdplab.bench._live import until_idle
 from dsdplab.bench._up_cluster import cores, open_up_cluster
 from dsdplab.profile.measure import machine
+from dsdpmodels.files.models_store import locate_text
 from dsdproto.registry import Role
 from dsdproto.roles.client import NOBODY, Waiting
 from dsdproto.wire.messages import Contract
@@ -82,10 +83,12 @@ async def bench_scaling(model: str, asked: Sequence[Contract], long: Contract, f
     if not (half := len(every) // 2):
         raise UsageError("--scaling needs at least two cores, one for each machine")
     first, second, options = every[:half], every[half : 2 * half], ["--model", model]
+    # A simulated device (tm-1@...) is not part of the name that the cluster passes on to the second machine.
+    join_options = options if locate_text(model).device else []
     say(f"starting a one-machine and a two-machine cluster to compare, with {half} core(s) per machine")
     async with (
         open_up_cluster(folder / "one", [first], options) as alone,
-        open_up_cluster(folder / "two", [first, second], options, joined=joined) as pair,
+        open_up_cluster(folder / "two", [first, second], options, joined=joined, join_options=join_options) as pair,
     ):
         clusters = Cluster(*alone), (two := Cluster(*pair))
         await _until_second_verifies(two)

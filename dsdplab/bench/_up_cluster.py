@@ -47,18 +47,19 @@ async def open_up_cluster(
     options: Sequence[str],
     program: Sequence[str] = DSDP,
     joined: list[int] | None = None,
+    join_options: Sequence[str] = (),
 ) -> AsyncIterator[tuple[Node, bytes]]:
     """Yield a client and the first machine's node id. Raises ChildFailed.
 
     :param machines: the CPUs of each machine, for at most two machines.
-    :param options: for the first machine. The second gets only the token.
+    :param options: for the first machine. The second gets the token and ``join_options``.
     :param joined: receives the process id of the second machine.
     """
     async with AsyncExitStack() as stack:
         first = await stack.enter_async_context(_up(folder / "first", machines[0], [*program, "up", *options]))
         ready = await _event(*first, "ready")
         for processors in machines[1:]:
-            command = [*program, "up", (await _event(*first, "token"))["token"]]
+            command = [*program, "up", (await _event(*first, "token"))["token"], *join_options]
             process, log = await stack.enter_async_context(_up(folder / "second", processors, command))
             await _event(process, log, "ready")
             if joined is not None:
