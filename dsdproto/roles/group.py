@@ -375,7 +375,7 @@ class Group(Speaker):
         """Give up on layers that have been missing for too long, and set the next timeout. Call it after each event."""
         patience = self.config.patience
         vacant = [part for part in self.parts if part.vacant]
-        if self.ready:
+        if not vacant:  # Sessions wait for a stage that is still allocating memory (clause LY-7).
             self.given_up = False
         elif any(part.lost is not None and now >= part.lost + patience for part in vacant):
             self.given_up = True

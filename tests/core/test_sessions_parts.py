@@ -10,6 +10,7 @@ from dsdproto.roles.client import Failed
 from dsdproto.roles.group import Group
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import LeaderConfig
+from dsdproto.roles.work import SeatWork
 from tests.cluster import Cluster, contract
 
 CUTS = {2: [(4, 16)], 3: [(4, 9), (9, 16)], 4: [(4, 8), (8, 12), (12, 16)]}
@@ -200,6 +201,23 @@ def test_nobody_has_the_layers() -> None:
     again = town.open(contract())
     town.finish(again)
     town.check(again, contract())
+
+
+def test_a_session_waits_for_a_late_replacement_that_is_still_allocating_memory() -> None:
+    """LY-7: the head takes sessions again once all layers have a place, which is before the stage sends SEATED."""
+    town, head = parted(2)
+    town.world.crash("stage0")
+    town.world.run(lambda: head.group.given_up)
+    town.stage("late", 4, 16)
+    late = town.world.nodes["late"]
+    compute, seconds = late.run[Role.STAGE]
+    late.run[Role.STAGE] = compute, lambda work: 3.0 if isinstance(work, SeatWork) else seconds(work)
+    town.world.run(lambda: bool(head.group.seats))
+    session = town.open(contract())
+    town.world.run(lambda: bool(head.group.asked) or session in town.ends)
+    assert session not in town.ends and not head.group.ready
+    town.finish(session)
+    town.check(session, contract())
 
 
 @pytest.mark.parametrize("commit", CommitProfile)
