@@ -195,8 +195,24 @@ def parse(path: Path) -> ast.AST:
 
 
 @cache
+def _scan(path: Path) -> tuple[list[tuple[int, str]], list[tuple[int, str]]]:
+    """Parse a file once for both :func:`imports_of` and :func:`known_to`; parsing takes most of these tests' time."""
+    tree = parse(path)
+    return list(imports(tree)), list(known_modules(tree, package_of(path)))
+
+
 def imports_of(path: Path) -> list[tuple[int, str]]:
-    return list(imports(parse(path)))
+    return _scan(path)[0]
+
+
+def imports_from(paths: Iterable[Path], *packages: str) -> list[str]:
+    """Return the places where these files import one of the packages."""
+    return [
+        f"{module_of(path)}, line {line}: {name}"
+        for path in paths
+        for line, name in imports_of(path)
+        if name.split(".")[0] in packages
+    ]
 
 
 def core_faults(tree: ast.AST) -> list[str]:
@@ -262,33 +278,25 @@ def is_set(node: ast.expr) -> bool:
     return False
 
 
-@pytest.mark.parametrize("path", CORE, ids=lambda path: module_of(path))
-def test_the_core_is_sans_io_and_deterministic(path: Path) -> None:
-    assert core_faults(parse(path)) == []
+def test_the_core_is_sans_io_and_deterministic() -> None:
+    assert [f"{module_of(path)}, {fault}" for path in CORE for fault in core_faults(parse(path))] == []
 
 
-@pytest.mark.parametrize("path", SUITE, ids=lambda path: module_of(path))
-def test_the_suite_sees_nodes_only_from_outside(path: Path) -> None:
-    foreign = [
-        f"line {line}: {name}"
-        for line, name in imports_of(path)
-        if name.split(".")[0] in ("dsdpmodels", "reference_nodes", "dsdplab")
-    ]
-    assert foreign == []
+def test_the_suite_sees_nodes_only_from_outside() -> None:
+    assert imports_from(SUITE, "dsdpmodels", "reference_nodes", "dsdplab") == []
 
 
-@pytest.mark.parametrize("path", [*MODELS, *NODES, *LAB], ids=lambda path: module_of(path))
-def test_nodes_do_not_lean_on_the_suite_or_the_tests(path: Path) -> None:
-    foreign = [
-        f"line {line}: {name}" for line, name in imports_of(path) if name.split(".")[0] in ("conformance", "tests")
-    ]
-    assert foreign == []
+def test_nodes_do_not_lean_on_the_suite_or_the_tests() -> None:
+    assert imports_from([*MODELS, *NODES, *LAB], "conformance", "tests") == []
 
 
-@pytest.mark.parametrize("path", MODELS, ids=lambda path: module_of(path))
-def test_models_know_no_nodes(path: Path) -> None:
+def test_an_import_of_a_package_is_found() -> None:
+    assert imports_from(NODES, "dsdpmodels")
+
+
+def test_models_know_no_nodes() -> None:
     """Not even by name, as where a file of a package is asked for."""
-    assert re.findall("reference_nodes|dsdplab", path.read_text("utf-8")) == []
+    assert [module_of(path) for path in MODELS if re.search("reference_nodes|dsdplab", path.read_text("utf-8"))] == []
 
 
 def test_nodes_run_without_the_workshop() -> None:
@@ -355,9 +363,8 @@ def package_of(path: Path) -> str:
     return module_of(path.with_name("__init__.py"))
 
 
-@cache
 def known_to(path: Path) -> list[tuple[int, str]]:
-    return list(known_modules(parse(path), package_of(path)))
+    return _scan(path)[1]
 
 
 def order_faults(module: str, known: Iterable[tuple[int, str]]) -> list[str]:
@@ -540,9 +547,8 @@ def long_functions(tree: ast.AST) -> list[str]:
     return [f"{name}: {lines} lines" for name, lines in lengths if lines > LONGEST]
 
 
-@pytest.mark.parametrize("path", CORE, ids=lambda path: module_of(path))
-def test_functions_of_the_core_fit_on_a_screen(path: Path) -> None:
-    assert long_functions(parse(path)) == []
+def test_functions_of_the_core_fit_on_a_screen() -> None:
+    assert [f"{module_of(path)}.{found}" for path in CORE for found in long_functions(parse(path))] == []
 
 
 def test_a_long_function_is_found() -> None:

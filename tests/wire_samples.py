@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 from hypothesis import strategies as st
@@ -94,6 +95,7 @@ _FIXES = {
 # ---------------------------------------------------------------- strategies
 
 
+@cache
 def instances(cls: type) -> st.SearchStrategy[Any]:
     """Valid instances of a class, from its bounds in the table and the rules between its fields."""
     spec = SPECS[cls]
@@ -112,6 +114,7 @@ def instances(cls: type) -> st.SearchStrategy[Any]:
     return build()
 
 
+@cache  # Hypothesis validates each new strategy, which takes longer than drawing from it
 def _values(kind: Kind) -> st.SearchStrategy[Any]:
     match kind:
         case Uint(low, high):

@@ -268,11 +268,15 @@ def acceptor_in(state: str) -> Connection:
     return wire.acceptor
 
 
-@pytest.mark.parametrize("cls", MESSAGES.values(), ids=lambda cls: cls.__name__)
 @pytest.mark.parametrize("state", STATES)
 @pytest.mark.parametrize("channel", [0, 1, 2])
-def test_every_state_meets_every_message(state: str, cls: type, channel: int) -> None:
+def test_every_state_meets_every_message(state: str, channel: int) -> None:
     """On a fresh channel, what the table allows passes, and all else ends in one typed ERROR and one LinkDown."""
+    for cls in MESSAGES.values():
+        check_message_in_state(state, cls, channel)
+
+
+def check_message_in_state(state: str, cls: type, channel: int) -> None:
     end = acceptor_in(state)
     message = sample(cls)
     events = end.receive(encode_message(channel, message), 1.0)
@@ -310,12 +314,16 @@ def test_every_state_meets_every_message(state: str, cls: type, channel: int) ->
         assert where == 0 and error.code in (ErrorCode.MESSAGE_UNEXPECTED, ErrorCode.CHANNEL_MISUSED)
 
 
-@pytest.mark.parametrize("cls", MESSAGES.values(), ids=lambda cls: cls.__name__)
 @pytest.mark.parametrize("from_opener", [True, False], ids=["opener", "answerer"])
 @pytest.mark.parametrize("answered", [False, True], ids=["opening", "answered"])
 @pytest.mark.parametrize("plane", PLANES, ids=lambda plane: plane.opening.__name__)
-def test_every_channel_phase_meets_every_message(plane, answered: bool, from_opener: bool, cls: type) -> None:
+def test_every_channel_phase_meets_every_message(plane, answered: bool, from_opener: bool) -> None:
     """A wrong message on a session's channel ends that channel and nothing else; send() refuses to utter it."""
+    for cls in MESSAGES.values():
+        check_message_in_phase(plane, answered, from_opener, cls)
+
+
+def check_message_in_phase(plane, answered: bool, from_opener: bool, cls: type) -> None:
     alpn = protocol_of(plane.name)
     wire = Wire(alpn=alpn).up()
     number = opened(wire, plane, answered)
@@ -513,14 +521,14 @@ def test_messages_of_features_that_were_not_negotiated(cls: type, fields: bool) 
 # ---------------------------------------------------------------- unknown types, floods, garbage
 
 
-@pytest.mark.parametrize("code", sorted(set(range(256)) - set(MESSAGES)))
-def test_unknown_types_follow_parity(code: int) -> None:
-    end = acceptor_in("open")
-    events = end.receive(encode_frame(code, 0, b"\xa1\x02\x03"), 0.0)
-    if code % 2:
-        assert events == [] and end.open
-    else:
-        assert "MESSAGE_UNKNOWN (R-1)" in events[0].reason
+def test_unknown_types_follow_parity() -> None:
+    for code in sorted(set(range(256)) - set(MESSAGES)):
+        end = acceptor_in("open")
+        events = end.receive(encode_frame(code, 0, b"\xa1\x02\x03"), 0.0)
+        if code % 2:
+            assert events == [] and end.open, code
+        else:
+            assert "MESSAGE_UNKNOWN (R-1)" in events[0].reason, code
 
 
 def test_unknown_types_must_be_well_formed() -> None:

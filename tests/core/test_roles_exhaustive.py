@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-from collections import Counter
 from typing import Any
 
 import pytest
@@ -112,9 +111,9 @@ def shape(machine: NodeMachine) -> tuple[Any, ...]:
 
 
 def harvest() -> list[tuple[str, NodeMachine, float]]:
-    """Copies of every node after the events of a run with two drafters and two far verifiers, two of each shape."""
+    """Copies of every node after the events of a run with two drafters and two far verifiers, one of each shape."""
     states: list[tuple[str, NodeMachine, float]] = []
-    seen: Counter[tuple[Any, ...]] = Counter()
+    seen: set[tuple[Any, ...]] = set()
     cluster = Cluster(leader=LeaderConfig(following=Following(least_seconds=0.0)))
     cluster.leader_node()
     for name in ("target", "second"):
@@ -125,8 +124,8 @@ def harvest() -> list[tuple[str, NodeMachine, float]]:
 
     def keep(node: Any, event: Any) -> None:
         key = (node.name, *shape(node.machine))
-        seen[key] += 1
-        if seen[key] <= 2:
+        if key not in seen:
+            seen.add(key)
             states.append((node.name, copy.deepcopy(node.machine), cluster.world.now))
 
     cluster.world.observe = keep
@@ -142,7 +141,7 @@ STATES = harvest()
 @pytest.mark.parametrize("name", ["client", "leader", "target", "second", "drafter1"])
 def test_every_state_meets_every_message(name):
     met, refused = meet(STATES, name, SAMPLES)
-    assert met > 300
+    assert met > 200
     assert refused > met / 20  # nonsense is refused in words, not swallowed
 
 

@@ -92,12 +92,12 @@ def test_stop_token_inside_a_draft_ends_the_stream_there():
 def test_context_full_ends_the_stream():
     cluster = Cluster()
     cluster.target()
-    terms = contract(prompt=tuple(range(1, 11)), max_tokens=5000)
+    terms = contract(prompt=(7,) * 4000, max_tokens=5000)
     session = cluster.open(terms)
     cluster.finish(session)
     end = cluster.ends[session]
     assert isinstance(end, Completed) and end.finish is Finish.CONTEXT_FULL
-    assert len(cluster.streams[session]) == 4096 - 10
+    assert len(cluster.streams[session]) == 4096 - 4000
 
 
 @pytest.mark.parametrize(("context", "drafts"), [(10, False), (30, True)])
