@@ -68,7 +68,7 @@ def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str
     hidden = (config.get("text_config") or config).get("hidden_size")
     if compute.device == "auto" and isinstance(hidden, int):
         four_bits = engine == LLAMA_CPP and 8 * size < FEW_BITS * sum(weights.values())
-        # Timings of a dummy model of this width on the GPU, on the CPU, and in the built-in engine.
+        # Timings on the GPU, on the CPU and in the built-in engine, for a dummy model of the nearest benchmark width.
         times = race(engine, f"{card.name} {card.build}", hidden, four_bits)
         slower = (share * times.gpu + (1 - share) * times.cpu) / (times.own if own else times.cpu)
         if slower > 1:

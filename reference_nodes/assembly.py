@@ -121,7 +121,8 @@ async def _load_target(config: NodeConfig, say: Say) -> tuple[Role, LoadedTarget
         role, other = other, role
     if role not in config.roles or other in config.roles:
         raise ConfigError(
-            f"a node that runs only the model layers {config.layers} must have the {role.name.lower()} role.",
+            f"a node that runs only the model layers {config.layers} must have the {role.name.lower()} role, "
+            f"and not the {other.name.lower()} role.",
             "Omit --roles.",
         )
     return role, some

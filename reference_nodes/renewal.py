@@ -75,7 +75,7 @@ class Renewal:
             try:
                 await trio.to_thread.run_sync(self._look)
             except (NodeError, OSError) as error:
-                log.warning("cannot reload this node's certificate from disk: %s", error)
+                log.warning("cannot renew or reload this node's certificate: %s", error)
             identity = self._node.identity
             again = min(ASK_AGAIN, step)
             if identity is not None and identity.expires_soon() and trio.current_time() >= self._asked + again:

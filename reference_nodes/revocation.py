@@ -1,7 +1,7 @@
 """Applies the machine's trust store to a running node: exchanges lists, and closes links to revoked peers (J-13).
 
 The trust store holds the revocation lists that the cluster's certificate authority has signed. An edition is one
-numbered version of the list, and its entries name the revoked nodes.
+numbered version of the list, and its entries name the revoked nodes and fleets.
 """
 
 from __future__ import annotations

@@ -103,7 +103,7 @@ async def own_rule(t: LiveTestee) -> None:
     arrival = await peer.next(channel)
     answer = arrival and arrival.message
     if isinstance(answer, Error) and answer.code == ErrorCode.METHOD_UNSUPPORTED:
-        raise Unsupported("the drafter does not support drafting with its own sampling rule (method OWN)")
+        raise Unsupported("the drafter does not support sessions sampled by the target's own rule (method OWN)")
     if not isinstance(answer, Attached):
         raise Failed("S-4", "the drafter neither accepts nor refuses ATTACH with method OWN", "ATTACHED", answer)
     work = Attachment(peer, channel, session, 12, 1, drafts_with(peer, answer, model))

@@ -171,7 +171,7 @@ async def other_protocol(t: AuthorityTestee) -> None:
         await line.send(request(token), f"ALPN {alpn}")
         with trio.move_on_after(t.trial.seconds(2.0)):
             if data := await line.receive():
-                raise Failed("J-2", f"the CA answers a JOIN with the wrong ALPN {alpn}", "a close", data[:32])
+                raise Failed("J-2", f"the CA answers a JOIN sent under the wrong ALPN {alpn}", "a close", data[:32])
         await line.hang_up()
 
 

@@ -195,7 +195,7 @@ async def follower_of_another_profile(t: LiveTestee) -> None:
     await at.other.until(lambda: bool(at.other.errors), "L-5", refused)
     t.trial.expect(
         "L-5",
-        "the leader refuses a standby verifier's mismatched logits fingerprint (`profile`) with the wrong ERROR code",
+        "the leader refuses a standby verifier's mismatched numeric profile with the wrong ERROR code",
         int(ErrorCode.PROFILE_MISMATCH),
         at.other.errors[0].code,
     )

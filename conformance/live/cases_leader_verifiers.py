@@ -328,7 +328,7 @@ async def verifier_of_another_profile(t: LiveTestee) -> None:
     await hand.until(lambda: bool(hand.errors), "S-6", "ASSIGNED with another numeric profile was not refused")
     t.trial.expect(
         "S-6",
-        "the leader refuses a verifier's mismatched numeric profile (logits fingerprint) with the wrong ERROR code",
+        "the leader refuses a verifier's mismatched numeric profile (weights and kernels) with the wrong ERROR code",
         int(ErrorCode.PROFILE_MISMATCH),
         hand.errors[0].code,
     )

@@ -27,7 +27,7 @@ NEEDS = ("PARAMETERS",)
 TABLE = bytes.fromhex("07000100001a000000021000000000")
 """The grammar table of the example in S-PAR-7."""
 GRAMMAR = Parameters(engine="table/1", kind=int(GrammarKind.TABLE), grammar=TABLE)
-PENALTIES = Parameters(  # Fixed-point values in units of 1/65536. Biases have an offset of 6553600.
+PENALTIES = Parameters(  # In 1/65536, except ids and `window`. Offsets: 100 for biases, 2 for frequency and presence.
     bias_tokens=(5, 9, 12),
     bias_values=(0, 6553600 + 200_000, 13107200),
     repetition=85197,

@@ -478,7 +478,7 @@ async def quorum_close(t: LiveTestee) -> None:
         for hand in members:
             await hand.until(lambda h=hand: h.dismissed is not None, "L-13", "no DISMISS after CLOSE")
         finishes = [hand.finish for hand in members if hand.dismissed == DismissReason.SESSION_ENDED]
-        t.trial.expect("Q-38", "no voter got the final block after CLOSE", True, int(Finish.CLOSED) in finishes)
+        t.trial.expect("Q-38", "no voter got the CLOSED block and SESSION_ENDED", True, int(Finish.CLOSED) in finishes)
 
 
 @leader_case(

@@ -196,7 +196,7 @@ def _refused(name: str, title: str, clause: str, code: ErrorCode, wrong: Callabl
         await at.taker.refused(number, clause, code)
         await at.work.ask()
         _, again = await ask(at.taker, at.names, 0)
-        t.trial.expect("E-3", "a refused FETCH changes the answer to a later one", digests, again)
+        t.trial.expect("E-3", "a refused GRANT changes the answer to a later FETCH", digests, again)
 
     verifier_case(f"state-{name}", title, clause, "E-3", needs=NEEDS, bracket=True, serial="state")(check)
 

@@ -165,7 +165,7 @@ async def takeover_same_profile(t: LiveTestee) -> None:
     t.trial.expect("Q-45", "the new leader sends ASSIGN to a verifier with other numerics", [], wrong.assigns)
     await hands.verifier(t, at.group.session.model)
     await last.until(lambda: bool(last.enlists), "Q-41", "no ENLIST of the next view", 2 * TURN)
-    t.trial.expect("Q-45", "the new leader changed the logits fingerprint", model.profile, last.enlists[-1].profile)
+    t.trial.expect("Q-45", "the new leader changed the numeric profile", model.profile, last.enlists[-1].profile)
     await read_all(t, at)
 
 

@@ -1,5 +1,5 @@
 """The referee's vote tally for a view (a leader's term), and what each voter must remember (clauses Q-34, Q-60).
-`Told` is an observed message, `run[1]` identifies a process instance, and a `sound` link has no loss or delay."""
+`Told` is an observed message, `run[1]` identifies a process instance, and a `sound` link was never cut or held."""
 
 from __future__ import annotations
 

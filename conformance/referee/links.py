@@ -1,5 +1,5 @@
 """Referee rules for a whole link: decodes its bytes, checks heartbeats and passes each observed message (`Told`) to its
-channel's checker (`Seat`). A `Debt` is a pending obligation, and a `sound` link has no loss or delay."""
+channel's checker (`Seat`). A `Debt` is a pending obligation, and a `sound` link was never cut or held."""
 
 from __future__ import annotations
 

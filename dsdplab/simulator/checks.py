@@ -240,7 +240,7 @@ class Checker:
             if best < message.height:
                 text = (
                     f"{node.name} voted for block {message.height} of election term (view) {message.view} "
-                    f"before storing it; its durable log ends at block {best}"
+                    f"before storing it; its highest stored block of that term is {best}"
                 )
                 raise Violation("stored-first", text)
         elif type(message) is Error:

@@ -1,9 +1,9 @@
 """Estimate the memory of sessions (KV cache, sliding windows, recurrent state), and divide free memory among them.
 
-A recurrent state or a short window cannot be truncated when a draft is rejected, so sessions keep copies to roll back
-to. A *snapshot* is llama.cpp's copy of the recurrent state after one row of the last forward pass. A checkpoint
-(*mark*) is our own copy of the state and the window. Such sessions compute *chains*: one branch of a draft tree at a
-time. A *cell* is one position in the KV cache.
+A recurrent state cannot be truncated, and a short window only as far as its cells still exist, so sessions keep copies
+to roll back to. A *snapshot* is llama.cpp's copy of the recurrent state after one row of the last forward pass. A
+checkpoint (*mark*) is our own copy of the state and the window. Such sessions compute *chains*: one branch of a draft
+tree at a time. A *cell* is one position in the KV cache.
 """
 
 from __future__ import annotations

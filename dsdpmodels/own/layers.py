@@ -1,8 +1,8 @@
 """Load a Llama's layers for the forward pass: packed matrices, norms, KV cache and a table of their addresses.
 
 A `Packing` is a weight format of the matmul kernels; `FOUR` and `SIXTEEN` are the 4-bit and 16-bit ones. Packing
-version 2 optimizes the four-bit scales and keeps GGUF K-quants at their native width. A `part` of type `range` is a
-range of layers.
+version 2 optimizes the scales of a `:q4` model, and keeps K-quants at their native width in a GGUF file that also has
+four-bit layer matrices. A `part` of type `range` is a range of layers.
 """
 
 from __future__ import annotations

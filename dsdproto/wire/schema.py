@@ -284,7 +284,7 @@ def record_from_item(cls: type[T], item: Any) -> T:
             if spec.closed:
                 raise Fault(CLAUSE_CLOSED, f"map key {key} is not allowed in this record").inside(f"[{key}]", key)
             if key % 2 == 0:
-                text = f"unknown even map key {key}; only odd-numbered keys are optional"
+                text = f"unknown even map key {key}; only odd-numbered keys may be ignored"
                 raise Fault(CLAUSE_KEYS, text).inside(f"[{key}]", key)
     if spec.check is not None:
         _check(spec.check, spec, built)

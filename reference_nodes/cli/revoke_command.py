@@ -101,7 +101,8 @@ def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[S
 
     if args.node is not None or args.undo:
         raise UsageError(
-            "--fleet cannot be combined with NODE or --undo; to readmit the machines, run `dsdp token --fleet`"
+            "--fleet cannot be combined with NODE or --undo: revoking a fleet is permanent. To rejoin, its machines "
+            "must run `dsdp leave`, then use a new token from `dsdp token --fleet N`"
         )
     fleet, nodes = args.fleet.lower(), []
     matches = [token for token in fleets if fleet and token.id.startswith(fleet)]
@@ -114,7 +115,10 @@ def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[S
     _reject_own_identity(args, [fleet_entry(fleet)])
     delivery = run_trio(publish, args, cluster, lambda: revoke_fleet(cluster, fleet, time.time()))
     if unlisted := set(nodes) - set(read_revoked(cluster.directory).nodes):
-        say(f"note: the revocation list is full: dsdp <= 0.4.0 still accepts {len(unlisted)} of the revoked machines")
+        say(
+            f"note: the revocation list is too long to also name {len(unlisted)} of the fleet's machines, "
+            "so dsdp <= 0.4.0 still accepts them"
+        )
     return _report(args, cluster, f"fleet {fleet}", delivery, {"fleet": fleet, "revoked": [*map(node_id_text, nodes)]})
 
 

@@ -143,7 +143,8 @@ def _fleet(args: argparse.Namespace, cluster: Cluster) -> int:
         return 0
     print(token.encode())
     until = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(token.expires))
-    say(f"this token ($DSDP_TOKEN) admits up to {args.fleet} machine(s) at {', '.join(addresses)} until {until}")
+    where = ", ".join(addresses)
+    say(f"this token ($DSDP_TOKEN) admits up to {args.fleet} machine(s) at a time, at {where}, until {until}")
     say(f"`dsdp revoke --fleet {kept.id}` revokes this token and all machines that joined with it")
     return 0
 

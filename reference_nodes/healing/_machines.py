@@ -39,7 +39,7 @@ class Machine:
     room: Room | None = None
     """its capacity; None while that is being determined"""
     keeps: bool = False
-    """whether it is a permanent holder of the model, like the cluster's first machine, and so never unloads it"""
+    """whether it is a permanent holder, like the cluster's first machine: the plan never takes the model from it"""
     fixed: bool = False
     """whether the user pinned its roles, so it never takes over layers. With ``keeps``, it loads a new model whole"""
     drafts: bool = False

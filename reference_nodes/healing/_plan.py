@@ -5,7 +5,8 @@ machines apply their assignments one by one, and no machine has to change twice.
 released only once all layers are held again.
 
 A ``Machine`` reports the layers that it ``holds``, its memory capacity (``room``), its forward pass time (``seconds``)
-and whether it ``drafts``. One that ``keeps`` the model never unloads it, and a ``fixed`` one has user-pinned roles.
+and whether it ``drafts``. The plan never takes the model from one that ``keeps`` it. A ``fixed`` one, for example with
+roles that the user chose, never takes over other layers.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ This is the only code that acts on the content of STATUS. It is used only on lin
 must meet the field limits of PEER_REPORT, and passes the same check against the certificate's roles.
 
 STATUS is a node's JSON diagnostics document. PEER_REPORT is the typed message in which newer nodes send what model
-placement needs: their addresses, the models and layers that they hold, their free memory and their load.
+placement needs: their addresses, the models and layers that they hold, how many layers they could hold, and their load.
 """
 
 from __future__ import annotations

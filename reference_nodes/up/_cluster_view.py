@@ -1,8 +1,8 @@
 """Convert peers' reports into the placement policy's view of the cluster for the desired model. No I/O.
 
-The policy sees each peer as a `Machine`. Its ``holds`` is the half-open range of layers that it has or is loading
-(`ALL` for the whole model), its ``room`` is how much of the model fits in its memory, and ``fixed`` means that it never
-takes over other layers. A *limited* peer has a certificate that restricts its roles, and its claims are trusted less.
+The policy sees each peer as a `Machine`. Its ``holds`` is the half-open range of layers that it has or is loading,
+its ``room`` is how much of the model fits in its memory, and ``fixed`` means that it never takes over other layers.
+A *limited* peer has a certificate that restricts its roles, and its claims are trusted less.
 """
 
 from __future__ import annotations

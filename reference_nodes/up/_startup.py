@@ -2,8 +2,8 @@
 
 The job is a generator that yields I/O requests and is resumed with their results. `Memory` is the state saved by the
 last run: ``part`` is its role assignment, ``wish`` the cluster's desired model, and ``asked`` its options. ``pinned``
-means that the operator chose the roles, and ``keeps`` that the machine never unloads the model. ``found`` has the
-speedups of the candidate draft models, and `WORTH` is the minimum that justifies using one.
+means that the operator chose the roles, and ``keeps`` that placement never takes the model from this machine.
+``found`` has the speedups of the candidate draft models, and `WORTH` is the minimum that justifies using one.
 """
 
 from __future__ import annotations

@@ -93,7 +93,7 @@ def layers_here(files: ModelFiles, nodes: Iterable[_Report], compute: Compute = 
     found = choose(total, held, lambda first: fitting(files, first, compute))
     if found is None:
         raise ModelError(
-            f"this machine has too little memory for any layer of {files.name} that the cluster still lacks"
+            f"this machine has too little memory for any layer range of {files.name} that the cluster needs"
         )
     return None if found == (0, total) else f"{found[0]}:{found[1]}"
 

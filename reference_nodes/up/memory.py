@@ -37,7 +37,7 @@ class Memory:
     sources: Mapping[str, str] = field(default_factory=dict)
     """the ``--model`` values that the user gave, by served name"""
     keeps: bool = False
-    """whether this machine is a permanent holder of the model, which never unloads it"""
+    """whether this machine is a permanent holder of the model, which placement never takes from it"""
     asked: Mapping[str, str | None] | None = None
     """the options of the last start that decide roles and models; None if an earlier version wrote the file"""
     pinned: bool = False

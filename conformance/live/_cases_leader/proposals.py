@@ -259,7 +259,7 @@ async def _stay_out(at: SteppedSession) -> None:
     await at.step()
     for each in at.puppets:
         if sum(isinstance(arrival.message, Attach) for arrival in each.peer.arrivals) > 1:
-            raise Failed("D-13", f"{each.peer.name} wrongly gets ATTACH again, on the same link, for a session it left")
+            raise Failed("D-13", f"{each.peer.name} left or was removed, but gets ATTACH again on the same link")
 
 
 @leader_case(

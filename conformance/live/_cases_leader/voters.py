@@ -1,5 +1,5 @@
 """Leader cases for sections 16.6 and 16.10: how it handles votes and a voter's refusals.
-`hands` connects mock peers. Their `twist` hook can delay or replace the `right` answer.
+`group_of` connects mock voters. Their `on_enlist` and `on_prepare` hooks can delay or replace the `right` answer.
 """
 
 from __future__ import annotations

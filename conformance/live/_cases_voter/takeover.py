@@ -374,12 +374,12 @@ async def same_model(t: LiveTestee) -> None:
     await SteppedVerifier.connect(t, profile=ANOTHER_PROFILE)
     _, voter = await at.pass_on()
     wanted, enlist = (model.name, ANOTHER_PROFILE, ""), voter.enlist
-    t.trial.expect("Q-45", "ENLIST names the wrong model", wanted, (enlist.model, enlist.profile, enlist.profile_text))
+    t.trial.expect("Q-45", "wrong ENLIST model or profile", wanted, (enlist.model, enlist.profile, enlist.profile_text))
     await voter.report(LONGER)
     await voter.hears(Prepare, "Q-32")
     opened = (await at.reader()).opened
     assert opened is not None
-    t.trial.expect("Q-45", "OPENED names the wrong model", wanted, (opened.model, opened.profile, opened.profile_text))
+    t.trial.expect("Q-45", "wrong OPENED model or profile", wanted, (opened.model, opened.profile, opened.profile_text))
 
 
 @group_case(
@@ -391,7 +391,7 @@ async def keeps_profile(t: LiveTestee) -> None:
         await SteppedVerifier.connect(t, profile=each) for each in (ANOTHER_PROFILE, None, ANOTHER_PROFILE)
     ]
     _, voter = await at.pass_on()
-    t.trial.expect("Q-45", "a takeover changed the logits fingerprint (`profile`)", model.profile, voter.enlist.profile)
+    t.trial.expect("Q-45", "a takeover changed the model's numeric profile", model.profile, voter.enlist.profile)
     await part(same.hand.peer)
     await voter.report(LONGER)
     await voter.peer.anything(voter.channel, "Q-32", "PREPARE or DISMISS")

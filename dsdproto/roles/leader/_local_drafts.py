@@ -1,6 +1,6 @@
 """Drafts from the leader's own node: its draft model, one step at a time between forward passes, or n-gram lookup.
 
-A drafter that shares cores with the target takes *turns*: the leader requests a draft step, and verifies only when
+A drafter that shares cores with the target may take *turns*: the leader requests a draft step, and verifies only when
 another step would not pay. A *seat* is one worker's state in one session. A drafter that ``rests`` is paused, and
 ``unread`` counts the tokens that it has yet to prefill. ``LOCAL_NEAR`` is the link to the leader's own node.
 """

@@ -27,7 +27,7 @@ class Neighbour:
     load: Capacity | None = None
     """the load that its verifier last reported (clause C-15)"""
     worth: Worth | None = None
-    """how much its drafter adds to other drafters (clause L-21), from the latest session without a guest drafter"""
+    """whether its drafter is paused (clause L-21), from the latest session without a guest drafter"""
     drafts_with: str | None = None
     """its drafter's model, if that differs from the one in its HELLO (clause D-20)"""
     drafts: int = 0

@@ -69,7 +69,7 @@ class OldNames(LeaderState):
 
     @property
     def worths(self) -> MutableMapping[int, Worth]:
-        """By link, the estimate of how much that drafter adds to the others."""
+        """By link, whether that drafter is paused (``resting``). The leader fills in no other field."""
         return Column(self.links, "worth")
 
     @property

@@ -170,7 +170,7 @@ class DrafterSeat:
     busy: bool = False
     """a step from before it took turns may still be running, so its next turn cannot be timed"""
     takes_turns: bool = False
-    """whether it shares the verifier's cores, and so drafts only between forward passes"""
+    """whether it drafts only when the leader gives it a turn, between the target's forward passes"""
     step: Step | None = None
     exhausted_at: int = -1
     """position at which a step yielded no draft"""

@@ -63,7 +63,7 @@ class VerifierCounters:
     prefills: int = 0
     verdicts: int = 0
     rows: int = 0
-    """token positions computed in forward passes for active sessions"""
+    """token positions computed in passes that score VERIFY requests; separate prefill passes are not counted"""
     nodes: int = 0
     """draft tokens verified"""
     refused: int = 0
