@@ -315,6 +315,7 @@ def test_a_dialed_testee_is_not_asked(tmp_path: Any) -> None:
     assert lacks is not None and lacks.verdict is Verdict.SKIP
 
 
+@pytest.mark.slow
 def test_the_reference_nodes_pass_a_sample() -> None:
     cases = [case for case in chaos_cases() if case.id in QUICK]
     assert len(cases) == len(QUICK)

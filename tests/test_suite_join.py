@@ -102,6 +102,7 @@ def wrong(results: list[Result]) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_a_sample(tmp_path: Path) -> None:
     results = judged(commands_of(tmp_path), [load()[name] for name in SAMPLE])
     assert wrong(results) == []

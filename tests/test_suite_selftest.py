@@ -200,6 +200,7 @@ def test_names_are_checked() -> None:
     assert [mutants[0].name, odd[0].name] == ["verifier-any-digest", "verifier-terse"]
 
 
+@pytest.mark.slow
 def test_a_sample_is_killed(capsys: pytest.CaptureFixture[str]) -> None:
     names = ["any-digest", "verifier-any-round"]  # their patches quote no source
     assert cli.main(["selftest", "--quiet", "--json", "--only", *names]) == 0

@@ -62,6 +62,7 @@ def calls(work: Callable[[], object]) -> int:
     return found
 
 
+@pytest.mark.usual("images in images", "a title without end", "names that a lexer tries anew")
 @pytest.mark.parametrize("name", HARD)
 def test_steps_and_bytes_grow_with_the_text(name: str) -> None:
     small, large = HARD[name](160), HARD[name](1600)

@@ -177,6 +177,7 @@ def test_a_seed_is_the_same_run_in_another_process() -> None:
 # ---------------------------------------------------------------- bugs are found
 
 
+@pytest.mark.usual("readers-get-what-is-not-committed", "another-profile-is-good-enough")
 @pytest.mark.parametrize("name", QUICK)
 def test_a_planted_bug_is_caught(name: str) -> None:
     with planted(name):

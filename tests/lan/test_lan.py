@@ -114,6 +114,7 @@ def test_what_is_lost_arrives_all_the_same(talk: Talk) -> None:
     talk.everybody()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", kinds())
 def test_a_delay_holds_in_each_direction(kind: str, tmp_path: Path) -> None:
     with open_lan(kind, MACHINES, delay=Delay(0.04, 0.01)) as lan:

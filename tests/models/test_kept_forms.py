@@ -118,6 +118,7 @@ def test_packing_versions_are_kept_side_by_side(
     assert not forms()
 
 
+@pytest.mark.slow
 def test_parts_of_a_model_are_kept_side_by_side(home: Path, made: list[Path], tmp_path: Path) -> None:
     path = write_model(tmp_path / "model", SMALL)
     for _ in range(2):
