@@ -41,8 +41,9 @@ FEATURE_FIELDS: dict[type, tuple[tuple[str, Feature], ...]] = {
         ("contract.parameters", Feature.PARAMETERS),
         ("logprobs", Feature.LOGPROBS),
         ("receipt", Feature.RECEIPTS),
+        ("retention_s", Feature.RETENTION),
     ),
-    m.Attach: (("contract.parameters", Feature.PARAMETERS),),
+    m.Attach: (("contract.parameters", Feature.PARAMETERS), ("retention_s", Feature.RETENTION)),
     m.Assign: (
         ("follow", Feature.FOLLOWERS),
         ("sources", Feature.STATE),
@@ -51,6 +52,7 @@ FEATURE_FIELDS: dict[type, tuple[tuple[str, Feature], ...]] = {
         ("receipt", Feature.RECEIPTS),
         ("audit", Feature.AUDITS),
         ("assist", Feature.ASSIST),
+        ("retention_s", Feature.RETENTION),
     ),
     m.Followed: (("token", Feature.AUDITS), ("margin", Feature.AUDITS)),
     m.Assigned: (("certificate", Feature.RECEIPTS),),

@@ -48,6 +48,10 @@ MAX_VERDICT = MAX_NODES + 1
 """Tokens that one verdict adds, and so those of a BLOCK."""
 MAX_GUESSES = 15
 """Tokens that a verifier's own draft head guesses behind one verdict."""
+DEFAULT_RETENTION_S = 600
+"""Seconds for which an ended session's prefix may stay cached (clause V-20)."""
+MAX_RETENTION_S = 86_400
+"""The longest retention that a client may ask for instead (clause RT-2)."""
 MAX_FORCED = MAX_VERDICT - 1
 """Tokens that a verifier says behind its own, because a grammar leaves no other."""
 MAX_LIKELIEST = 20
@@ -215,6 +219,8 @@ class Feature(IntEnum):
     """Nodes report what they hold and what they could hold: PEER_REPORT."""
     ASSIST = 37
     """Idle verifiers act as stages for each other's prefill: ``assist`` of ASSIGN, and SEAT to a verifier."""
+    RETENTION = 39
+    """Clients may ask for longer cache retention: ``retention_s`` of OPEN, ATTACH and ASSIGN."""
 
 
 class ModelState(IntEnum):

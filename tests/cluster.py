@@ -283,11 +283,13 @@ class Cluster:
         domain: bytes | None = None,
         logprobs: int | None = None,
         receipt: bool = False,
+        retention_s: int | None = None,
     ) -> bytes:
         """Open a session from the client node; returns its id."""
         session = len(self.streams).to_bytes(16, "big")
         client = Client(session, contract, drafters, origins, domain=domain, followers=followers)
         client.logprobs, client.receipt = logprobs, receipt
+        client.retention_s = retention_s
         self.streams[session] = []
         self.origins[session] = b""
         node = self.world.nodes["client"]
@@ -297,7 +299,7 @@ class Cluster:
         if link is None:
             self.world.connect("client", leader, self.delay)
             link = max(node.machine.links)
-        effects = self.clients.open(client, link, node.machine.channel(link))
+        effects = self.clients.open(client, link, node.machine.channel(link), node.machine.links[link].features)
         self.world.perform("client", node.machine.perform(Role.CLIENT, effects, self.world.now))
         return session
 

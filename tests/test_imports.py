@@ -125,6 +125,7 @@ conformance.mutants._drafts conformance.mutants._entrance conformance.mutants._l
     conformance.mutants.broken_receipts conformance.mutants.broken_stages conformance.mutants.broken_state
     conformance.mutants.broken_workers conformance.mutants.odd_nodes
 conformance.mutants._bytes conformance.mutants._guests conformance.mutants._prefill conformance.mutants._remembering
+    conformance.mutants._retention
 conformance.mutants.table
 conformance.requirements
 conformance.referee
@@ -428,8 +429,7 @@ def import_graph(paths: list[Path]) -> dict[str, set[str]]:
         return next((module for end in range(len(parts), 1, -1) if (module := ".".join(parts[:end])) in known), None)
 
     return {
-        module_of(path): {used for _, name in known_to(path) if (used := found(name))}
-        - {module_of(path)}
+        module_of(path): {used for _, name in known_to(path) if (used := found(name))} - {module_of(path)}
         for path in paths
     }
 

@@ -210,6 +210,7 @@ async def attach(
     width: int = 1,
     domain: bytes | None = None,
     cache_domain: bytes | None = None,
+    retention_s: int | None = None,
 ) -> Attachment:
     """Open a draft channel for ``session``."""
     message = Attach(
@@ -221,6 +222,7 @@ async def attach(
         width=width,
         domain=domain,
         cache_domain=cache_domain,
+        retention_s=retention_s,
     )
     if peer.site is not None:
         await peer.site.limit.reserve(peer)

@@ -160,6 +160,7 @@ async def open_stream(
     receipt: int | None = None,
     guest: bytes | None = None,
     remember: int | None = None,
+    retention_s: int | None = None,
     peer: Peer | None = None,
     **hello: Any,
 ) -> Stream:
@@ -176,5 +177,6 @@ async def open_stream(
         receipt=receipt,
         guest=guest,
         remember=remember,
+        retention_s=retention_s,
     )
     return Stream(peer, await peer.open(message), session, origins, logprobs=logprobs)

@@ -13,13 +13,13 @@ ROW = re.compile(r"\| (?P<key>\d+) \| (?P<name>\w+) \| (?P<type>[^|]+?) \|")
 TYPE = re.compile(r"(?P<kind>uint|bstr|tstr|tokens) (?P<low>\d+)(?:\.\.(?P<high>\d+))?\Z")
 LATER = {
     "ERROR": ("retry_ms",),
-    "ASSIGN": ("age_ms", "domain", "follow", "sources", "logprobs", "receipt", "audit", "assist"),
+    "ASSIGN": ("age_ms", "domain", "follow", "sources", "logprobs", "receipt", "audit", "assist", "retention_s"),
     "ASSIGNED": ("computed", "certificate"),
     "BLOCK": ("logprobs",),
     "Contract": ("parameters",),
     "ENLIST": ("followers",),
-    "OPEN": ("domain", "followers", "logprobs", "receipt", "guest", "remember"),
-    "ATTACH": ("domain", "cache_domain"),
+    "OPEN": ("domain", "followers", "logprobs", "receipt", "guest", "remember", "retention_s"),
+    "ATTACH": ("domain", "cache_domain", "retention_s"),
     "END": ("receipt",),
     "Stretch": (),
     "JOIN": ("client_key", "client_proof"),

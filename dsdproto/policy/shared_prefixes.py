@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from dsdproto.policy._bounds import largest_holder
-from dsdproto.registry import STATE_BLOCK
+from dsdproto.registry import DEFAULT_RETENTION_S, STATE_BLOCK
 from dsdproto.state.names import names_from
 
-KEPT = 600.0
+KEPT = float(DEFAULT_RETENTION_S)
 """Seconds for which a verifier may cache an unused prefix (clause V-20)."""
 LONGEST = 512 * STATE_BLOCK
 """Maximum number of leading tokens indexed per sequence. Hashing this many takes about 2 ms."""
@@ -27,23 +27,32 @@ class SharedPrefixes:
     """Cached prefixes and the nodes that hold them, in least recently used order."""
 
     _seen: dict[bytes, dict[bytes, float]] = field(default_factory=dict)
-    """digest of a prefix up to the end of a block -> node id -> last time that the node had it"""
+    """digest of a prefix up to the end of a block -> node id -> time at which it expires there"""
     _clients: dict[bytes, bytes] = field(default_factory=dict)
     """digest -> node id of the client that used it last"""
     _shares: dict[bytes, dict[bytes, None]] = field(default_factory=dict)
     """client node id -> its digests, in the order of ``_seen``"""
 
-    def note(self, node: bytes, domain: bytes, tokens: tuple[int, ...], now: float, client: bytes = b"") -> None:
-        """Record that ``node`` has prefilled ``tokens`` for ``client``, or is about to.
+    def note(
+        self,
+        node: bytes,
+        domain: bytes,
+        tokens: tuple[int, ...],
+        now: float,
+        client: bytes = b"",
+        seconds: float = KEPT,
+    ) -> None:
+        """Record that ``node`` has prefilled ``tokens`` for ``client``, or is about to. Valid for ``seconds``.
 
         A full index drops expired blocks first, then the oldest blocks of the client that has the most.
         """
         for name in reversed([*names_from(domain, tokens[:LONGEST])]):  # so that the last blocks are evicted first
             nodes = self._remove(name)
-            self._seen[name] = {other: at for other, at in nodes.items() if now < at + KEPT} | {node: now}
+            nodes[node] = max(nodes.get(node, now), now + seconds)
+            self._seen[name] = {other: until for other, until in nodes.items() if now < until}
             self._clients[name] = client
             self._shares.setdefault(client, {})[name] = None
-        while len(self._seen) > MOST and now >= max(self._seen[oldest := next(iter(self._seen))].values()) + KEPT:
+        while len(self._seen) > MOST and now >= max(self._seen[oldest := next(iter(self._seen))].values()):
             self._remove(oldest)
         while len(self._seen) > MOST:
             largest = largest_holder([(each, len(names)) for each, names in self._shares.items()])
@@ -61,7 +70,7 @@ class SharedPrefixes:
         """Return the number of leading positions of ``tokens`` that each node has cached, in whole blocks."""
         held: dict[bytes, int] = {}
         for number, name in enumerate(names_from(domain, tokens[:LONGEST]), 1):
-            nodes = [node for node, at in self._seen.get(name, {}).items() if now < at + KEPT]
+            nodes = [node for node, until in self._seen.get(name, {}).items() if now < until]
             if not nodes:
                 break
             held.update(dict.fromkeys(nodes, STATE_BLOCK * number))

@@ -25,6 +25,7 @@ class DraftSession(Protocol):
     contract: Contract
     tokens: tuple[int, ...]
     cache_domain: bytes | None
+    retention_s: float
     cached: int
     """number of leading ``tokens`` that are in the KV cache"""
 
@@ -57,7 +58,9 @@ class DraftCache:
         """Cache the prefix of a session that ended normally, if it has a domain. :meth:`end` must follow."""
         domain, computed = session.cache_domain, session.tokens[: session.cached]
         cache, prompt = self.memory.cache, len(session.contract.prompt)
-        if domain is not None and cache.keep(session.key, domain, computed, now, prompt=prompt, leader=session.leader):
+        if domain is None:
+            return
+        if cache.keep(session.key, domain, computed, now, session.retention_s, prompt=prompt, leader=session.leader):
             self._ended.append(session.key)
 
     def end(self, key: Key) -> None:

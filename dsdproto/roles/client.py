@@ -22,7 +22,7 @@ from enum import Enum
 from dsdproto.effects import Deliver, Effect, Event, Key, LinkDown, Received, Refuse, Send
 from dsdproto.errors import LocalError, PeerError
 from dsdproto.prefix import PrefixChain
-from dsdproto.registry import DIGEST_BYTES, CommitProfile, ErrorCode, Finish, Scope
+from dsdproto.registry import DIGEST_BYTES, CommitProfile, ErrorCode, Feature, Finish, Scope
 from dsdproto.session import chain_of
 from dsdproto.wire.groups import split_group
 from dsdproto.wire.logprobs import Logprob, unpack_logprobs
@@ -159,6 +159,8 @@ class Client:
     """node id of the guest that may draft for it (clause G-4)"""
     remember: bool = False
     """drafters may keep the answer for later sessions of its domain (clause RM-1)"""
+    retention_s: int | None = None
+    """seconds for which the prefix may stay cached, 601 to 86,400; None: ten minutes (clause RT-2)"""
 
     def __post_init__(self) -> None:
         self.chain = chain_of(self.contract)
@@ -168,8 +170,8 @@ class Client:
         """The committed stream so far, without the prompt."""
         return self.chain.tokens_from(len(self.contract.prompt))
 
-    def open(self, link: int, channel: int) -> list[Effect]:
-        """Ask the leader behind ``link`` to run the session in a fresh ``channel``."""
+    def open(self, link: int, channel: int, features: frozenset[int] = frozenset()) -> list[Effect]:
+        """Ask the leader behind ``link`` to run the session in a fresh ``channel``. ``features`` are the link's."""
         if self.state is not ClientState.IDLE:
             raise LocalError(
                 f"open() was called in state {self.state.value}: a client object runs only "
@@ -188,6 +190,7 @@ class Client:
             receipt=int(self.receipt) or None,
             guest=self.guest,
             remember=int(self.remember) or None,
+            retention_s=self.retention_s if Feature.RETENTION in features else None,
         )
         return [Send(link, channel, message)]
 
@@ -387,11 +390,11 @@ class Clients:
     """by session id"""
     _by_channel: dict[Key, Client] = field(default_factory=dict)
 
-    def open(self, client: Client, link: int, channel: int) -> list[Effect]:
+    def open(self, client: Client, link: int, channel: int, features: frozenset[int] = frozenset()) -> list[Effect]:
         """Start ``client`` in a fresh channel."""
         self.sessions[client.session] = client
         self._by_channel[link, channel] = client
-        return client.open(link, channel)
+        return client.open(link, channel, features)
 
     def resume(self, session: bytes, link: int, channel: int) -> list[Effect]:
         """Go on with an interrupted session in a fresh channel; nothing happens with any other."""

@@ -43,7 +43,16 @@ from dsdproto.policy.acceptance import AcceptanceEstimator, probability_of
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.flush import FlushPolicy
 from dsdproto.prefix import short_digest
-from dsdproto.registry import MAX_NODES, DetachReason, ErrorCode, Feature, Role, Scope
+from dsdproto.registry import (
+    DEFAULT_RETENTION_S,
+    MAX_NODES,
+    MAX_RETENTION_S,
+    DetachReason,
+    ErrorCode,
+    Feature,
+    Role,
+    Scope,
+)
 from dsdproto.roles._draft_cache import DraftCache
 from dsdproto.roles._turns import Turn, TurnDone
 from dsdproto.roles.draft_tree import DraftNode, DraftTree, cost_of
@@ -85,6 +94,8 @@ class DrafterConfig:
     """second and later choices less likely than 2**(-sibling_floor/16) are dropped"""
     prefix_cache: CacheLayout | None = None
     """of a model that can rename and fork its KV caches; None: no prefix outlives its session"""
+    max_retention_s: float = MAX_RETENTION_S
+    """upper limit on the seconds for which a prefix stays cached, whatever its client asked for (clause RT-2)"""
 
 
 @dataclass(slots=True)
@@ -117,6 +128,8 @@ class _Session:
     """that owner's answers when it came"""
     cache_domain: bytes | None = None
     """the leader's node id and ``cache_domain`` of ATTACH; None: it shares no prefix"""
+    retention_s: float = DEFAULT_RETENTION_S
+    """seconds for which its prefix stays cached after DETACH"""
     cached: int = 0
     """leading tokens that the model has computed, or is computing"""
     leader: bytes = b""
@@ -298,6 +311,7 @@ class Drafter(Speaker):
             raise PeerError(ErrorCode.OVERLOADED, "D-2", text)
         if self.config.prefix_cache and attach.cache_domain and key[0] in self._leaders:
             session.cache_domain = self._leaders[key[0]] + attach.cache_domain
+            session.retention_s = min(attach.retention_s or DEFAULT_RETENTION_S, self.config.max_retention_s)
         self.cache.start(session, self.sessions.values())
         self.sessions[key] = session
         self.out.append(Send(*key, Attached(model=offer.name)))

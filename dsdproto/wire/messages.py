@@ -12,6 +12,7 @@ ids for vocabularies above 255, and checked with one comparison. A *digest* is t
 from __future__ import annotations
 
 from dsdproto.registry import (
+    DEFAULT_RETENTION_S,
     DIGEST_BYTES,
     MAX_BLOCKS,
     MAX_FOLLOWERS,
@@ -27,6 +28,7 @@ from dsdproto.registry import (
     MAX_PARAMETERS,
     MAX_PART,
     MAX_REASON,
+    MAX_RETENTION_S,
     MAX_REVOKED,
     MAX_ROWS,
     MAX_STRETCHES,
@@ -390,6 +392,8 @@ class Open:
     """node id of the guest that may draft for it (clause G-4); absent: none may"""
     remember: int | None = uint(17, max=1, default=None)
     """1: drafters may keep the answer, to draft from for later sessions of its domain (clause RM-1)"""
+    retention_s: int | None = uint(19, min=DEFAULT_RETENTION_S + 1, max=MAX_RETENTION_S, default=None)
+    """seconds for which the prefix may stay cached; absent: ten minutes (clause RT-2)"""
 
 
 @message(MessageType.RESUME, plane="session", senders=(Role.CLIENT,), opens=True)
@@ -510,6 +514,8 @@ class Attach:
     """the drafter may remember the answer, and draft from others of this domain; absent: neither (clause RM-2)"""
     cache_domain: bytes | None = bstr(11, size=DIGEST_BYTES, default=None)
     """whose sessions may share the drafter's computed prefixes; absent: nobody's (clause RM-6)"""
+    retention_s: int | None = uint(13, min=DEFAULT_RETENTION_S + 1, max=MAX_RETENTION_S, default=None)
+    """at most that of OPEN (clause RT-1)"""
 
 
 @message(MessageType.ATTACHED, plane="draft", senders=(Role.DRAFTER,))
@@ -576,6 +582,8 @@ class Assign:
     """judge the prefix from this position on, and nothing more (clause V-25)"""
     assist: int | None = uint(23, max=1, default=None)
     """whether other machines may help with the prefill; absent: only stages may (clause PF-5)"""
+    retention_s: int | None = uint(25, min=DEFAULT_RETENTION_S + 1, max=MAX_RETENTION_S, default=None)
+    """at most that of OPEN (clause RT-1)"""
 
 
 @message(MessageType.ASSIGNED, plane="verify", senders=(Role.VERIFIER,))

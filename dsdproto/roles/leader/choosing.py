@@ -214,7 +214,12 @@ def _profiles(neighbour: Neighbour) -> set[bytes]:
 
 
 def assign_of(
-    session: Session, now: float, follow: int | None = None, sources: bytes | None = None, assist: bool = False
+    session: Session,
+    now: float,
+    follow: int | None = None,
+    sources: bytes | None = None,
+    assist: bool = False,
+    retention_s: int | None = None,
 ) -> Assign:
     """Build an ASSIGN with the tokens verified so far. ``assist``: the link has the feature ASSIST (clause PF-5)."""
     return Assign(
@@ -229,6 +234,7 @@ def assign_of(
         logprobs=session.logprobs,
         receipt=int(session.receipt) or None,
         assist=int(session.max_followers > 0) if assist else None,
+        retention_s=retention_s,
     )
 
 

@@ -90,7 +90,8 @@ def begin(leader: LeaderState, session: Session, link: int, now: float, moving: 
     seat = VerifierSeat(key, now, told=session.chain.position, told_at=now, owed=int(not moving), reads=moving)
     session.followers[key], leader.seats[key] = seat, Seat(Role.VERIFIER, session)
     assist = leader.links[link].has(Feature.ASSIST)
-    leader.out.append(Send(*key, assign_of(session, now, None if moving else 1, sources, assist)))
+    retention_s = session.retention_for(leader.links[link].up.features)
+    leader.out.append(Send(*key, assign_of(session, now, None if moving else 1, sources, assist, retention_s)))
 
 
 def _wanted(leader: LeaderState, session: Session) -> int:

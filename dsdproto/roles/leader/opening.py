@@ -52,6 +52,7 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     session.allowed = message.max_drafters, message.followers or 0
     client = leader.links[key[0]].node_id
     session.domain = shared_prefixes.domain_of(message.domain, client, leader.config.secret)
+    session.retention_s = message.retention_s if session.domain else None
     if message.remember and session.domain is not None:
         # Send drafters a hash. With the domain itself, they could probe verifiers for its cached prompts.
         session.remembered = sha256(b"DSDP remember v1\0" + session.domain).digest()

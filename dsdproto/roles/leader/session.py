@@ -20,7 +20,7 @@ from dsdproto.policy.acceptance import AcceptanceEstimator
 from dsdproto.policy.lag import LagEstimator
 from dsdproto.policy.windows import Adaptive, WindowPolicy
 from dsdproto.prefix import PrefixChain
-from dsdproto.registry import Finish
+from dsdproto.registry import Feature, Finish
 from dsdproto.trie import DraftTrie, Source, Subtree, Waste
 from dsdproto.wire.messages import Assigned, Block, Contract, DrafterEntry, Stats, Stretch
 
@@ -360,6 +360,12 @@ class Session:
     heads: dict[bytes, int] = field(default_factory=dict)
     """by node id of a verifier, the number that its draft head has in ``entries``"""
     drafting: DraftingState = field(default_factory=DraftingState)
+    retention_s: int | None = None
+    """the ``retention_s`` field of OPEN, if the session has a cache domain"""
+
+    def retention_for(self, features: frozenset[int]) -> int | None:
+        """Return the ``retention_s`` to send on a link with these features (clauses RT-1, RT-3)."""
+        return self.retention_s if Feature.RETENTION in features else None
 
     def forget_link(self, link: int) -> None:
         """Remove a lost link from the sets of excluded workers, because its number no longer identifies a peer."""

@@ -44,5 +44,6 @@ def read(leader: LeaderState, session: Session, now: float) -> None:
     if session.domain is not None and neighbour is not None:
         client = None if session.client is None else leader.links.get(session.client[0])
         asker = b"" if client is None else client.node_id
-        leader.shared_prefixes.note(neighbour.node_id, session.domain, session.chain.tokens, now, asker)
+        seconds = session.retention_for(neighbour.up.features) or KEPT
+        leader.shared_prefixes.note(neighbour.node_id, session.domain, session.chain.tokens, now, asker, seconds)
         session.noted = now

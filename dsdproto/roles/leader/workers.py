@@ -69,7 +69,8 @@ def assign(
     leader.out.append(SetTimer(("answer", session.id), now + patience(leader, session, link)))
     session.since = now if session.since is None else session.since
     assist = leader.links[link].has(Feature.ASSIST)
-    leader.out.append(Send(*key, assign_of(session, now, sources=sources, assist=assist)))
+    retention_s = session.retention_for(leader.links[link].up.features)
+    leader.out.append(Send(*key, assign_of(session, now, sources=sources, assist=assist, retention_s=retention_s)))
     shared_prefixes.read(leader, session, now)
 
 
@@ -182,7 +183,8 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
         plan(leader, session)
     for seat in seats:
         key, neighbour = seat.key, leader.links[seat.key[0]]
-        seat.remembers = session.remembered is not None and not seat.guest and neighbour.has(Feature.REMEMBERING)
+        caches = not seat.guest and neighbour.has(Feature.REMEMBERING)
+        seat.remembers = session.remembered is not None and caches
         credit, window = seat.last_sent = limits(leader, session, key)
         seat.credit, seat.attached_at = credit, leader.now
         attach = Attach(
@@ -193,7 +195,8 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
             window=window,
             width=leader.config.width if neighbour.has(Feature.TREES) else 1,
             domain=session.remembered if seat.remembers else None,
-            cache_domain=drafter_domain(session) if not seat.guest and neighbour.has(Feature.REMEMBERING) else None,
+            cache_domain=drafter_domain(session) if caches else None,
+            retention_s=session.retention_for(neighbour.up.features) if caches else None,
         )
         leader.out.append(Send(*key, attach))
         if credit:  # The drafter prefills the prompt while the target does.

@@ -1,19 +1,21 @@
 """A verifier's prefix cache: the KV state of ended sessions, which the next turn of a chat can reuse.
 
-A prefix is available only to sessions of the same cache *domain* (SPEC.md, clause V-20). It is cached for ten minutes,
-and only in memory that no running session needs.
+A prefix is available only to sessions of the same cache *domain* (SPEC.md, clause V-20). It is cached for ten minutes
+unless its client asked for longer (clause RT-2), and only in memory that no running session needs.
 """
 
 from __future__ import annotations
 
 from bisect import insort
 from dataclasses import dataclass, field, replace
+from math import inf
 
 from dsdproto.effects import Key
 from dsdproto.policy._bounds import largest_holder
+from dsdproto.registry import DEFAULT_RETENTION_S
 
-KEPT_SECONDS = 600.0
-"""Seconds that the prefix of a released session is cached."""
+KEPT_SECONDS = float(DEFAULT_RETENTION_S)
+"""Seconds that the prefix of a released session is cached by default."""
 RETURN_SECONDS = 10.0
 """Seconds that a prefix is cached after a lost link, for the same session only (clause V-12)."""
 LEAST = 64
@@ -41,6 +43,10 @@ class Left:
     """its chat has probably gone on in another branch, so it is evicted first"""
     leader: bytes = b""
     """node id of that session's leader"""
+    fresh_until: float = inf
+    """end of the default retention, or ``until`` if that is earlier"""
+    stale: bool = False
+    """whether ``fresh_until`` has passed, so that followers and audits may displace it"""
 
     def is_continued_by(self, length: int) -> bool:
         """Return whether a match of ``length`` tokens makes the rest useless: it is short, or a replaced response."""
@@ -49,7 +55,7 @@ class Left:
 
 @dataclass(slots=True)
 class PrefixCache:
-    """Cached prefixes, ordered by expiry time."""
+    """Cached prefixes, ordered by ``fresh_until``, so that longer retention gives no priority in eviction."""
 
     kept: list[Left] = field(default_factory=list)
 
@@ -72,7 +78,9 @@ class PrefixCache:
         """
         if len(tokens) < LEAST and not (shares and len(tokens) >= FEW > self.nearest(domain, tokens)[0]):
             return False
-        insort(self.kept, Left(key, domain, tokens, now + seconds, prompt, leader=leader), key=lambda left: left.until)
+        fresh_until = now + min(seconds, KEPT_SECONDS)
+        entry = Left(key, domain, tokens, now + seconds, prompt, leader=leader, fresh_until=fresh_until)
+        insort(self.kept, entry, key=lambda left: left.fresh_until)
         return True
 
     @property
@@ -82,8 +90,8 @@ class PrefixCache:
 
     @property
     def next(self) -> float:
-        """The earliest expiry time."""
-        return self.kept[0].until
+        """The earliest time at which a prefix expires or becomes stale."""
+        return min([left.until if left.stale else left.fresh_until for left in self.kept])
 
     def take(self, domain: bytes, tokens: tuple[int, ...], least: int = LEAST) -> tuple[Key, int] | None:
         """Remove the domain's best match for ``tokens``, and return its key and the match length. Return None if the
@@ -132,8 +140,9 @@ class PrefixCache:
     def shrink(self, positions: int | None, now: float) -> list[Key]:
         """Evict expired prefixes and those beyond ``positions``. Return the keys that the model must release."""
         gone: list[Key] = []
-        while self.kept and self.next <= now:
-            gone.append(self.kept.pop(0).key)
+        if self.kept and self.next <= now:
+            gone = [left.key for left in self.kept if left.until <= now]
+            self.kept = [replace(left, stale=left.fresh_until <= now) for left in self.kept if now < left.until]
         while len(self.kept) > MOST or (self.kept and positions is not None and self.positions > positions):
             gone.append(self.evict(len(self.kept) > MOST))
         return gone

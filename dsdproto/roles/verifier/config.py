@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from dsdproto.policy.batching import Batching, Fifo
 from dsdproto.policy.transfer import Transferring
+from dsdproto.registry import MAX_RETENTION_S
 from dsdproto.roles.signing import Notary
 from dsdproto.roles.work import CacheLayout
 from dsdproto.state.names import Form
@@ -51,6 +52,8 @@ class VerifierConfig:
     batching: Callable[[int], Batching] = Fifo
     """factory for the batching policy, called with ``max_rows``"""
     cache_layout: CacheLayout = field(default_factory=CacheLayout)
+    max_retention_s: float = MAX_RETENTION_S
+    """upper limit on the seconds for which a prefix stays cached, whatever its client asked for (clause RT-2)"""
 
 
 @dataclass(slots=True)

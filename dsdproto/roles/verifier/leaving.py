@@ -13,7 +13,8 @@ def link_lost(verifier: VerifierState, key: Key, now: float) -> None:
     """Drop a session whose link failed, but cache its prefix briefly in case a leader resumes it (clause V-12)."""
     session = verifier.sessions[key]
     if verifier.config.keeps:
-        verifier.memory.keep(session, session.chain.digest_at(0), now, RETURN_SECONDS)
+        seconds = min(RETURN_SECONDS, verifier.config.max_retention_s)
+        verifier.memory.keep(session, session.chain.digest_at(0), now, seconds)
     drop(verifier, key)
 
 
@@ -25,7 +26,8 @@ def released(verifier: VerifierState, key: Key, now: float) -> None:
     if session.grown and key not in verifier.followers.all:
         verifier.queue.ended(session, now)
     if verifier.config.keeps and session.domain is not None:
-        verifier.memory.keep(session, session.domain, now, KEPT_SECONDS, verifier.config.shares)
+        seconds = min(session.retention_s or KEPT_SECONDS, verifier.config.max_retention_s)
+        verifier.memory.keep(session, session.domain, now, seconds, verifier.config.shares)
 
 
 def drop(verifier: VerifierState, key: Key) -> None:

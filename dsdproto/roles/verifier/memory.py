@@ -108,7 +108,7 @@ class Memory:
 
     def reserved(self, layout: CacheLayout) -> int:
         """Return the part of :meth:`used` that followers and audits must not displace."""
-        useful = sum([len(left.tokens) for left in self.cache.kept if not left.superseded])
+        useful = sum([len(left.tokens) for left in self.cache.kept if not (left.superseded or left.stale)])
         return max(0, min(useful, self.used(layout)))
 
     def trim(self, free: int | None, running: int, layout: CacheLayout, now: float) -> None:

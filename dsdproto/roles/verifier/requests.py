@@ -54,6 +54,7 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     session.sources, session.parameters, session.logprobs = assign.sources, parameters, assign.logprobs
     session.notary = verifier.config.notary if assign.receipt else None
     session.leader, session.assist = leader, assign.assist
+    session.retention_s = assign.retention_s
     work = opening(session)
     session.opening = bool(work)
     if audit is not None:

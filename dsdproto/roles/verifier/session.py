@@ -83,6 +83,8 @@ class Session:
     """the ``assist`` field of ASSIGN: which machines may help with its prefill (clause PF-5)"""
     assisted_runs: int = 0
     """number of pipelined prefills started for it"""
+    retention_s: int | None = None
+    """the ``retention_s`` field of ASSIGN"""
 
     def asked(self, now: float) -> None:
         """Record the arrival of a VERIFY, to update :attr:`returns`."""

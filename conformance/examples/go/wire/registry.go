@@ -41,6 +41,7 @@ const (
 	FeatureGuesses     uint64 = 33
 	FeaturePlacement   uint64 = 35
 	FeatureAssist      uint64 = 37
+	FeatureRetention   uint64 = 39
 )
 
 // Verification methods (20.6).
@@ -438,6 +439,7 @@ type Open struct {
 	Receipt     *uint64  `dsdp:"13,0..1,optional"`
 	Guest       []byte   `dsdp:"15,32..32,optional"`
 	Remember    *uint64  `dsdp:"17,0..1,optional"`
+	RetentionS  *uint64  `dsdp:"19,601..86400,optional"`
 }
 
 // Resume is the message RESUME.
@@ -495,6 +497,7 @@ type Attach struct {
 	Width       uint64   `dsdp:"6,1..16"`
 	Domain      []byte   `dsdp:"9,32..32,optional"`
 	CacheDomain []byte   `dsdp:"11,32..32,optional"`
+	RetentionS  *uint64  `dsdp:"13,601..86400,optional"`
 }
 
 // Attached is the message ATTACHED.
@@ -527,18 +530,19 @@ type Detach struct {
 
 // Assign is the message ASSIGN.
 type Assign struct {
-	Session   []byte   `dsdp:"1,16..16"`
-	Contract  Contract `dsdp:"2,0..0"`
-	Committed Tokens   `dsdp:"3,0..262144"`
-	Model     *string  `dsdp:"5,0..128,optional"`
-	Domain    []byte   `dsdp:"9,32..32,optional"`
-	Follow    *uint64  `dsdp:"11,0..1,optional"`
-	AgeMs     *uint64  `dsdp:"13,0..4294967295,optional"`
-	Sources   []byte   `dsdp:"15,32..288,optional"`
-	Logprobs  *uint64  `dsdp:"17,0..20,optional"`
-	Receipt   *uint64  `dsdp:"19,0..1,optional"`
-	Audit     *uint64  `dsdp:"21,1..4294967295,optional"`
-	Assist    *uint64  `dsdp:"23,0..1,optional"`
+	Session    []byte   `dsdp:"1,16..16"`
+	Contract   Contract `dsdp:"2,0..0"`
+	Committed  Tokens   `dsdp:"3,0..262144"`
+	Model      *string  `dsdp:"5,0..128,optional"`
+	Domain     []byte   `dsdp:"9,32..32,optional"`
+	Follow     *uint64  `dsdp:"11,0..1,optional"`
+	AgeMs      *uint64  `dsdp:"13,0..4294967295,optional"`
+	Sources    []byte   `dsdp:"15,32..288,optional"`
+	Logprobs   *uint64  `dsdp:"17,0..20,optional"`
+	Receipt    *uint64  `dsdp:"19,0..1,optional"`
+	Audit      *uint64  `dsdp:"21,1..4294967295,optional"`
+	Assist     *uint64  `dsdp:"23,0..1,optional"`
+	RetentionS *uint64  `dsdp:"25,601..86400,optional"`
 }
 
 // Assigned is the message ASSIGNED.

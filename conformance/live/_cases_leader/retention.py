@@ -1,0 +1,74 @@
+"""Cases for longer cache retention (section 14.13). Expiry itself takes too long to observe in a run."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from conformance.live import hands
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_leader import solo, whole
+from conformance.live.drafting import attach
+from conformance.live.testee import LiveTestee
+from conformance.live.verifying import assign
+from conformance.verdict import Failed
+from dsdproto.registry import DEFAULT_RETENTION_S, MAX_RETENTION_S, Feature
+
+OLD_FEATURES = (1, 3, 5, int(Feature.REMEMBERING))
+FEATURES = (*OLD_FEATURES, int(Feature.RETENTION))
+BOUNDS = (DEFAULT_RETENTION_S + 1, MAX_RETENTION_S)
+PROMPT_TOKENS = 100
+"""Long enough to be worth caching."""
+retention_case = partial(live_case, needs=("RETENTION",), since="draft-6")
+
+
+@retention_case("leader/retention-consent", "Workers get no longer retention than the client asked for", "RT-1")
+async def consent(t: LiveTestee) -> None:
+    verifier = await hands.verifier(t, t.own_model(), connect={"features": FEATURES})
+    drafter = await hands.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
+    ours = t.rng.randbytes(32)
+    for domain, requested in ((ours, BOUNDS[1]), (ours, BOUNDS[0]), (ours, None), (bytes(32), 3600)):
+        session = solo(t, max_tokens=4)
+        await whole(t, session, domain=domain, retention_s=requested, features=FEATURES)
+        await drafter.peer.alive("H-2")
+        attaches = [seat.attach for seat in drafter.seats]
+        sent = [("ASSIGN", each.domain, each.retention_s) for each in verifier.assigns if each.session == session.id]
+        sent += [("ATTACH", each.cache_domain, each.retention_s) for each in attaches if each.session == session.id]
+        for name, sent_domain, seconds in sent:
+            if seconds is None:
+                continue
+            if sent_domain is None:
+                raise Failed("RT-1", f"{name} has `retention_s` without a cache domain", "none", seconds)
+            if seconds > (requested or 0):
+                raise Failed("RT-1", f"`retention_s` of {name} exceeds that of OPEN", requested or "none", seconds)
+
+
+@retention_case("leader/retention-old-workers", "Workers without the feature serve the session", "RT-3", "C-10")
+async def old_workers(t: LiveTestee) -> None:
+    await hands.verifier(t, t.own_model(), connect={"features": OLD_FEATURES})
+    drafter = await hands.drafter(t, t.own_model().drafter(), connect={"features": OLD_FEATURES})
+    await whole(t, solo(t, max_tokens=4), retention_s=MAX_RETENTION_S, features=FEATURES)
+    await drafter.peer.alive("H-2")
+
+
+@retention_case("verifier/retention", "Any retention is accepted, and keeps domains apart", "RT-2", "RT-3")
+async def retained_per_domain(t: LiveTestee) -> None:
+    peer = await t.connect(features=FEATURES)
+    model = await t.model()
+    length = min(PROMPT_TOKENS, await t.max_context() // 2)
+    prompt = tuple(t.rng.randrange(model.v) for _ in range(length))
+    for seconds in BOUNDS:
+        session = await t.session(prompt=prompt)
+        work = await assign(peer, session, domain=t.rng.randbytes(32), retention_s=seconds)
+        verdict = await work.ask()
+        t.trial.expect("RT-2", "the verifier reuses a retained prefix of another domain", 0, verdict.cached or 0)
+        await work.release()
+
+
+@retention_case("drafter/retention", "Any retention is accepted", "RT-3")
+async def drafter_accepts(t: LiveTestee) -> None:
+    peer = await t.connect(features=FEATURES)
+    model = await t.model()
+    for seconds in BOUNDS:
+        session = await t.session()
+        work = await attach(peer, session, model, credit=0, cache_domain=t.rng.randbytes(32), retention_s=seconds)
+        await work.detach()
