@@ -31,7 +31,8 @@ from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from dsdproto.roles.engine_seat import EngineSeats
 from dsdproto.wire.messages import Hello, PeerReport
-from reference_nodes.assembly import hello_of, load_models, machine_of, restore_votes, sink_of, wake_voter
+from reference_nodes._voting import VoterSupervisor
+from reference_nodes.assembly import hello_of, load_models, machine_of, sink_of
 from reference_nodes.config import ConfigError, NodeConfig, config_of, parse_address
 from reference_nodes.errors import NodeError, leaves
 from reference_nodes.joining._handler import JoinHandler
@@ -149,14 +150,13 @@ async def open_node(
             trace = JobTrace(config.trace_jobs, lambda: host.messages)
             stack.callback(trace.close)
             host.executors = {role: trace.wrap(role, executor) for role, executor in host.executors.items()}
-        if Role.VOTER in config.roles:
-            node.votes = await trio.to_thread.run_sync(restore_votes, config, host.machine, say)
-            host.journals[Role.VOTER] = node.votes
-            stack.callback(node.votes.close)
+        voting = VoterSupervisor(node, say) if Role.VOTER in config.roles else None
+        if voting is not None:
+            stack.callback(voting.close)
         nursery = node.nursery = await stack.enter_async_context(_nursery())
         await nursery.start(host.run)
-        if node.votes is not None:
-            await host.call(wake_voter)
+        if voting is not None:
+            await nursery.start(voting.run)
         await nursery.start(node.peers.run)
         nursery.start_soon(node.reports.run)
         if isinstance(transport, TlsTransport):

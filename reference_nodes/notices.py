@@ -50,6 +50,7 @@ class Notice:
 def notices(node: Node) -> list[Notice]:
     """Return the node's current notices."""
     found = [
+        _problems,
         _certificate,
         _duplicate_identities,
         _unusable_drafters,
@@ -71,6 +72,11 @@ async def tell(node: Node) -> None:
                 log.warning("%s %s", notice.text, notice.advice)
         with trio.move_on_after(LOOK_SECONDS):
             await node.peers.wait_for_change()
+
+
+def _problems(node: Node) -> Iterable[Notice]:
+    for code, problem in node.current_problems().items():
+        yield Notice(code, f"{problem.text.rstrip('.')}.", problem.advice)
 
 
 def _certificate(node: Node) -> Iterable[Notice]:

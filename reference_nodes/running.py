@@ -19,6 +19,7 @@ from dsdproto.roles.leader import Leader
 from dsdproto.roles.signing import Notary
 from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Hello, NodeReport
+from reference_nodes._problems import Problem, disk_is_full
 from reference_nodes.config import NodeConfig
 from reference_nodes.network._guests import GuestLinks
 from reference_nodes.network._peer_reports import PeerReports
@@ -81,6 +82,15 @@ class Node:
         """models that a local client is waiting for, and that some machine of the cluster should load"""
         self.api: str | None = None
         """address of its HTTP API"""
+        self.problems: dict[str, Problem] = {}
+        """local faults by code; whoever adds one removes it when it is resolved"""
+
+    def current_problems(self) -> dict[str, Problem]:
+        """Return :attr:`problems`, and a full disk even if no write has failed yet."""
+        if self.identity is None or self.config.host is None or not disk_is_full(self.identity.directory):
+            return self.problems
+        text = "the disk of its data directory is full, so it cannot save votes, settings or certificates."
+        return self.problems | {"disk-full": Problem(text, "Free some disk space.")}
 
     @property
     def verifiers(self) -> list[Verifier]:

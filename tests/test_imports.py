@@ -72,7 +72,7 @@ dsdpmodels
 
 reference_nodes.healing reference_nodes.plain
 reference_nodes._moved reference_nodes.about reference_nodes.addresses reference_nodes.errors
-reference_nodes.locks
+reference_nodes._problems reference_nodes.locks
 reference_nodes.paths reference_nodes.process_file reference_nodes.textfiles
 reference_nodes._display reference_nodes.trust reference_nodes.votes
 reference_nodes.runtime
@@ -82,7 +82,7 @@ reference_nodes.config reference_nodes.joining reference_nodes.receipts
 reference_nodes.assembly reference_nodes.running
 reference_nodes._display.names
 reference_nodes.leaving reference_nodes.notices reference_nodes.redrafting reference_nodes.renewal
-    reference_nodes.revocation
+    reference_nodes.revocation reference_nodes._voting
 reference_nodes.resume reference_nodes.status
 reference_nodes.client reference_nodes.node
 reference_nodes.text

@@ -26,7 +26,7 @@ GOOD_SECONDS = 1.0
 class Health:
     """Responds with 200 while a target is reachable and the node is not draining, otherwise with 503.
 
-    ``elsewhere`` in the body lists other machines' APIs, if any.
+    ``elsewhere`` in the body lists other machines' APIs, and ``problems`` the codes of local faults, if any.
     """
 
     def __init__(self, service: Service) -> None:
@@ -43,6 +43,8 @@ class Health:
         away = {"Retry-After": str(AWAY_SECONDS)}
         status = "leaving" if is_leaving(self._service.node) else "ok" if self._well else "no model"
         said: dict[str, Any] = {"status": status}
+        if problems := self._service.node.current_problems():
+            said["problems"] = sorted(problems)
         if found := for_client(self._service, Headers(scope=scope)):
             said["elsewhere"] = [{"machine": other.machine, "api": other.api} for other in found]
         response = JSONResponse(said) if status == "ok" else JSONResponse(said, 503, away)

@@ -124,6 +124,10 @@ class NodeFigures:
         for peer, rtt_ms in rtts_ms.items():
             links.add_metric([peer], rtt_ms / 1000)
         yield links
+        problems = GaugeMetricFamily("dsdp_problem", "1 while this node has a local fault, by code.", labels=["code"])
+        for code in self._node.current_problems():
+            problems.add_metric([code], 1)
+        yield problems
         if (identity := self._node.identity) is not None:
             days = (identity.expires.timestamp() - time.time()) / 86400
             yield _gauge("certificate_days_left", "Days until this node's certificate expires.", round(days, 3))

@@ -133,6 +133,9 @@ class Host:
         """what waits until the journal has written the rest"""
         self._written = trio.Event()
         self._written.set()
+        self._supervised: dict[Role, trio.Event] = {}
+        """roles whose journal may fail without ending the host; the event is set when it does"""
+        self._journal_errors: dict[Role, Exception] = {}
         self._nursery: trio.Nursery | None = None
         self._failure: HostFailed | None = None
 
@@ -199,6 +202,21 @@ class Host:
         await call.done.wait()
         if call.error is not None:
             raise call.error
+
+    def supervise_journal(self, role: Role, journal: Journal) -> None:
+        """Store a role's records in ``journal``. If it fails, they and the effects that wait for them are dropped."""
+        self.journals[role] = journal
+        self._supervised[role] = trio.Event()
+        self._journal_errors.pop(role, None)
+
+    async def journal_failure(self, role: Role) -> Exception:
+        """Wait until a supervised journal fails, and return why. The caller must replace the role's machine."""
+        await self._supervised[role].wait()
+        return self._journal_errors[role]
+
+    async def wait_for_writes(self) -> None:
+        """Wait until the write in progress, if any, has ended."""
+        await self._written.wait()
 
     async def until_message(self, seen: int) -> None:
         """Return when more than ``seen`` messages were taken, and the machines have handled them."""
@@ -306,6 +324,8 @@ class Host:
     # ------------------------------------------------------------ helpers of the core task
 
     def _persist(self, effect: Persist) -> None:
+        if effect.record[0] in self._journal_errors:
+            return
         journal = self._journal_of(effect)
         if journal.immediate:
             journal.append([effect.record])
@@ -313,10 +333,22 @@ class Host:
             return
         if len(self._unstored) >= MAX_UNSTORED:
             waiting = len(self._unstored)
-            raise HostFailed(f"the vote journal's write queue is full ({waiting} records): storage is too slow")
+            error = HostFailed(f"the vote journal's write queue is full ({waiting} records): storage is too slow")
+            self._journal_failed([effect], error)
+            return
         self._unstored.append(effect)
         if self._written.is_set():
             self._store()
+
+    def _journal_failed(self, effects: list[Persist], error: Exception) -> None:
+        roles = {effect.record[0] for effect in effects}
+        if not roles <= self._supervised.keys():
+            self._fail(error)
+            return
+        self._unstored = [effect for effect in self._unstored if effect.record[0] not in roles]
+        for role in roles:
+            self._journal_errors.setdefault(role, error)
+            self._supervised[role].set()
 
     def _journal_of(self, effect: Persist) -> Journal:
         role, _ = effect.record
@@ -349,7 +381,7 @@ class Host:
     def _store_ended(self, effects: list[Persist], error: Exception | None) -> None:
         self._written.set()
         if error is not None:
-            self._fail(error)
+            self._journal_failed(effects, error)
             return
         if self._unstored:
             self._store()

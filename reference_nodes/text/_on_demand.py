@@ -68,7 +68,10 @@ async def load_on_demand(
         while name not in offered():
             now = trio.current_time()
             for refusal in filter(None, (section["refused"][name].text for section in sections)):
-                raise RequestError(f"{name!r} cannot be loaded: {refusal}", param="model", code="model_not_found")
+                why = f"{name!r} cannot be loaded: {refusal}"
+                if name in names(sections, "model"):  # The cluster keeps trying to load its default model.
+                    raise RequestError(why, param="model", code="model_unavailable", retry=UNREPORTED_TIMEOUT_S)
+                raise RequestError(why, param="model", code="model_not_found")
             known = now if name in names(sections, "loadable", "loading") else known
             if now > known + UNREPORTED_TIMEOUT_S or now > begin + LOAD_TIMEOUT_S:
                 why = f"{name!r} has not been loaded within {now - begin:.0f} s; see `dsdp status` for its progress."

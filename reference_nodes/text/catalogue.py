@@ -195,7 +195,9 @@ class Catalogue:
         if name and self._node.config.host is None and (named := meant(name, self._named)):
             # A client-only node cannot see a leader's verifiers. The leader rejects a name that none of them serves.
             return Target(named, self._named[named], UNKNOWN_CONTEXT, True)
-        raise self._absent(name, ", ".join(map(repr, targets or offers)))
+        if default := await self._cluster_model():  # It is unavailable, not unknown, even if it was never announced.
+            self._seen[default] = None
+        raise self._absent(name or default, ", ".join(map(repr, targets or offers)))
 
     async def _cluster_model(self) -> str | None:
         if self._node.upkeep is not None or trio.current_time() > self._default[1]:

@@ -24,7 +24,7 @@ class Journal(Protocol):
     """``append`` returns at once, so the core task calls it; else a worker thread does, one call at a time"""
 
     def append(self, records: Sequence[Record]) -> None:
-        """Store all of ``records``; they are safe when this returns. An exception ends the node."""
+        """Store all of ``records``; they are safe when this returns. An exception stops the voter."""
         ...
 
 
