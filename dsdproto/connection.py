@@ -40,7 +40,7 @@ from typing import Any
 
 from dsdproto._placement import authorized
 from dsdproto.channels import OPENING, Channels
-from dsdproto.effects import CloseLink, Effect, Event, LinkDown, LinkUp, Received, Refuse, Send
+from dsdproto.effects import CloseLink, DownCause, Effect, Event, LinkDown, LinkUp, Received, Refuse, Send
 from dsdproto.errors import LocalError, PeerError
 from dsdproto.grease import grease_frame, greased_hello
 from dsdproto.phases import FEATURE_FIELDS, FEATURE_MESSAGES, Party, State, speaks
@@ -183,7 +183,7 @@ class Connection:
             reason = f"connection lost, {self._decoder.buffered} bytes into a frame"
         else:
             reason = "connection lost" if self.open else "connection closed during the handshake"
-        return self._down(reason)
+        return self._down(reason, DownCause.RESET)
 
     def next_deadline(self) -> float | None:
         """When :meth:`tick` is due; None when the connection is closed."""
@@ -284,13 +284,13 @@ class Connection:
             self._fail(error, events)
         return events
 
-    def close(self, reason: str = "closed by this side") -> list[Event]:
+    def close(self, reason: str = "closed by this side", cause: DownCause = DownCause.CLOSED) -> list[Event]:
         """Leave in good order: GOODBYE goes out behind what is queued."""
         if self.closed:
             return []
         if self.open:
             self._emit(0, m.Goodbye(reason=0))
-        return self._down(reason)
+        return self._down(reason, cause)
 
     # ------------------------------------------------------------ the inbound door
 
@@ -439,7 +439,7 @@ class Connection:
             case m.Goodbye():
                 events += self._down(f"the peer left (reason {message.reason})")
             case m.Error():
-                events += self._down(f"the peer reports {_describe(message)}")
+                events += self._down(f"the peer reports {_describe(message)}", _cause_of(message.code))
             case m.Status():
                 if not self._status_asked:
                     raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "C-12", "received STATUS without STATUS_REQUEST")
@@ -571,15 +571,19 @@ class Connection:
         """The peer broke a rule that ends the connection: tell it and hang up."""
         if self._me.state is not State.DONE:
             self._emit(0, error.reply)
-        events += self._down(f"this side refused the peer: {error}")
+        events += self._down(f"this side refused the peer: {error}", _cause_of(error.code))
 
-    def _down(self, reason: str) -> list[Event]:
+    def _down(self, reason: str, cause: DownCause = DownCause.CLOSED) -> list[Event]:
         self.closed = True
         self._me.state = self._them.state = State.DONE
-        return [LinkDown(self.link, reason)]
+        return [LinkDown(self.link, reason, cause)]
 
 
 _HANDSHAKE_TYPES = frozenset(type_code for type_code, cls in MESSAGES.items() if cls in (m.Hello, m.Ready, m.Error))
+
+
+def _cause_of(code: int) -> DownCause:
+    return DownCause.TIMED_OUT if code == ErrorCode.HEARTBEAT_TIMEOUT else DownCause.PROTOCOL_ERROR
 
 
 def _describe(error: m.Error) -> str:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import Any
 
 from dsdproto.errors import PeerError
@@ -48,12 +49,27 @@ class LinkUp:
     """the peer has no certificate: it drafts for the sessions that name it, and for no others (clause G-4)"""
 
 
+class DownCause(Enum):
+    """Why a link ended."""
+
+    CLOSED = auto()
+    """one side closed it on purpose"""
+    PROTOCOL_ERROR = auto()
+    TIMED_OUT = auto()
+    """heartbeats stopped (clause H-3); the peer may still be running"""
+    RESET = auto()
+    """the stream ended without GOODBYE, as after a crash or a proxy restart"""
+    REPLACED = auto()
+    """another link between the same two nodes takes its place (clause C-14)"""
+
+
 @dataclass(frozen=True, slots=True)
 class LinkDown:
-    """A link is gone, with all its channels. ``reason`` is for people."""
+    """A link is gone, with all its channels. ``reason`` is for people, and ``cause`` for code."""
 
     link: int
     reason: str
+    cause: DownCause = DownCause.CLOSED
 
 
 @dataclass(frozen=True, slots=True)

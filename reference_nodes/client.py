@@ -260,8 +260,8 @@ async def _outlast_cuts(
             session.go_on(fresh)
             try:
                 await _open_at(node, session, link)
-            except NoLeader:
-                return session.fail(failure)
+            except NoLeader:  # The new link has ended too.
+                session.cut = failure
 
 
 async def _open_elsewhere(node: Node, session: Session, patience: float) -> None:

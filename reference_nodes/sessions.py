@@ -13,6 +13,7 @@ from dataclasses import replace
 
 import trio
 
+from dsdproto.effects import DownCause
 from dsdproto.roles.client import (
     Client,
     Committed,
@@ -29,16 +30,8 @@ from reference_nodes.errors import NodeError
 
 Item = Started | Committed | Interrupted | Resumed | Completed
 """A stream event: the session was accepted, tokens became final, the stream stalled, it resumed, or it ended."""
-
-
-def _timed_out(reason: str) -> bool:
-    """Return whether a link timed out. Its peer may still be running, behind a temporary network outage."""
-    return "H-3" in reason or "this machine slept" in reason
-
-
-def _is_cut(reason: str) -> bool:
-    """Return whether a link ended without GOODBYE: it timed out, or was reset by a proxy restart or a crash."""
-    return _timed_out(reason) or "connection lost" in reason
+RESUMABLE = (DownCause.TIMED_OUT, DownCause.RESET, DownCause.REPLACED)
+"""Ends of a link after which a `solo` stream continues on a new one."""
 
 
 def rest_of(contract: Contract, started: Started, tokens: tuple[int, ...], signed: bool) -> Contract:
@@ -178,7 +171,7 @@ class Session:
         self.waiting = item if isinstance(item, Waiting) else None
         if isinstance(item, Committed):
             self.silent_since = None
-        elif isinstance(item, Interrupted) and _timed_out(item.reason):
+        elif isinstance(item, Interrupted) and item.cause is DownCause.TIMED_OUT:
             self.silent_since = self.silent_since or trio.current_time()
         match item:
             case Started() if self.opened is not None:
@@ -187,11 +180,11 @@ class Session:
                 self.opened, self._begun = item, trio.current_time()
             case Committed() if self._drafters is not None:
                 item = self._spliced(item)
-            case Failed(code=None, clause="E-4") if self.reopened and _is_cut(item.text):
+            case Failed() if self.reopened and item.cause in RESUMABLE:
                 self.cut = item
-                if _timed_out(item.text):
+                if item.cause is DownCause.TIMED_OUT:
                     self.silent_since = self.silent_since or trio.current_time()
-                item = Interrupted(item.text) if self.opened is not None else None
+                item = Interrupted(item.text, item.cause) if self.opened is not None else None
             case Committed() if self._begun is not None:
                 self.reading, self._begun = trio.current_time() - self._begun, None
         # E-4 means a lost link. Retry only then: another leader would repeat an error that this one reported.

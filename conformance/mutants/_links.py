@@ -108,7 +108,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("dialer-ready-before-hello", "says READY before its HELLO", "C-1", "dials-as-a-node", Patch(CONNECTION, GREETS, "            self._emit(0, m.Ready(negotiated=self._digest()))\n" + GREETS)),
     mutant("acceptor-omits-ready", "goes on without READY", "C-1", "last-words", Patch(CONNECTION, SAYS_READY, f"        if {DIALS}: self._emit(0, ready)\n"), hopeless=True),
     mutant("speaks-behind-its-error", "still answers PING behind the ERROR that ended the connection", "C-1", "last-words", before('        events += self._down(f"this side refused', "self._emit(0, m.Pong(sequence=1))")),
-    mutant("speaks-behind-its-goodbye", "says PING behind its GOODBYE", "C-1", "last-words", before("        return self._down(reason)\n\n    # ----", "self._emit(0, m.Ping(sequence=1))")),
+    mutant("speaks-behind-its-goodbye", "says PING behind its GOODBYE", "C-1", "last-words", before("        return self._down(reason, cause)\n\n    # ----", "self._emit(0, m.Ping(sequence=1))")),
     mutant("dialer-says-hello-twice", "says HELLO twice where it dials", "C-2", "dials-as-a-node", Patch(CONNECTION, GREETS, "            self._put(2, 0, self._hello_payload)\n" + GREETS)),
     mutant("dialer-says-ready-twice", "answers the acceptor's READY with one more", "C-2", "dials-as-a-node", before("        self._put(*grease_frame(", f"if {DIALS}: self._emit(0, ready)")),
     mutant("dialer-ready-on-a-channel", "says READY on channel 1", "C-2", "dials-as-a-node", Patch(CONNECTION, SAYS_READY, f"        self._emit(int({DIALS}), ready)\n")),

@@ -499,7 +499,7 @@ MUTANTS = (
     _m("fails-before-first-block", "gives a stream up that is interrupted before its first block", "Q-53", "client/resume-after-opened", _fails_for("not self.tokens")),
     _m("fails-for-stale-voter", "gives a stream up when a voter ends it with VIEW_STALE", "Q-53", "client/resume-other-profile", _fails_for("failed.code == ErrorCode.VIEW_STALE")),
     _m("opens-anew", "opens an interrupted session anew under its id, beside resuming it", "Q-53", "client/resume-after-quorum-lost",
-       _before(CLIENT, "            return self._interrupted(failed.text)\n",
+       _before(CLIENT, "            return self._interrupted(failed.text, failed.cause)\n",
                "            if failed.code is not None:\n                again = Open(session=self.session, contract=self.contract, max_drafters=0, origins=0)\n"
                "                return [Send(self.at[0], self.at[1] + 2, again), *self._interrupted(failed.text)]\n")),
     _m("serves-origins", "serves blocks with `origins`", "Q-54", "voter/resume", Patch(READERS, "tokens=part)", "tokens=part, origins=bytes(len(part)))")),

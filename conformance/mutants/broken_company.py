@@ -44,7 +44,7 @@ MUTANTS = (
                   "    context = _mutual(ssl.PROTOCOL_TLS_CLIENT, identity, alpn)\n    context.verify_mode = ssl.CERT_NONE\n    return context\n")),
     # ---------------------------------------------------------------- client
     _one("client", "waits-for-the-lost", "does not resume when the link to its leader is lost", "Q-53", "client/resume-twice", CLIENT,
-         '                return self._broken(Failed(None, "E-4", f"the link to the leader was lost: {event.reason}"))\n', "                return []\n"),
+         '                return self._broken(Failed(None, "E-4", text, cause=event.cause))\n', "                return []\n"),
     # ---------------------------------------------------------------- leader: verifiers
     _one("leader", "wrong-refusal", "says OVERLOADED where it has no such model", "L-3", "leader/open-no-such-model", SEATS,
          "                refusal = PeerError(ErrorCode.MODEL_UNAVAILABLE, \"L-3\", text)\n", "                refusal = PeerError(ErrorCode.OVERLOADED, \"L-3\", text)\n"),

@@ -73,7 +73,7 @@ MUTANTS = (
     _link("garbage-ends-a-session", "ends no more than a session for bytes that are no CBOR", "E-2", ("verifier/verify-no-cbor",),
           Patch(CONNECTION, "narrowed = error.scope is Scope.SESSION or error.code is ErrorCode.MESSAGE_INVALID", "narrowed = True")),
     _link("error-answered", "answers ERROR with ERROR", "E-6", ("error-not-answered",),
-          Patch(CONNECTION, "                events += self._down(f\"the peer reports {_describe(message)}\")\n",
+          Patch(CONNECTION, "                events += self._down(f\"the peer reports {_describe(message)}\", _cause_of(message.code))\n",
                 "                self._emit(0, m.Error(code=message.code, clause=\"\", text=\"\"))\n                events += self._down(\"\")\n")),
     _link("channels-of-any-parity", "lets the dialer open even channels", "CH-1", ("channel-parity",),
           Patch(CHANNELS, Unchecked("CH-1", about="is_mine"))),

@@ -19,7 +19,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum
 
-from dsdproto.effects import Deliver, Effect, Event, Key, LinkDown, Received, Refuse, Send
+from dsdproto.effects import Deliver, DownCause, Effect, Event, Key, LinkDown, Received, Refuse, Send
 from dsdproto.errors import LocalError, PeerError
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import DIGEST_BYTES, CommitProfile, ErrorCode, Feature, Finish, Scope
@@ -84,6 +84,8 @@ class Interrupted:
     """The stream stopped for now; :meth:`Client.resume` at a node of ``Client.group`` goes on with it."""
 
     reason: str
+    cause: DownCause | None = field(default=None, compare=False)
+    """why the link ended; None if it did not"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +129,8 @@ class Failed:
     text: str
     retry: float | None = None
     """seconds until asking again makes sense, where the peer said so (clause E-8)"""
+    cause: DownCause | None = field(default=None, compare=False)
+    """why the link ended; None if it did not"""
 
 
 @dataclass(slots=True)
@@ -229,7 +233,8 @@ class Client:
         """Take one event. Anything that does not fit the stream is refused and fails the session."""
         match event:
             case LinkDown() if self.at and event.link == self.at[0] and not self.over:
-                return self._broken(Failed(None, "E-4", f"the link to the leader was lost: {event.reason}"))
+                text = f"the link to the leader was lost: {event.reason}"
+                return self._broken(Failed(None, "E-4", text, cause=event.cause))
             case Received() if (event.link, event.channel) == self.at and not self.over:
                 try:
                     return self._received(event.message)
@@ -243,13 +248,13 @@ class Client:
         # A voter that knows another stream under this name will not come to know ours.
         refuted = self.state is ClientState.RESUMING and failed.code == ErrorCode.PREFIX_UNKNOWN
         if self.group and not refuted and failed.code != ErrorCode.GRAMMAR_INVALID:
-            return self._interrupted(failed.text)
+            return self._interrupted(failed.text, failed.cause)
         self.state, self.at = ClientState.FAILED, None
         return [Deliver(failed)]
 
-    def _interrupted(self, reason: str) -> list[Effect]:
+    def _interrupted(self, reason: str, cause: DownCause | None = None) -> list[Effect]:
         self.state, self.at = ClientState.INTERRUPTED, None
-        return [Deliver(Interrupted(reason))]
+        return [Deliver(Interrupted(reason, cause))]
 
     @property
     def over(self) -> bool:

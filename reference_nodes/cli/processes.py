@@ -46,6 +46,8 @@ class Child:
     links: dict[str, dict[str, Any]] = field(default_factory=dict)
     """its live links by the peer's node id text"""
     ended: bool = False
+    loading: bool = False
+    """whether it has sent a "loading" event in the current wait"""
 
     @property
     def address(self) -> str:
@@ -60,17 +62,14 @@ class Child:
         match line.get("event"):
             case "ready":
                 self.ready = line
+            case "loading":
+                self.loading = True
             case "linked":
                 self.links[line["node"]] = line
             case "unlinked":
                 self.links.pop(line["node"], None)
             case "serves":
                 self.ready = self.ready | {"models": line["models"]}
-
-    def loads(self, before: str) -> bool:
-        """Whether its log, whose :func:`tail` was ``before``, has gone on, and says last that it is loading."""
-        now = tail(self.log)
-        return not self.ended and now != before and "still loading" in now.rpartition("\n")[2]
 
     def fault(self, text: str) -> ChildFailed:
         return ChildFailed(f"{self.name} {text}. The end of its log ({self.log}):\n{tail(self.log)}")
@@ -125,11 +124,12 @@ class Nursery:
         The time begins anew while they say that they are still loading: on a small machine that may take long.
         """
         while True:
-            before = {child: tail(child.log) for child in children}
+            for child in children:
+                child.loading = False
             try:
                 return await self._wait_until(lambda child: bool(child.ready), children, "is not ready", seconds)
             except ChildFailed:
-                if not all(child.ready or child.loads(before[child]) for child in children):
+                if not all(child.ready or (child.loading and not child.ended) for child in children):
                     raise
 
     async def wait_serving(self, child: Child, seconds: float = READY_SECONDS) -> None:

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 FAILED = 70
 """Exit code after an internal error in the node."""
+LOADING_INTERVAL_S = 30.0
 
 Ready = Callable[["Node", "HttpSide | None"], None]
 """Callback for a node that has started, with its HTTP server's address and key if it runs one."""
@@ -95,6 +96,13 @@ async def serve(
         logging.getLogger("dsdp.serve").info("leaving")
         nursery.cancel_scope.cancel()
 
+    async def report_loading() -> None:
+        """Let the parent process tell a slow start from a frozen one."""
+        await trio.sleep(LOADING_INTERVAL_S)
+        while not running:
+            json_line(event="loading")
+            await trio.sleep(LOADING_INTERVAL_S)
+
     with trio.open_signal_receiver(*SIGNALS) as signals, ExitStack() as stack:
         identity = config.identity
         findable = identity is not None and stack.enter_context(announced(identity.directory))
@@ -105,6 +113,8 @@ async def serve(
             nursery.start_soon(end_on_signal)
             if until_eof:
                 nursery.start_soon(_end_on_eof, nursery.cancel_scope)
+            if until_eof and as_json:
+                nursery.start_soon(report_loading)
             try:
                 async with open_node(config, tell) as node:
                     running.append(node)

@@ -26,7 +26,7 @@ from typing import Any, Protocol
 import trio
 
 from dsdproto.connection import Connection, Side
-from dsdproto.effects import Event, LinkDown, LinkUp, Received, TimerFired
+from dsdproto.effects import DownCause, Event, LinkDown, LinkUp, Received, TimerFired
 from dsdproto.errors import PeerError
 from dsdproto.wire.messages import Capacity, Hello, Status, StatusRequest
 from reference_nodes.network.interfaces import is_loopback
@@ -108,6 +108,8 @@ class Link:
         """the machines have known of it"""
         self.reason = ""
         """why it ended"""
+        self.cause: DownCause | None = None
+        """the same for code; the owner may refine it in ``went_down``"""
         self._stream = opened.stream
         self._send_nowait: Callable[[bytes], bool] | None = getattr(opened.stream, "send_nowait", None)
         self._host = host
@@ -189,9 +191,9 @@ class Link:
         """Tell the peer what it did wrong; ends what the error's scope says."""
         self._after(self._connection.refuse(channel, error))
 
-    def close(self, reason: str) -> None:
+    def close(self, reason: str, cause: DownCause = DownCause.CLOSED) -> None:
         """End the link behind what is queued."""
-        self._after(self._connection.close(reason))
+        self._after(self._connection.close(reason, cause))
 
     def after_sent(self, key: Any) -> None:
         """Fire ``key`` when what is queued has left: see :class:`~dsdproto.effects.AfterSent`."""
@@ -429,10 +431,11 @@ class Link:
                 await owner.came_up(self)
             case LinkDown():
                 self.reason = event.reason
+                self.cause = event.cause
                 await owner.went_down(self)
                 if self.up:
                     self.up = False
-                    await self._host.post(event)
+                    await self._host.post(replace(event, cause=self.cause))
                 self._over.set()
             case Received(channel=0, message=StatusRequest()):
                 self._tell_status()

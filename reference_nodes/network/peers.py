@@ -19,6 +19,7 @@ from typing import Any, Protocol
 
 import trio
 
+from dsdproto.effects import DownCause
 from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.policy._bounds import forget_departed
 from dsdproto.registry import ALPN_STATE, Role
@@ -238,10 +239,10 @@ class Peers:
             while self._open:
                 await self.wait_for_change()
 
-    def drop_all(self, reason: str) -> None:
+    def drop_all(self, reason: str, cause: DownCause = DownCause.CLOSED) -> None:
         """Close all links; those that are dialed are dialed again."""
         for link in list(self._open):
-            link.close(reason)
+            link.close(reason, cause)
 
     def take_roles(self, roles: Sequence[int]) -> None:
         """The node has other roles now, so other announced nodes may be of use to it."""
@@ -516,6 +517,8 @@ class Peers:
     async def went_down(self, link: Link) -> None:
         """Called by a link that has ended, before its last words are out."""
         self.links.pop(link.number, None)
+        if link.cause is DownCause.CLOSED and any(_replaces(other, link) for other in self._open):
+            link.cause = DownCause.REPLACED
         if link.lived and link.alpn != ALPN_STATE and link.peer is not None and link.peer_id in self.names:
             targets = tuple(offer.name for offer in link.peer.models if offer.role == Role.VERIFIER)
             self.departed.pop(link.peer_id, None)
@@ -538,6 +541,13 @@ def _same(one: Link, other: Link) -> bool:
         and other.peer is not None
         and (one.peer.node_id, one.peer.instance) == (other.peer.node_id, other.peer.instance)
     )
+
+
+def _replaces(new: Link, old: Link) -> bool:
+    """Return whether ``new`` is a twin of ``old``. The peer may close the old one before our handshake finishes."""
+    if new.cause is not None or new.alpn != old.alpn:
+        return False
+    return new.certified_id == old.certified_id if new.peer is None else _same(new, old)
 
 
 def _label(peer: PeerAddress) -> str:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
+from dsdproto.effects import DownCause
 from reference_nodes.errors import NodeError
 from reference_nodes.network.discovery import Event, Found, Lost, PeerAddress, announce, browse, open_multicast
 from reference_nodes.network.interfaces import Interface, is_loopback
@@ -159,7 +160,7 @@ class Presence:
         """Poll the interfaces and apply changes. ``slept`` is the seconds of system sleep since the last poll."""
         if slept > ASLEEP:
             log.warning("this machine slept for %.0f s: reconnecting and announcing the node again", slept)
-            self._peers.drop_all(f"this machine slept for {slept:.0f} s")
+            self._peers.drop_all(f"this machine slept for {slept:.0f} s", DownCause.TIMED_OUT)
             self._hush(self._voices)
         said: list[str] = []
         try:

@@ -12,14 +12,13 @@ from trio.testing import MockClock
 from reference_nodes.cli.processes import READY_SECONDS, Child, ChildFailed, Nursery
 
 
-@pytest.mark.parametrize(("line", "periods"), [("still loading m, {} s so far", 5), ("cannot dial, try {}", 1)])
-def test_only_a_child_that_is_loading_gets_more_time(tmp_path: Path, line: str, periods: int) -> None:
+@pytest.mark.parametrize(("event", "periods"), [("loading", 5), ("other", 1)])
+def test_only_a_child_that_is_loading_gets_more_time(tmp_path: Path, event: str, periods: int) -> None:
     child = Child("target", Mock(), tmp_path / "target.log")
 
     async def write() -> None:
-        for seconds in range(0, int(3.5 * READY_SECONDS), 15):
-            with child.log.open("a") as log:
-                print(line.format(seconds), file=log)
+        for _ in range(0, int(3.5 * READY_SECONDS), 15):
+            child.take({"event": event})
             await trio.sleep(15)
 
     async def wait() -> float:

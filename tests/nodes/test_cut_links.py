@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import trio
 
+from dsdproto.effects import DownCause
+from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.messages import Contract
@@ -181,3 +184,61 @@ def test_the_rest_of_a_stream_is_the_rest_wherever_it_is_cut(whole: Contract) ->
     for count in range(len(text) + 1):
         rest = rest_of(whole, Started("tm-1", bytes(32), ""), text[:count], False)
         assert rest.max_tokens > 0 and rest.prompt + alone(rest) == whole.prompt + text
+
+
+@pytest.mark.parametrize(
+    ("code", "clause", "text", "cause"),
+    [
+        (ErrorCode.MESSAGE_UNEXPECTED, "CH-3", "connection lost", DownCause.PROTOCOL_ERROR),
+        (ErrorCode.HEARTBEAT_TIMEOUT, "", "", DownCause.TIMED_OUT),
+    ],
+)
+@pytest.mark.parametrize("sender", ["leader", "client"])
+@in_trio
+async def test_the_error_code_decides_whether_a_stream_resumes(tmp_path, sender, code, clause, text, cause):
+    async with paused_stream(tmp_path) as (leader, client, session):
+        (link,) = (leader if sender == "leader" else client).peers.links.values()
+        link.refuse(0, PeerError(code, clause, text))
+        if cause is DownCause.TIMED_OUT:
+            assert (await next_interruption(session)).cause is cause
+        else:
+            with pytest.raises(SessionFailed) as caught:
+                await next_interruption(session)
+            assert caught.value.failure.cause is cause
+
+
+@pytest.mark.parametrize("dialer", ["leader", "client"])
+@in_trio
+async def test_a_stream_moves_to_the_twin_of_its_link(tmp_path, dialer):
+    async with paused_stream(tmp_path) as (leader, client, session):
+        near, far = (leader, client) if dialer == "leader" else (client, leader)
+        opened = await near.peers._dial("127.0.0.1", far.port)
+        near.nursery.start_soon(near.peers.run_link, opened, True, far.address)
+        assert (await next_interruption(session)).cause is DownCause.REPLACED
+
+
+@asynccontextmanager
+async def paused_stream(home):
+    """Yield a leader with the lower node ID, its client and a session. Unless that fails, check its whole text."""
+    town = Town.found(home)
+    low, high = sorted((town.identity(), town.identity()), key=lambda each: each.node_id)
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER, identity=low)) as leader:
+        brake = Brake(leader, wait_for_drafts=False)
+        brake.stop(len(PROMPT) + 8)
+        async with (
+            open_node(town.config(Role.CLIENT, identity=high, peers=(leader.address,))) as client,
+            open_session(client, WARM, cut_for=600) as session,
+        ):
+            await brake.stopped()
+            await anext(session)
+            yield leader, client, session
+            brake.go()
+            if not session.over:
+                await session.finish()
+                assert session.tokens == alone(WARM)
+
+
+async def next_interruption(session):
+    while not isinstance(item := await anext(session), Interrupted):
+        pass
+    return item

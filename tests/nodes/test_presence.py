@@ -12,6 +12,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dsdproto.effects import DownCause
 from reference_nodes.network import tls
 from reference_nodes.network.connect_errors import Unresolved
 from reference_nodes.network.discovery import Event, Found, Lost, PeerAddress
@@ -30,7 +31,7 @@ class Peers:
     def __init__(self) -> None:
         self.own: frozenset[tuple[str, int]] = frozenset()
         self.events: list[Event] = []
-        self.dropped: list[str] = []
+        self.dropped: list[DownCause] = []
 
     async def serve(self, listener: trio.SocketListener) -> None:
         async with listener:
@@ -40,8 +41,8 @@ class Peers:
     def discovered(self, event: Event) -> None:
         self.events.append(event)
 
-    def drop_all(self, reason: str) -> None:
-        self.dropped.append(reason)
+    def drop_all(self, reason: str, cause: DownCause) -> None:
+        self.dropped.append(cause)
 
 
 def test_each_address_is_announced_on_its_own_link_only() -> None:
@@ -80,7 +81,7 @@ def test_the_node_listens_where_the_machine_is_now(caplog: pytest.LogCaptureFixt
             await node._follow(0.0)
             assert node.hosts == () and not peers.dropped
             await node._follow(3600.0)
-            assert len(peers.dropped) == 1 and "slept" in peers.dropped[0]
+            assert peers.dropped == [DownCause.TIMED_OUT]
             nursery.cancel_scope.cancel()
 
     trio.run(main)
