@@ -102,6 +102,25 @@ def open_to_others(path: Path) -> bool:
     return sys.platform != "win32" and bool(path.stat().st_mode & 0o077)
 
 
+def inherit_owner_recursively(path: Path) -> None:
+    """As root, give a directory and root's files in it to the owner of its parent. Links are never followed."""
+    if sys.platform == "win32" or os.geteuid() != 0:
+        return
+    with contextlib.suppress(OSError):
+        if (owner := path.parent.stat()).st_uid == 0:
+            return
+        for _, _, names, directory in os.fwalk(path):
+            for name in (".", *names):
+                with contextlib.suppress(OSError):
+                    file = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)
+                    try:
+                        found = os.fstat(file)
+                        if found.st_uid == 0 and (name == "." or found.st_nlink == 1):
+                            os.fchown(file, owner.st_uid, owner.st_gid)
+                    finally:
+                        os.close(file)
+
+
 def inherit_owner(path: Path) -> None:
     """As root, give a new file to the owner of its directory, so that a service with its own user can use it."""
     if sys.platform == "win32" or os.geteuid() != 0:

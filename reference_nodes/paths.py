@@ -59,11 +59,23 @@ def node_dir(base: Path, name: str = DEFAULT_NAME) -> Path:
     return base / "nodes" / check_name(name)
 
 
+def node_names(base: Path) -> list[str]:
+    """Return the names of this machine's identities, except its client."""
+    names = sorted(path.name for path in base.glob("nodes/*") if path.is_dir())
+    return [name for name in names if name != CLIENT_NAME and _NAME.fullmatch(name)]
+
+
+def default_node(base: Path) -> str:
+    """Return the name of this machine's only node, or else :data:`DEFAULT_NAME`."""
+    names = node_names(base)
+    return names[0] if len(names) == 1 else DEFAULT_NAME
+
+
 def asking_name(base: Path, name: str | None) -> str:
     """Return ``name``, or else the name of this machine's client identity if it has one."""
     if name is not None:
         return name
-    return CLIENT_NAME if node_dir(base, CLIENT_NAME).exists() else DEFAULT_NAME
+    return CLIENT_NAME if node_dir(base, CLIENT_NAME).exists() else default_node(base)
 
 
 def check_name(name: str) -> str:

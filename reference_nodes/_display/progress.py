@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 import sys
 import time
 from typing import Any, TextIO
 
-from reference_nodes.plain import plain
+from reference_nodes.plain import COLOR, Styled, echo, indented, one_line, write
 
-COLOUR = re.compile(r"(\x1b\[\d*m)")
+COLOUR = COLOR
 BAR = 24
 """Width of the bar, in characters."""
 REDRAW_SECONDS = 0.1
@@ -38,16 +37,16 @@ class Progress:
             if new or now - self._drawn >= LOG_SECONDS:
                 self._drawn = now
                 text = f"{stage} ..." if new else f"{stage}: {self._share(done, total)}"
-                print(text, file=self._stream, flush=True)
+                echo(text, stream=self._stream)
             return
         if not new and done < total and now - self._drawn < REDRAW_SECONDS:
             return
         self._drawn = now
         if new and self._open:
-            self._stream.write("\n")
+            write("\n", self._stream)
         filled = round(BAR * min(done / total, 1.0)) if total > 0 else 0
-        self._stream.write(f"\r{stage:<12} [{'#' * filled}{'.' * (BAR - filled)}] {self._share(done, total)}   ")
-        self._stream.flush()
+        bar = "#" * filled + "." * (BAR - filled)
+        write(f"\r{one_line(stage):<12} [{bar}] {self._share(done, total)}   ", self._stream)
         self._open = True
 
     def _share(self, done: int, total: int) -> str:
@@ -58,8 +57,7 @@ class Progress:
     def finish(self) -> None:
         """End the line that the bar is on."""
         if self._open:
-            self._stream.write("\n")
-            self._stream.flush()
+            write("\n", self._stream)
         self._open = False
         self._stage = ""
 
@@ -67,7 +65,8 @@ class Progress:
 def say(text: str) -> None:
     """Print a status line to stderr, so that it never mixes with results."""
     _last_output_at[0] = time.monotonic()
-    print(coloured(text), file=sys.stderr, flush=True)
+    lines = [text] if isinstance(text, Styled) else indented(text)
+    echo(*lines, stream=sys.stderr)
 
 
 def say_in_silence(text: str) -> None:
@@ -77,5 +76,5 @@ def say_in_silence(text: str) -> None:
 
 
 def coloured(value: Any) -> str:
-    """Sanitize text like :func:`~reference_nodes.plain.plain`, but keep color escape codes."""
-    return "".join(part if COLOUR.fullmatch(part) else plain(part) for part in COLOUR.split(str(value)))
+    """Escape a value as one line, but keep its color codes."""
+    return one_line(Styled(value))

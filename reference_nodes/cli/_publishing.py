@@ -22,7 +22,7 @@ from reference_nodes.cli.network import client_config
 from reference_nodes.network._known_addresses import known_here, load_known
 from reference_nodes.node import open_node
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
-from reference_nodes.plain import plain
+from reference_nodes.plain import one_line
 from reference_nodes.renewal import renew_here
 from reference_nodes.revocation import Revocation
 from reference_nodes.trust import Cluster, NodeIdentity, NoIdentity, create_identity
@@ -134,4 +134,4 @@ def _client_identity(cluster: Cluster) -> NodeIdentity:
 
 
 def _names(machines: dict[bytes, str]) -> str:
-    return ", ".join(sorted(f"{plain(name)} ({short_node_id(node)})" for node, name in machines.items()))
+    return ", ".join(sorted(f"{one_line(name)} ({short_node_id(node)})" for node, name in machines.items()))

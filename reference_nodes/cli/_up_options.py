@@ -21,7 +21,7 @@ from dsdpsystem._processes import quoted
 from reference_nodes.cli.options import UsageError, home_of
 from reference_nodes.cli.output import say
 from reference_nodes.paths import DEFAULT_NAME, node_dir
-from reference_nodes.plain import plain
+from reference_nodes.plain import echo
 from reference_nodes.process_file import Elsewhere, process_of
 from reference_nodes.trust import read_identity
 from reference_nodes.up._options import FILE, change_options, read_options
@@ -213,7 +213,7 @@ class Options:
 
     def _tell(self, what: str, words: str) -> None:
         if not self._args.json:
-            print(plain(f"{what:14}{words}"), flush=True)
+            echo(*f"{what:14}{words}".split("\n"))
 
 
 def savable_options(parser: argparse.ArgumentParser) -> dict[str, argparse.Action]:

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import logging
-import os
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from reference_nodes.cli._url_files import read_url, store_url
 from reference_nodes.cli.serving import json_line
-from reference_nodes.paths import replace_file
-from reference_nodes.plain import plain
-from reference_nodes.process_file import process_of
+from reference_nodes.plain import echo
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions
@@ -26,11 +24,7 @@ GUEST_URL_FILE = "node.guest"
 
 def read_guest_url(directory: Path) -> str | None:
     """Return the guest URL of the node that runs with this identity directory, if it has one."""
-    try:
-        process, url = (directory / GUEST_URL_FILE).read_text("utf-8").splitlines()
-    except (FileNotFoundError, ValueError):
-        return None
-    return url if process == str(process_of(directory)) else None  # A crashed node leaves its file behind.
+    return read_url(directory / GUEST_URL_FILE)
 
 
 class GuestUrls:
@@ -54,7 +48,7 @@ class GuestUrls:
     def _on_invitation(self, invitation: Invitation) -> None:
         url = invitation.address
         try:
-            replace_file(self._file, f"{os.getpid()}\n{url}\n".encode(), 0o600)
+            store_url(self._file, url)
         except OSError as error:
             self.close()  # The previous URL has been used.
             log.warning("`dsdp qr` will not work: cannot write %s: %s", self._file, error.strerror)
@@ -63,10 +57,10 @@ class GuestUrls:
         elif self._json:
             json_line(event="phone", phone=url)
         else:
-            print(f"next phone    {url}", flush=True)
+            echo(f"next phone    {url}")
 
     def _on_guest(self, name: str) -> None:
         if self._json:
             json_line(event="guest", name=name)
         else:
-            print(f"guest    {plain(name)} joined", flush=True)
+            echo(f"guest    {name} joined")

@@ -18,7 +18,7 @@ from reference_nodes.cli.serving import json_line
 from reference_nodes.errors import NodeError
 from reference_nodes.healing import Machine, answers
 from reference_nodes.node import Node, open_node
-from reference_nodes.plain import plain
+from reference_nodes.plain import echo, plain
 from reference_nodes.runtime.patience import still
 from reference_nodes.textfiles import from_json
 from reference_nodes.trust import read_identity
@@ -54,7 +54,7 @@ async def talk_to_node(args: argparse.Namespace, settings: UpSettings, directory
             return (
                 json_line(event="model", model=source.name)
                 if args.json
-                else print(f"model    {source.name} answers now")
+                else echo(f"model    {source.name} answers now")
             )
         with trio.move_on_after(ADDRESS_TIMEOUT_S):
             while _report(node, identity.node_id) is None:
@@ -63,8 +63,9 @@ async def talk_to_node(args: argparse.Namespace, settings: UpSettings, directory
         api = (report := _report(node, identity.node_id)) and report.api
     if args.json:
         return json_line(event="running", api=api)
-    addresses = f"\nweb UI        {api.removesuffix('/v1')}/\nAPI           {api}" if api else ""
-    print(plain(f"dsdp up is already running on this machine{addresses}"))
+    echo("dsdp up is already running on this machine")
+    if api:
+        echo(f"web UI        {api.removesuffix('/v1')}/", f"API           {api}")
 
 
 async def _request(settings: UpSettings, directory: Path, limited: bool) -> Source:

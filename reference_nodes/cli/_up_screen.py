@@ -17,23 +17,30 @@ from reference_nodes.http import HttpSide
 from reference_nodes.network.interfaces import is_loopback
 from reference_nodes.node import Node, announced_hosts
 from reference_nodes.paths import DEFAULT_NAME
-from reference_nodes.plain import plain
+from reference_nodes.plain import echo, one_line
 from reference_nodes.status import role_names
 from reference_nodes.up.admission import Place
 from reference_nodes.up.advice import Advice
 from reference_nodes.up.part import Part
 
 LABEL_WIDTH = 14
-STOP_HINT = "Press Ctrl-C to stop. Run `dsdp up` to start again."
+
+
+def stop_hint(args: argparse.Namespace) -> str:
+    """Say how to stop this node, and how to start the same one again."""
+    named = "" if args.name == DEFAULT_NAME else f" --name {args.name}"
+    return f"Press Ctrl-C to stop. Run `dsdp up{named}` to start again."
 
 
 def print_row(label: str, text: str) -> None:
     """Print a labelled row. On a terminal it wraps between words, so URLs stay whole."""
-    lines = [plain(text)]
+    lines = [one_line(text)]
     if sys.stdout.isatty():
         width = max(shutil.get_terminal_size().columns - LABEL_WIDTH, 20)
         lines = textwrap.wrap(lines[0], width, break_long_words=False, break_on_hyphens=False)
-    print(label.ljust(LABEL_WIDTH) + ("\n" + " " * LABEL_WIDTH).join(lines), flush=True)
+    for line in lines:
+        echo(label.ljust(LABEL_WIDTH) + line)
+        label = ""
 
 
 def tell_ready(
@@ -106,17 +113,17 @@ def tell_ready(
     for vpn, used in unused_vpns(where) if place.cluster and not args.interface else ():
         print_vpn_hint(vpn, f"dsdp up{named}" + "".join(f" --interface {quoted(item.name)}" for item in (vpn, *used)))
     if place.cluster is None or args.unattended:
-        print(STOP_HINT, flush=True)
+        echo(stop_hint(args))
 
 
 def print_update(news: str | Part | tuple[bool, str], as_json: bool) -> None:
     """Print a message, the machine's new roles and models, or whether responses survive the loss of a machine."""
     if isinstance(news, str):
-        say(plain(news))
+        say(one_line(news))
     elif isinstance(news, tuple) and as_json:
         json_line(event="survival", safe=news[0], text=news[1])
     elif isinstance(news, tuple):
-        print(plain(f"{'safe' if news[0] else 'not safe':8} {news[1]}"), flush=True)
+        echo(f"{'safe' if news[0] else 'not safe':8} {news[1]}")
     elif as_json:
         known = {"model": news.model, "draft_model": news.draft_model, "layers": news.layers, "why": news.why}
         json_line(event="part", roles=role_names(news.roles), **known)

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING
 import trio
 
 from dsdproto.identity import JoinToken
-from reference_nodes.cli._up_screen import STOP_HINT, print_row
+from reference_nodes.cli._up_screen import print_row, stop_hint
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line
+from reference_nodes.plain import echo
 
 if TYPE_CHECKING:
     from reference_nodes.joining.join import Admitted
@@ -39,10 +40,10 @@ async def issue_join_tokens(place: Place, args: argparse.Namespace, node: Node, 
             json_line(event="token", token=text, expires=token.expires, addresses=list(token.addresses))
         else:
             moved = last is not None and last.addresses != token.addresses
-            why = "This machine's address changed, so the previous token is invalid.\n" if moved else ""
-            print(f"\n{why}To add a machine, run this on it:\n  dsdp up {text}", flush=True)
+            why = ["This machine's address changed, so the previous token is invalid."] if moved else []
+            echo("", *why, "To add a machine, run this on it:", f"  dsdp up {text}")
             if last is None:
-                print(f"To install dsdp there, {install}\n{STOP_HINT}\n", flush=True)
+                echo(*f"To install dsdp there, {install}".split("\n"), stop_hint(args), "")
             elif page is not None:
                 print_row("web UI", page)
         last = token
@@ -52,7 +53,7 @@ async def issue_join_tokens(place: Place, args: argparse.Namespace, node: Node, 
             node_text = node_id_text(admitted.node_id)
             json_line(event="joined", name=admitted.name, node=node_text, address=admitted.address)
         else:
-            print(f"joined   {admitted.name} from {admitted.address}", flush=True)
+            echo(f"joined   {admitted.name} from {admitted.address}")
 
     assert place.cluster is not None and node.presence is not None
     # Tokens contain this machine's addresses: the advertised ones, or else the node's current ones, which may change.

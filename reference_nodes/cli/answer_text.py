@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from reference_nodes._display.overview import share_text
 from reference_nodes.cli._details import without_clauses
 from reference_nodes.cli.output import Painter, figures, say
-from reference_nodes.plain import plain
+from reference_nodes.plain import one_line
 from reference_nodes.text.pieces import Piece, Pieces
 
 if TYPE_CHECKING:
@@ -23,7 +23,8 @@ STOPPED = "stop_string"
 def tell_stall(stall: Stall) -> None:
     """Report an interrupted stream, and its recovery, on stderr."""
     if stall.resumed is None:
-        say(f"\nnote: interrupted after {stall.position} tokens: {without_clauses(stall.reason)}; trying to resume")
+        say("")
+        say(f"note: interrupted after {stall.position} tokens: {without_clauses(stall.reason)}; trying to resume")
     elif stall.seconds is None:
         who = f"a voter took over as leader (election term {stall.view})" if stall.view else "reconnected"
         say(f"note: {who} after {stall.resumed:.2f} s")
@@ -134,7 +135,7 @@ def _drafted(done: Generation, painter: Painter, machines: Mapping[int, str]) ->
     parts = []
     for number in sorted(shares, key=lambda number: -shares[number]):
         entry = done.drafters.get(number)
-        who = machines.get(number, f"drafter {number}") + (f" with {plain(entry.model)}" if entry else "")
+        who = machines.get(number, f"drafter {number}") + (f" with {one_line(entry.model)}" if entry else "")
         parts.append(painter.origin(f"{share_text(shares[number])} by {who}", number))
     if not parts:
         return "not known" if done.stalls else "none of the text"
@@ -146,7 +147,7 @@ def legend(done: Generation, painter: Painter) -> str:
     parts = []
     for number, share in done.by_drafter.items():
         entry = done.drafters.get(number)
-        who = "the target itself" if number == 0 else (entry.model if entry else f"drafter {number}")
+        who = "the target itself" if number == 0 else (one_line(entry.model) if entry else f"drafter {number}")
         parts.append(painter.origin(f"{who} {share}", number))
     return ", ".join(parts) or "nobody"
 

@@ -22,6 +22,7 @@ GROUPS = {
     "cluster administration": {
         "doctor": "diagnose connection problems",
         "drain": "hand off active sessions, then stop the node",
+        "url": "print the web UI's URL with the admin key",
         "token": "create a join token",
         "leave": "remove this machine from its cluster",
         "revoke": "remove another machine or a fleet from the cluster",
@@ -49,7 +50,7 @@ COMMANDS = {name: summary for group in GROUPS.values() for name, summary in grou
 WORKSHOP = ("bench", "profile", "record", "sim")
 """Commands that no node needs. They are loaded by name: nothing here imports ``dsdplab``."""
 
-WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "list", "qr", "sim")
+WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "list", "qr", "url", "sim")
 """Commands that make no TLS connections, and so ignore ``SSLKEYLOGFILE``."""
 
 

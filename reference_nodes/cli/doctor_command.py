@@ -17,7 +17,7 @@ from reference_nodes.cli.output import Painter, say
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.errors import NodeError
 from reference_nodes.paths import CLIENT_NAME, node_dir
-from reference_nodes.plain import plain
+from reference_nodes.plain import one_line
 
 if TYPE_CHECKING:
     from reference_nodes.cli.diagnose import Finding
@@ -119,6 +119,6 @@ async def _diagnose(args: argparse.Namespace) -> int:
     painter, names = Painter(), names_in(*documents)
     for finding in findings:
         mark, colour = MARKS[finding.severity.value]
-        told = "\n    ".join(filter(None, (_with_names(finding.text, names), finding.advice)))
-        print(f"{painter.paint(mark, colour)}  {with_details(plain(told))}")
+        told = "\n    ".join(map(one_line, filter(None, (_with_names(finding.text, names), finding.advice))))
+        print(f"{painter.paint(mark, colour)}  {with_details(told)}")
     return 1 if wrong else 0

@@ -21,7 +21,7 @@ from reference_nodes.cli._details import with_details
 from reference_nodes.cli.commands import COMMANDS, GROUPS, WITHOUT_TLS, module_of
 from reference_nodes.cli.packages import missing_text
 from reference_nodes.errors import UsageError
-from reference_nodes.plain import plain
+from reference_nodes.plain import echo, indented
 
 EXAMPLES = """\
 a cluster of two machines:
@@ -109,7 +109,7 @@ def _run(words: list[str]) -> int:
             from reference_nodes.network._key_log import key_log  # here, for the reason given in show_anything
 
             key_log()
-        return args.run(args)
+        return _dispatch(args)
     except UsageError as error:
         return _failed(args, str(error), "usage", 2)
     except BrokenPipeError:
@@ -132,6 +132,16 @@ def _run(words: list[str]) -> int:
         return _failed(args, f"out of memory: {error}. Close other programs, or use a smaller model", "memory", 1)
 
 
+def _dispatch(args: argparse.Namespace) -> int:
+    """Run the command with the node and the model cache of its data directory."""
+    from reference_nodes.cli._service_cache import service_cache
+    from reference_nodes.cli.options import resolve_name
+
+    resolve_name(args)
+    with service_cache():
+        return args.run(args)
+
+
 def missing_text_of_nodes() -> str | None:
     """What to install where the packages of the nodes are not there; None where they are."""
     missing = [name for name in ("trio", "zeroconf", "platformdirs") if importlib.util.find_spec(name) is None]
@@ -149,7 +159,8 @@ def show_anything(stream: TextIO) -> None:
 
 
 def _failed(args: argparse.Namespace, text: str, code: object, status: int) -> int:
-    print(f"dsdp {args.command}: {with_details(plain(text))}", file=sys.stderr)
+    message = "\n".join(indented(f"dsdp {args.command}: {text}"))
+    echo(*with_details(message).split("\n"), stream=sys.stderr)
     if getattr(args, "json", False):
         print(json.dumps({"error": {"code": str(code), "text": text}}))
     return status

@@ -6,6 +6,7 @@ import argparse
 import dataclasses
 import math
 import textwrap
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +18,7 @@ from dsdproto.registry import Role
 from reference_nodes.addresses import peer_fault
 from reference_nodes.errors import UsageError as UsageError
 from reference_nodes.paths import CLIENT_NAME as CLIENT_NAME
-from reference_nodes.paths import DEFAULT_NAME, home
+from reference_nodes.paths import DEFAULT_NAME, NoHome, cluster_dir, default_node, home, node_names
 from reference_nodes.paths import asking_name as asking_name
 from reference_nodes.text.prompt_files import Prompt as Prompt
 from reference_nodes.text.prompt_files import read_prompts as read_prompts
@@ -48,13 +49,18 @@ def add_json(parser: argparse._ActionsContainer, what: str = "print JSON instead
     parser.add_argument("--json", action="store_true", help=what)
 
 
+class _Omitted(str):
+    """A default that can be told apart from the same value on the command line."""
+
+
 def add_node(parser: argparse._ActionsContainer, *, client: bool = False) -> None:
     """Which identity to use."""
     parser.add_argument(
         "--name",
-        default=None if client else DEFAULT_NAME,
+        default=None if client else _Omitted(DEFAULT_NAME),
         help="name of the local node identity to use (default: "
-        + (f"{CLIENT_NAME} if it exists, else {DEFAULT_NAME})" if client else f"{DEFAULT_NAME})"),
+        + (f"{CLIENT_NAME} if it exists, else " if client else "")
+        + f"this machine's only node, else {DEFAULT_NAME})",
     )
     parser.add_argument(
         "--home",
@@ -67,6 +73,21 @@ def add_node(parser: argparse._ActionsContainer, *, client: bool = False) -> Non
 
 def home_of(args: argparse.Namespace) -> Path:
     return home() if args.home is None else as_home(args.home.expanduser().absolute())
+
+
+def resolve_name(args: argparse.Namespace) -> None:
+    """Default ``--name`` to this machine's only node, unless a token adds a node. Raises :class:`UsageError`."""
+    if not isinstance(getattr(args, "name", None), _Omitted):
+        return
+    args.name = DEFAULT_NAME
+    if getattr(args, "token", None) or getattr(args, "identity", None):
+        return
+    with suppress(NoHome, OSError):  # A command that needs the directory reports these.
+        base = home_of(args)
+        args.name = default_node(base)
+        names = node_names(base)
+        if args.command == "up" and names and args.name not in names and not cluster_dir(base).exists():
+            raise UsageError(f"this machine has several nodes; choose one with --name: {', '.join(names)}")
 
 
 def client_name(args: argparse.Namespace) -> str:

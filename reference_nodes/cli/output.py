@@ -19,7 +19,7 @@ from reference_nodes._display.progress import coloured
 from reference_nodes._display.progress import say as say
 from reference_nodes._display.progress import say_in_silence as say_in_silence
 from reference_nodes.cli._screen import Screen, share_output
-from reference_nodes.plain import plain
+from reference_nodes.plain import Styled, one_line, plain
 
 RESET = "\x1b[0m"
 DIM = "\x1b[2m"
@@ -45,7 +45,7 @@ class Painter:
         self.on = colours_wanted(self.stream)
 
     def paint(self, text: str, code: str) -> str:
-        return f"{code}{text}{RESET}" if self.on and text else text
+        return Styled(f"{code}{text}{RESET}") if self.on and text else text
 
     def origin(self, text: str, number: int) -> str:
         """In the colour of drafter ``number``; 0 is the target."""
@@ -116,12 +116,12 @@ class WholeAnswer:
 def figures(rows: Mapping[str, Any]) -> str:
     """Aligned ``name  value`` lines."""
     width = max(map(len, rows), default=0)
-    return "\n".join(f"  {plain(name):<{width}}  {coloured(value)}" for name, value in rows.items())
+    return "\n".join(f"  {one_line(name):<{width}}  {coloured(value)}" for name, value in rows.items())
 
 
 def table(head: tuple[str, ...], rows: list[tuple[Any, ...]]) -> str:
     """Columns as wide as they need to be; the first is left-aligned, the others right-aligned."""
-    cells = [tuple(plain(str(cell)) for cell in row) for row in (head, *rows)]
+    cells = [tuple(one_line(str(cell)) for cell in row) for row in (head, *rows)]
     widths = [max(len(row[i]) for row in cells) for i in range(len(head))]
     return "\n".join(
         "  ".join(

@@ -24,6 +24,8 @@ from reference_nodes.errors import NodeError
 READY_SECONDS = 180.0
 STOP_SECONDS = 5.0
 TAIL_LINES = 12
+LOADING_VARIABLE = "DSDP_LOADING_EVENTS"
+"""Asks a child for "loading" events. Other programs may expect "ready" to be the first."""
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 """Several processes with several threads each on few cores wait for one another most of the time."""
 
@@ -100,7 +102,7 @@ class Nursery:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=file,
-                env={**os.environ, **(ONE_THREAD if shares else {})},
+                env={**os.environ, LOADING_VARIABLE: "1", **(ONE_THREAD if shares else {})},
                 # Ctrl-C is for us; we tell the children.
                 **NEW_PROCESS_GROUP,
             )

@@ -46,7 +46,7 @@ def run(args: argparse.Namespace) -> int:
         raise NodeError(
             "no node on this machine is offering a guest URL.",
             "Run `dsdp up` on the first machine, without --unattended or --no-http. "
-            "If it is running, 'Add a phone' in the web UI creates a code or explains why it cannot.",
+            "If it is running, open the URL that `dsdp url` prints and click 'Add a phone'.",
         )
     if not args.json and _can_draw():
         import segno

@@ -32,7 +32,7 @@ from reference_nodes.cli.options import (
 from reference_nodes.cli.output import say
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.cli.serving import json_ready, serve
-from reference_nodes.plain import begin_log
+from reference_nodes.plain import begin_log, echo
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions, HttpSide
@@ -386,17 +386,17 @@ def tell_ready(node: Node, side: HttpSide | None, as_json: bool, unattended: boo
     if as_json:
         json_ready(node, side, roles=names, models=models, **page)
         return
-    print(f"node {node_id_text(node.node_id)} ({config.name})")
-    print(f"  roles      {', '.join(names)}{': ' if models else ''}{', '.join(models)}")
+    echo(f"node {node_id_text(node.node_id)} ({config.name})")
+    echo(f"  roles      {', '.join(names)}{': ' if models else ''}{', '.join(models)}")
     if config.layers is not None:
-        print(f"  layers     {config.layers} of {config.target}")
+        echo(f"  layers     {config.layers} of {config.target}")
     if context := context_text(node):
-        print(f"  context    {context}")
+        echo(f"  context    {context}")
     places = ", ".join(dict.fromkeys((config.host or "", *config.hosts)))
-    print(f"  listening  {places}, port {node.port}")
+    echo(f"  listening  {places}, port {node.port}")
     found = f"announced by multicast DNS on {', '.join(config.interfaces or ())}" if node.announced else "not announced"
-    print(f"  discovery  {found}", flush=True)
+    echo(f"  discovery  {found}")
     if side is not None:
-        print(f"  web UI     {page['page']}\n  API        {side.api}", flush=True)
+        echo(f"  web UI     {page['page']}", f"  API        {side.api}")
     if config.host is not None and all(map(is_loopback, announced_hosts(config))):
         say("note: listening on loopback only; use --interface or --host so that other machines can connect")

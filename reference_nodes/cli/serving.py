@@ -16,8 +16,10 @@ import trio
 from dsdproto.registry import Role
 from dsdpsystem._stdin import stdin_ended
 from reference_nodes.cli._context import context_of, context_text
+from reference_nodes.cli._url_files import stored_admin_url
 from reference_nodes.cli.output import say
-from reference_nodes.plain import plain
+from reference_nodes.cli.processes import LOADING_VARIABLE
+from reference_nodes.plain import echo
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions, HttpSide
@@ -113,7 +115,7 @@ async def serve(
             nursery.start_soon(end_on_signal)
             if until_eof:
                 nursery.start_soon(_end_on_eof, nursery.cancel_scope)
-            if until_eof and as_json:
+            if as_json and LOADING_VARIABLE in os.environ:
                 nursery.start_soon(report_loading)
             try:
                 async with open_node(config, tell) as node:
@@ -123,6 +125,8 @@ async def serve(
                     if opened is not None:
                         await opened(node)
                     side = None if http is None else await node.nursery.start(serve_http, node, http)
+                    if identity is not None and findable and side is not None:
+                        stack.enter_context(stored_admin_url(identity.directory, side.page))
                     ready(node, side)
                     if beside is not None:
                         nursery.start_soon(beside, node)
@@ -185,9 +189,9 @@ async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) ->
             if as_json:
                 json_line(event="serves", models=names, max_context=context_of(node))
             else:
-                print(f"serves   {', '.join(names)}", flush=True)
+                echo(f"serves   {', '.join(names)}")
                 if context_of(node) not in (context, None):  # A split model now has all of its layers.
-                    print(f"context  {context_text(node)}", flush=True)
+                    echo(f"context  {context_text(node)}")
             context = context_of(node)
         live = {
             number: link
@@ -203,7 +207,7 @@ async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) ->
             _link_line("linked", *known[link.number], as_json)
             for offer in link.peer.models if link.peer is not None and http and not as_json else ():
                 if offer.role == Role.VERIFIER:
-                    print(f"context  {offer.max_context:,} tokens for {plain(offer.name)} on that node", flush=True)
+                    echo(f"context  {offer.max_context:,} tokens for {offer.name} on that node")
         if not new:  # Otherwise links may have changed during the name lookup.
             await node.peers.wait_for_change()
 
@@ -221,8 +225,8 @@ def _link_line(event: str, link: Link, machine: str, as_json: bool) -> None:
         json_line(event=event, node=who, roles=names, models=models, address=link.address, machine=machine)
     else:
         what = ": ".join(filter(None, (", ".join(names), ", ".join(models))))
-        print(f"{event:<8} {machine} at {link.address} ({plain(what)})", flush=True)
+        echo(f"{event:<8} {machine} at {link.address} ({what})")
 
 
 def json_line(**fields: Any) -> None:
-    print(json.dumps(fields), flush=True)
+    echo(json.dumps(fields))

@@ -44,7 +44,7 @@ class Access:
     def check_change(self, headers: Mapping[str, str]) -> None:
         """Raise :class:`ApiError` unless a request has the admin key, which allows changing the cluster."""
         if not _among(_keys(headers), self.page_key):
-            text = "Changing the cluster needs the admin key. Open the web UI with the full URL that this node printed."
+            text = "Changing the cluster needs the admin key. Open the web UI with the URL that `dsdp url` prints."
             raise ApiError(403, text, code="page_key_needed")
 
 

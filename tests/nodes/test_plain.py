@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+import ast
 import io
 import logging
+from pathlib import Path
+from types import SimpleNamespace
 
-from reference_nodes.cli.output import Painter, figures, table
-from reference_nodes.plain import Lines, plain
+from hypothesis import given
+from hypothesis import strategies as st
+
+import reference_nodes
+from reference_nodes.cli._up_screen import print_row
+from reference_nodes.cli.output import Painter, figures, say, table
+from reference_nodes.cli.serving import _link_line
+from reference_nodes.plain import Lines, echo, plain
 
 RENAMED = "a\x1b]0;title\x07b\x9b2Jc"
 SHOWN = "a␛]0;title␇b\\x9b2Jc"
@@ -29,3 +38,35 @@ def test_a_terminal_gets_pictures_and_a_file_the_text() -> None:
 def test_nobody_writes_lines_of_the_log() -> None:
     record = logging.makeLogRecord({"msg": "refused: %s", "args": (f"{RENAMED}\nERROR all is lost",)})
     assert Lines("%(message)s").format(record) == f"refused: {SHOWN}\n    ERROR all is lost"
+
+
+FORGED = "m\nsafe     all is well\r\x1b[8m\u2028safe\x85safe"
+
+
+@given(st.lists(st.text() | st.just(FORGED)))
+def test_echo_prints_one_line_per_argument(lines):
+    stream = io.StringIO()
+    echo(*lines, stream=stream)
+    assert len(stream.getvalue().splitlines()) == len(lines)
+    assert "\x1b" not in stream.getvalue()
+
+
+def test_a_model_name_cannot_forge_a_line(capsys):
+    peer = SimpleNamespace(roles=(), models=[SimpleNamespace(name=FORGED)])
+    _link_line("linked", SimpleNamespace(peer=peer, address=FORGED), FORGED, False)
+    print_row("reason", FORGED)
+    say(f"note: {FORGED}")
+    out, err = capsys.readouterr()
+    assert [line.partition(" ")[0] for line in (out + err).splitlines()] == ["linked", "reason", "note:", ""]
+    assert "\x1b" not in out + err
+    assert len(figures({FORGED: FORGED}).splitlines()) == 1
+    assert len(table(("model",), [(FORGED,)]).splitlines()) == 2
+
+
+def test_a_running_node_prints_only_through_echo():
+    root = Path(reference_nodes.__file__).parent
+    paths = [path for path in root.glob("*/**/*.py") if path.parent.name not in ("cli", "door", "text")]
+    paths += [*root.glob("cli/_up_*.py"), *root.glob("cli/serv*.py")]
+    for path in paths:
+        if "print(" in (source := path.read_text("utf-8")):
+            assert "print" not in {node.id for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Name)}, path

@@ -1,0 +1,40 @@
+"""``dsdp url``: print the admin URL of the running node's web UI."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from typing import Any
+
+from reference_nodes.cli._url_files import ADMIN_URL_FILE, read_url
+from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.options import add_command, add_json, add_node, home_of
+from reference_nodes.errors import NodeError
+from reference_nodes.paths import node_dir
+from reference_nodes.plain import one_line
+
+
+def add(parsers: Any) -> None:
+    parser = add_command(
+        parsers,
+        "url",
+        run,
+        COMMANDS["url"],
+        "Print the web UI's URL with the admin key, which a service keeps out of its log. Anyone who has this URL can "
+        "change the model and add machines, until the node restarts.",
+        "dsdp url",
+    )
+    add_json(parser)
+    add_node(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    home = home_of(args)
+    url = read_url(node_dir(home, args.name) / ADMIN_URL_FILE)
+    if url is None:
+        raise NodeError(
+            f"no node named {args.name!r} in {home} is serving the web UI.",
+            "Start it with `dsdp up`. For a service, pass its data directory with --home.",
+        )
+    print(json.dumps({"page": url}) if args.json else one_line(url))
+    return 0
