@@ -14,6 +14,8 @@ import trio
 
 from reference_nodes.errors import NodeError
 
+MAX_ERROR_BYTES = 500
+
 
 class NoAnswer(NodeError):
     """A server refused or aborted a chat request."""
@@ -30,12 +32,14 @@ class Heard:
     """Time of the first text."""
     seconds: float
     """Time of the last text."""
+    num_tokens: int = 0
+    """The server's count of generated tokens; 0 if it sent none."""
 
 
 class Line:
     """One user's keep-alive connection to a server. Use it as an async context manager.
 
-    :param address: ``http://HOST:PORT`` of an OpenAI-compatible server.
+    :param address: ``http://HOST:PORT[/PATH]`` of an OpenAI-compatible server, without ``/v1``.
     """
 
     def __init__(self, address: str) -> None:
@@ -63,28 +67,39 @@ class Line:
     async def _ask(self, begin: float, fields: Mapping[str, Any]) -> Heard:
         if self._open is None:
             place = self._place
-            self._open = await trio.open_tcp_stream(place.hostname or "", place.port or 80), h11.Connection(h11.CLIENT)
+            try:
+                stream = await trio.open_tcp_stream(place.hostname or "", place.port or 80)
+            except OSError as error:
+                raise NoAnswer(f"cannot connect to {place.netloc}.", "Check that the server is running.") from error
+            self._open = stream, h11.Connection(h11.CLIENT)
         stream, connection = self._open
         first = last = 0.0
         text, held = "", b""
+        status = num_tokens = 0
         await stream.send_all(self._request(connection, fields))
         while not isinstance(event := connection.next_event(), h11.EndOfMessage):
             if event is h11.NEED_DATA:
                 connection.receive_data(bytes(await stream.receive_some(1 << 16)))
-            elif isinstance(event, h11.Response) and event.status_code != 200:
-                raise NoAnswer(f"{self._place.netloc} answered with status {event.status_code}.")
+            elif isinstance(event, h11.Response):
+                status = event.status_code
+            elif isinstance(event, h11.Data) and status != 200:
+                held = (held + event.data)[:MAX_ERROR_BYTES]
             elif isinstance(event, h11.Data):
                 *lines, held = (held + event.data).split(b"\n")
-                for more in texts(lines):
-                    last = time.perf_counter() - begin
-                    first, text = first or last, text + more
+                for more, count in map(read_event, lines):
+                    num_tokens = count or num_tokens
+                    if more:
+                        last = time.perf_counter() - begin
+                        first, text = first or last, text + more
         if connection.our_state is connection.their_state is h11.DONE:
             connection.start_next_cycle()
         else:
             await self._hang_up()
+        if status != 200:
+            raise NoAnswer(f"{self._place.netloc} answered with status {status}: {held.decode(errors='replace')!r}")
         if not text:
             raise NoAnswer(f"{self._place.netloc} sent an empty response.")
-        return Heard(text, first, last)
+        return Heard(text, first, last, num_tokens)
 
     async def _hang_up(self) -> None:
         if self._open is not None:
@@ -98,18 +113,25 @@ class Line:
             ("Content-Length", str(len(body))),
             ("Content-Type", "application/json"),
         ]
-        head = h11.Request(method="POST", target="/v1/chat/completions", headers=headers)
+        head = h11.Request(method="POST", target=f"{self._place.path.rstrip('/')}/v1/chat/completions", headers=headers)
         return b"".join(connection.send(part) or b"" for part in (head, h11.Data(body), h11.EndOfMessage()))
 
 
 def texts(lines: list[bytes]) -> Iterator[str]:
     """Yield the non-empty text deltas in the lines of an event stream. Raises :class:`NoAnswer` on an error event."""
-    for line in lines:
-        if not line.startswith(b"data: {"):
-            continue
-        event = json.loads(line[6:])
+    return (text for text, _ in map(read_event, lines) if text)
+
+
+def read_event(line: bytes) -> tuple[str, int]:
+    """Return a stream line's text or reasoning, and its token count or 0. Raises :class:`NoAnswer` on an error."""
+    if not line.startswith((b"data: {", b"data:{")):
+        return "", 0
+    try:
+        event = json.loads(line.removeprefix(b"data:"))
         if "error" in event:
             raise NoAnswer(f"the stream failed: {event['error']}")
-        for choice in event["choices"]:
-            if more := choice["delta"].get("content"):
-                yield more
+        deltas = [choice.get("delta") or {} for choice in event.get("choices") or ()]
+        pieces = [each.get("content") or each.get("reasoning_content") or each.get("reasoning") for each in deltas]
+        return "".join(filter(None, pieces)), int((event.get("usage") or {}).get("completion_tokens", 0))
+    except (ValueError, TypeError, AttributeError) as error:
+        raise NoAnswer(f"the stream is not in OpenAI's format: {line[:MAX_ERROR_BYTES]!r}") from error

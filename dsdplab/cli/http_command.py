@@ -1,4 +1,4 @@
-"""``dsdp bench http``: the overhead of the HTTP API, and throughput with concurrent chats."""
+"""``dsdp bench http``: the overhead of the HTTP API and concurrent chats, or a comparison of running servers."""
 
 from __future__ import annotations
 
@@ -10,6 +10,11 @@ from dsdplab.cli._report import print_report
 from dsdplab.cli.fidelity_command import several
 from reference_nodes.cli.options import add_command, add_json, count, read_prompts
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.errors import UsageError
+
+WORKLOADS = ("chat", "sampled", "document", "users")
+LOCAL_OPTIONS = ("model", "drafters", "pairs", "chats", "questions", "no_llamacpp", "llamacpp_threads")
+"""Options that apply only when the benchmark starts its own servers."""
 
 
 def add(kinds: Any) -> None:
@@ -17,11 +22,20 @@ def add(kinds: Any) -> None:
         kinds,
         "http",
         run,
-        "HTTP overhead and concurrent chats, against llama.cpp",
+        "HTTP overhead, or a comparison of running servers",
         "Run each prompt through the native client and through HTTP, and compare the fastest run of each. "
         "Then run 1, 8 and 32 concurrent chats against the cluster, and against llama.cpp's server with the same "
-        "weights and CPUs.",
+        "weights and CPUs. With URLs, compare those running servers on whole requests instead.",
         "dsdp bench http --json\ndsdp bench http --chats 1,4 --drafters 0 --no-llamacpp",
+    )
+    parser.add_argument(
+        "servers",
+        nargs="*",
+        metavar="URL",
+        help="a running OpenAI-compatible server, as [NAME=]http://HOST:PORT[#MODEL]; the first is the baseline",
+    )
+    parser.add_argument(
+        "--workload", action="append", choices=WORKLOADS, help="with URLs: run only this; repeatable (default: all)"
     )
     parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
     parser.add_argument(
@@ -46,7 +60,11 @@ def add(kinds: Any) -> None:
         "--questions", type=count(1), default=1, metavar="N", help="requests per chat (default: %(default)s)"
     )
     parser.add_argument(
-        "--repeat", type=count(1), default=2, metavar="N", help="runs per load; the fastest is reported (default: 2)"
+        "--repeat",
+        type=count(1),
+        default=2,
+        metavar="N",
+        help="runs per load; reports the fastest, or with URLs the mean (default: 2)",
     )
     parser.add_argument("--no-llamacpp", action="store_true", help="skip the comparison with llama.cpp")
     parser.add_argument(
@@ -61,8 +79,24 @@ def run(args: argparse.Namespace) -> int:
     from reference_nodes.cli.demo_command import ensure_model, log_directory
 
     prompts = read_prompts(args.prompts) if args.prompts else list(USUAL)
+    if args.servers:
+        return _compare(args, [prompt.text for prompt in prompts])
+    if args.workload:
+        raise UsageError("--workload requires the URLs of running servers")
     ensure_model(args.model)
     with log_directory(None) as logs:
         report = run_trio(bench_http, args, prompts, logs)
     print_report(args, report, http_text)
+    return 0
+
+
+def _compare(args: argparse.Namespace, prompts: list[str]) -> int:
+    from dsdplab.bench._servers import compare_servers, parse_server, servers_text
+
+    for name in LOCAL_OPTIONS:
+        if getattr(args, name) != args.parser.get_default(name):
+            raise UsageError(f"--{name.replace('_', '-')} does not apply to running servers; omit it or the URLs")
+    servers = [parse_server(text) for text in args.servers]
+    report = run_trio(compare_servers, servers, args.workload or WORKLOADS, prompts, args.max_tokens, args.repeat)
+    print_report(args, report, servers_text)
     return 0
