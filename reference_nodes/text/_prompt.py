@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from math import inf
 from typing import NamedTuple
 
 from dsdpmodels.files._context import context_advice
 from dsdpmodels.files.tokens import TooLong
 from reference_nodes.errors import UsageError
 from reference_nodes.text._infill import infill_prompt
+from reference_nodes.text._truncation import truncate
 from reference_nodes.text.calls import told
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -36,15 +37,31 @@ def prompt_of(target: Target, request: Request) -> list[int]:
     return fitted(target, request).tokens
 
 
-def fitted(target: Target, request: Request) -> Fitted:
-    """Build the prompt, dropping the oldest turns if it is too long and the request allows. Raises RequestError."""
+def fitted(target: Target, request: Request, appended: int = 0) -> Fitted:
+    """Build the prompt. If the request allows, drop old turns to leave room for a response. Raises RequestError.
+
+    :param appended: number of tokens that the caller adds to the prompt, such as a response to continue.
+    """
+    grid_limit = target.max_context - target.max_context // ANSWER_SHARE
+    shortened = replace(target, max_context=target.max_context - appended)
+    reserved = shortened.max_context // ANSWER_SHARE
+    limit = shortened.max_context - min(request.max_tokens or reserved, reserved)
     try:
-        return Fitted(_encode(target, request), 0)
+        tokens = _encode(shortened, request)
+        if len(tokens) <= limit or not request.truncate:
+            return Fitted(tokens, 0)
     except RequestError as error:
-        if not (request.truncate and error.code == TOO_LONG and (turns := _turns(request.messages))):
+        if not (request.truncate and error.code == TOO_LONG):
             raise
-    shorter = _truncated(request, turns[_fitting_turns(target, request, turns) - 1])
-    return Fitted(_encode(target, shorter), len(request.messages) - len(shorter.messages))
+
+    def count_tokens(messages: Sequence[Message]) -> float:
+        try:
+            return len(_encode(target, replace(request, messages=tuple(messages))))
+        except RequestError:
+            return inf
+
+    kept = tuple(truncate(request.messages, count_tokens, limit, grid_limit))
+    return Fitted(_encode(shortened, replace(request, messages=kept)), len(request.messages) - len(kept))
 
 
 def length_of(target: Target, request: Request) -> int:
@@ -56,37 +73,6 @@ def length_of(target: Target, request: Request) -> int:
             raise
     with _as_request_error(target, "messages"):
         return target.vocabulary.count_chat(*_conversation(target, request), request.variables)
-
-
-def _turns(messages: Sequence[Message]) -> list[int]:
-    """Return the indices where truncation may start, latest first. None separates a tool call from its result."""
-    spoken = [number for number, message in enumerate(messages) if message["role"] != "system"]
-    return [number for number in spoken[:0:-1] if messages[number]["role"] == "user"]
-
-
-def _truncated(request: Request, first: int) -> Request:
-    """Return the request without the messages before index ``first``, except for system messages."""
-    kept = (message for message in request.messages[:first] if message["role"] == "system")
-    return replace(request, messages=(*kept, *request.messages[first:]))
-
-
-def _fitting_turns(target: Target, request: Request, turns: Sequence[int]) -> int:
-    """Return how many of the latest turns leave space for a response; at least one."""
-    room = target.max_context // ANSWER_SHARE
-    most = target.max_context - min(request.max_tokens or room, room)
-
-    def too_many(count: int) -> bool:
-        try:
-            return len(_encode(target, _truncated(request, turns[count - 1]))) > most
-        except RequestError:
-            return True
-
-    # Search from the end, so that the cost depends on the context length and not on the conversation's length.
-    beyond = 2
-    while beyond <= len(turns) and not too_many(beyond):
-        beyond *= 2
-    unknown = range(beyond // 2 + 1, min(beyond, len(turns) + 1))
-    return beyond // 2 + bisect_left(unknown, True, key=too_many)
 
 
 def _encode(target: Target, request: Request) -> list[int]:

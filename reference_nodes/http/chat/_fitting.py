@@ -63,7 +63,7 @@ def _prompt_with_prefix(target: Target, request: Request, begun: str) -> tuple[l
     try:
         vocabulary.encode(Prompt(begun, raw=True), most)  # stops early if the text is too long
         more = vocabulary.encode_more(begun)
-        prompt, left_out = fitted(replace(target, max_context=most - len(more)), request)
+        prompt, left_out = fitted(target, request, len(more))
     except (TooLong, RequestError) as error:
         if isinstance(error, RequestError) and error.code != TOO_LONG:
             raise

@@ -1,0 +1,79 @@
+"""Choose where to cut a chat that exceeds the context, so that later turns hit the prefix cache. No I/O.
+
+Moving the cut invalidates the cached history. The cut is therefore rounded up to a grid, whose origin and spacing
+depend only on the start of the chat. Each request finds the same grid without stored state, on any node.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from itertools import accumulate
+from math import ceil
+
+from reference_nodes.text.request import Message
+
+GRID_SHARE = 2 / 3
+"""Spacing of the grid, as a share of the history that fits."""
+MIN_KEPT_SHARE = 1 / 6
+"""Share of the history that fits which always stays. The grid is refined where uneven turns would leave less."""
+MESSAGE_OVERHEAD = 16
+"""Characters that stand for the template's tokens around a message."""
+
+
+def truncate(
+    messages: Sequence[Message],
+    count_tokens: Callable[[Sequence[Message]], float],
+    limit: int,
+    grid_limit: int,
+) -> Sequence[Message]:
+    """Drop old turns of a chat that has over ``limit`` tokens. System messages and the last turn always stay.
+
+    :param count_tokens: returns the length of a chat's prompt, or infinity if it exceeds the context.
+    :param grid_limit: like ``limit``, but the same for all requests of a chat.
+    """
+    spoken = [index for index, message in enumerate(messages) if message["role"] != "system"]
+    # Cutting before a user message never separates a tool call from its result.
+    cuts = [index for index in spoken[1:] if messages[index]["role"] == "user"]
+    if not cuts:
+        return messages
+    num_recent = _count_leading(cuts[::-1], lambda cut: count_tokens(_cut_at(messages, cut)) <= limit)
+    if num_recent <= 1:
+        return _cut_at(messages, cuts[-1])
+    # The grid is in characters, so that dropped turns need no tokenizing. The chat's first overflow calibrates it.
+    offsets = [0, *accumulate(map(_size, messages))]
+    num_early = _count_leading(cuts[:-1], lambda cut: count_tokens(messages[: cut + 1]) <= grid_limit)
+    spacing = GRID_SHARE * offsets[cuts[num_early]]
+    positions = [0, *(offsets[cut] for cut in cuts)]
+    chosen = _round_up(positions, len(positions) - num_recent, spacing)
+    return _cut_at(messages, cuts[chosen - 1])
+
+
+def _round_up(positions: Sequence[int], first: int, spacing: float) -> int:
+    """Return the lowest index from ``first`` whose position is the first at or after a grid line."""
+    latest = positions[-1] - MIN_KEPT_SHARE * (positions[-1] - positions[first])
+    while True:
+        line = ceil((positions[first - 1] + 1) / spacing) * spacing
+        index = bisect_left(positions, line)
+        if index < len(positions) and positions[index] <= latest:
+            return index
+        spacing /= 2
+
+
+def _count_leading(cuts: Sequence[int], fits: Callable[[int], bool]) -> int:
+    """Return how many leading ``cuts`` fit. The search is exponential, so its cost is bounded by the context."""
+    end = 1
+    while end <= len(cuts) and fits(cuts[end - 1]):
+        end *= 2
+    return bisect_left(cuts, True, end // 2, min(end - 1, len(cuts)), key=lambda cut: not fits(cut))
+
+
+def _cut_at(messages: Sequence[Message], cut: int) -> list[Message]:
+    return [*(message for message in messages[:cut] if message["role"] == "system"), *messages[cut:]]
+
+
+def _size(message: Message) -> int:
+    """Return the characters that dropping a message saves. Reasoning is excluded, since clients may stop sending it."""
+    if message["role"] == "system":
+        return 0
+    return MESSAGE_OVERHEAD + sum(len(str(message.get(field) or "")) for field in ("content", "tool_calls"))
