@@ -206,7 +206,10 @@ def role_machine(
         case Role.DRAFTER:
             sessions = sessions_of(loaded.backend, config.max_drafted)
             positions, cache = capacity_of(loaded.backend), prefix_cache_of(loaded.backend)
-            return Drafter(DrafterConfig(loaded.offer, sessions, positions, prefix_cache=cache))
+            drafting = DrafterConfig(
+                loaded.offer, sessions, positions, prefix_cache=cache, max_retention_s=config.max_retention_s
+            )
+            return Drafter(drafting)
         case Role.STAGE:
             return Stage((loaded.offer,))
     if isinstance(loaded, Seated):
@@ -230,6 +233,7 @@ def _verifying(
         max_wait=config.max_wait,
         positions=capacity_of(backend),
         keeps=keeps_prefixes(backend),
+        max_retention_s=config.max_retention_s,
         shares=shares_prefixes(backend),
         remembers=remembers_rows(backend),
         checks=promises_bits(offer.profile_text or ""),

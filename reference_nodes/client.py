@@ -25,7 +25,15 @@ import trio
 from dsdproto.effects import Effect
 from dsdproto.errors import LocalError
 from dsdproto.node import NodeMachine
-from dsdproto.registry import SESSION_ID_BYTES, CommitProfile, Feature, Method, Role
+from dsdproto.registry import (
+    DEFAULT_RETENTION_S,
+    MAX_RETENTION_S,
+    SESSION_ID_BYTES,
+    CommitProfile,
+    Feature,
+    Method,
+    Role,
+)
 from dsdproto.roles.client import (
     Client,
     Clients,
@@ -137,6 +145,7 @@ async def open_session(
     cut_for: float = 0.0,
     guest: bytes | None = None,
     remember: bool = False,
+    retention_s: float | None = None,
 ) -> AsyncIterator[Session]:
     """Open a session through ``node``, which must have the client role. Leaving the block early closes the session.
 
@@ -162,6 +171,8 @@ async def open_session(
     :param guest: node id of a guest of the leader that may draft for this session, and so reads it (clause G-4).
     :param remember: drafters may keep the answer for an hour, and draft later sessions of its domain from it. Whoever
         opens one of those can find out what it said (clause RM-1).
+    :param retention_s: seconds for which verifiers and drafters may cache the text in memory, if that is over the
+        default of ten minutes. It is capped at a day and by each node's ``max_retention_s`` (clause RT-2).
 
     Raises :class:`NoLeader`, and LocalError for a contract that the protocol does not allow.
     """
@@ -177,6 +188,8 @@ async def open_session(
         domain = node.identity.secret("dsdp domain")
     client = _client(contract, max_drafters, origins, domain, followers)
     client.logprobs, client.receipt, client.guest, client.remember = logprobs, receipt, guest, remember
+    retention_s = min(retention_s or 0, node.config.max_retention_s, MAX_RETENTION_S)
+    client.retention_s = int(retention_s) if retention_s >= DEFAULT_RETENTION_S + 1 else None
     session = Session(client, elsewhere=quorum, reopened=cut_for > 0 and not quorum)
     node.book.sessions[session.id] = session
     keeper, far = trio.CancelScope(), node.peers.links.get(link)
@@ -256,6 +269,7 @@ async def _outlast_cuts(
             fresh = _client(contract, old.max_drafters, old.origins, old.domain, old.followers)
             fresh.logprobs, fresh.receipt, fresh.guest = old.logprobs, old.receipt, old.guest
             fresh.remember = old.remember
+            fresh.retention_s = old.retention_s
             node.book.sessions[fresh.session] = node.book.sessions.pop(old.session)
             session.go_on(fresh)
             try:
@@ -277,6 +291,7 @@ async def _open_elsewhere(node: Node, session: Session, patience: float) -> None
         del node.book.sessions[old.session]
         fresh = _client(old.contract, old.max_drafters, old.origins, old.domain, old.followers)
         fresh.guest, fresh.remember = old.guest, old.remember
+        fresh.retention_s = old.retention_s
         session.client, session.unheard = fresh, None
         node.book.sessions[session.id] = session
         await _open_at(node, session, link)
@@ -297,7 +312,7 @@ def _open(machine: NodeMachine, client: Client, link: int, now: float) -> list[E
         channel = machine.channel(link)
     except LocalError as error:
         raise NoLeader("the link to the leader was lost before the session could be opened.") from error
-    return machine.perform(Role.CLIENT, clients.open(client, link, channel), now)
+    return machine.perform(Role.CLIENT, clients.open(client, link, channel, machine.links[link].features), now)
 
 
 async def _close(node: Node, session: bytes) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.compute import Compute
-from dsdproto.registry import Role
+from dsdproto.registry import MAX_RETENTION_S, Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.voter import VoterConfig
 from reference_nodes.addresses import peer_address
@@ -102,6 +102,8 @@ class NodeConfig:
     remember: str = ""
     """which answers to its own requests drafters may remember: "salted", those that have a ``cache_salt``, each salt by
     itself; "all", the others too, as if one person had asked them; empty: none"""
+    max_retention_s: float = MAX_RETENTION_S
+    """upper limit on the seconds for which it caches a prefix, and on the retention that its own sessions ask for"""
 
     @property
     def heartbeat(self) -> int:

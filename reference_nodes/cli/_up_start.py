@@ -177,4 +177,5 @@ async def _network(args: argparse.Namespace, place: Place) -> NodeConfig:
         advertised=advertised(args.advertise, args.port),
         token=args.token or token_in_environment(),
         remember=getattr(args, "remember", None) or "",
+        max_retention_s=getattr(args, "max_cache_retention", NodeConfig.max_retention_s),
     )

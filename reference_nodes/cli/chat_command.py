@@ -12,6 +12,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO
 
+from dsdproto.registry import MAX_RETENTION_S
 from reference_nodes._display.overview import share_text
 from reference_nodes.cli._details import with_details
 from reference_nodes.cli.commands import COMMANDS
@@ -170,7 +171,7 @@ class Chat:
 
         args = self._args
         system = [] if self.system is None else [{"role": "system", "content": self.system}]
-        request = request_of(args, [*system, *messages])
+        request = replace(request_of(args, [*system, *messages]), retention_s=MAX_RETENTION_S)
         answer = self._cluster.ask(replace(request, seed=None) if again else request)
         try:
             with WholeAnswer(self._painter) as shown:

@@ -14,7 +14,7 @@ from dsdpmodels.compute import CONTEXT, ENGINES, Compute
 from dsdpmodels.disk import as_home
 from dsdpmodels.memory import ROOM
 from dsdproto.errors import LocalError
-from dsdproto.registry import Role
+from dsdproto.registry import MAX_RETENTION_S, Role
 from reference_nodes.addresses import peer_fault
 from reference_nodes.errors import UsageError as UsageError
 from reference_nodes.paths import CLIENT_NAME as CLIENT_NAME
@@ -231,6 +231,18 @@ def share(text: str) -> float:
     if not 0 <= value <= 1:
         raise argparse.ArgumentTypeError(f"{text!r} is not a number from 0 to 1")
     return value
+
+
+def add_cache_retention(parser: Any) -> None:
+    """Add the owner's cap on cache retention."""
+    parser.add_argument(
+        "--max-cache-retention",
+        type=count(0, MAX_RETENTION_S + 1),
+        default=MAX_RETENTION_S,
+        metavar="SECONDS",
+        help="longest time that this machine caches a finished request's text in memory; clients get 600 unless they "
+        "ask for more, as the web UI and `dsdp chat` do (default: %(default)s)",
+    )
 
 
 def add_audit(parser: Any) -> None:

@@ -17,6 +17,7 @@ from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
     UsageError,
     add_audit,
+    add_cache_retention,
     add_command,
     add_compute,
     add_json,
@@ -94,6 +95,7 @@ def add(parsers: Any) -> None:
     add_network(network)
     engine = parser.add_argument_group("engine and memory")
     add_compute(engine)
+    add_cache_retention(engine)
     add_room(engine)
     limits = parser.add_argument_group("session limits")
     limits.add_argument(
@@ -357,6 +359,7 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
         max_wait=args.max_wait,
         max_drafted=args.max_sessions or NodeConfig.max_drafted,
         remember=getattr(args, "remember", None) or "",
+        max_retention_s=getattr(args, "max_cache_retention", NodeConfig.max_retention_s),
     )
 
     def ready(node: Node, side: HttpSide | None) -> None:

@@ -13,6 +13,7 @@ from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
     UsageError,
     add_audit,
+    add_cache_retention,
     add_command,
     add_compute,
     add_json,
@@ -106,6 +107,7 @@ def add(parsers: Any) -> None:
     engine = parser.add_argument_group("engine and memory")
     add_compute(engine)
     add_room(engine)
+    add_cache_retention(engine)
     service = parser.add_argument_group("services and scripts")
     service.add_argument(
         "--unattended",

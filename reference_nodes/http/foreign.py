@@ -14,9 +14,8 @@ LABELS = (
     "user", "safety_identifier", "metadata", "client_metadata", "store", "service_tier", "priority", "request_id",
     "models", "provider", "route",
     # Performance and presentation hints.
-    "prompt_cache_key", "prompt_cache_retention", "prompt_cache_options", "prediction", "cache_prompt", "id_slot",
-    "slot_id", "keep_alive", "timings_per_token", "return_progress", "verbosity", "num_ctx", "n_ctx", "n_keep",
-    "n_discard", "truncation_length", "max_context_length",
+    "prompt_cache_key", "prediction", "cache_prompt", "id_slot", "slot_id", "timings_per_token", "return_progress",
+    "verbosity", "num_ctx", "n_ctx", "n_keep", "n_discard", "truncation_length", "max_context_length",
     # Meant for the client's own library.
     "timeout", "request_timeout", "max_retries", "num_retries",
     # No effect without another field, which is rejected explicitly.

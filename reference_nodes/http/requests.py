@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from dsdproto.sampling.parameters import ParameterError, SamplingParameters
+from reference_nodes.http._retention import ttl_of, with_retention
 from reference_nodes.http.fields import Fields, checked
 from reference_nodes.http.foreign import LABELS, SAME_ANYWAY, meant
 from reference_nodes.http.history import read_messages
@@ -120,12 +121,15 @@ def _request(
         )
     if found.ignore_eos and found.shape is not None:
         raise invalid("ignore_eos", f"cannot be combined with `{found.shape.param}`, which ends the response.")
+    for name in ("prompt_cache_retention", "keep_alive"):
+        found = with_retention(found, name, fields.raw(name))
+    found = with_retention(found, "prompt_cache_options.ttl", ttl_of(fields.raw("prompt_cache_options")))
     # Fields of other servers: LABELS never affect the output, and SAME_ANYWAY lists the no-op values of others.
     for label in LABELS:
         fields.raw(label)
     for name, harmless in SAME_ANYWAY.items():
         _harmless(fields, name, harmless)
-    return replace(found, ignored=_unknown(fields))
+    return replace(found, ignored=(*found.ignored, *_unknown(fields)))
 
 
 def _unknown(fields: Fields) -> tuple[str, ...]:

@@ -218,6 +218,7 @@ async def open_answer(
         cut_for=CUT_PATIENCE * request.patience,
         guest=request.guest,
         remember=_is_remembered(node.config.remember, request),
+        retention_s=request.retention_s if request.guest is None else None,
     ) as session:
         yield Answer(node, session, target, request, begin, left_out, spare)
 

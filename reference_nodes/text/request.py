@@ -100,3 +100,5 @@ class Request:
     """Node ID of the guest that sent the request, which may draft for its own response."""
     whole_calls: bool = False
     """Whether the API sends each tool call in one piece, even in a stream."""
+    retention_s: int | None = None
+    """Seconds for which the text should stay in the prefix cache, if that is over the default of ten minutes."""

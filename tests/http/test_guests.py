@@ -343,6 +343,8 @@ async def test_a_guest_is_attached_to_its_own_questions_and_shares_computed_text
             ] == 0
         assert (await chat(phone, text))["done"]["timings"]["cache_n"] > 0
         assert (await tab.message(Attach)).message.contract.sampling.seed == 1, "the first that reached it is its own"
+        cached = home.node.host.machine.roles[Role.VERIFIER].memory.cache.kept
+        assert len({each.domain for each in cached if each.until > each.fresh_until}) == 2, "only the owner's last long"
 
 
 @in_trio

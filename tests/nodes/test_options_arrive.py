@@ -122,6 +122,7 @@ async def test_the_cluster_gets_what_was_typed(served: Serve, capsys: pytest.Cap
             assert await asked.command(*words, *given, "--stop", stop, "--quiet") == 0
             came, session = asked.opens.pop(), asked.sessions.pop()
             assert (came.contract, came.max_drafters, came.followers) == (contract, 3, 2), way
+            assert came.retention_s == (None if way == "run" else 86400), way
             assert (session["wait"], session["patience"]) == (41, 17), way
             out, err = capsys.readouterr()
             assert (out.replace("> ", ""), err) == (said.partition(stop)[0] + "\n", ""), way

@@ -12,6 +12,7 @@ A unit is a fragment of rendered Markdown, such as a paragraph or a table row. E
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 import trio
@@ -20,6 +21,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
+from dsdproto.registry import MAX_RETENTION_S
 from reference_nodes.http.answering import QUIET_SECONDS, Answering
 from reference_nodes.http.api import Api
 from reference_nodes.http.chat._attachments import read_file
@@ -62,7 +64,7 @@ class PageApi(Api):
             document = {name: value for name, value in document.items() if name not in ("begun", "thought")}
             if (self.begun or self.thought) and document.get("json_schema"):
                 raise invalid("json_schema", "cannot be used to continue a response. Regenerate the response instead.")
-        return read_chat(document)
+        return replace(read_chat(document), retention_s=MAX_RETENTION_S)
 
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
         await self.heard.follow(answer)

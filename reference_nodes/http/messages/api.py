@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
+from reference_nodes.http._retention import ttl_of, with_retention
 from reference_nodes.http.answering import tell
 from reference_nodes.http.api import Translated
 from reference_nodes.http.exchange import Sender
@@ -20,13 +22,19 @@ KINDS = {
     413: "request_too_large", 429: "rate_limit_error", 503: "overloaded_error",
 }  # fmt: skip
 """Anthropic's error type by HTTP status."""
+MAX_CACHE_CONTROLS = 64
+"""Bounds the work on the event loop. Anthropic allows four, with the longest ``ttl`` first."""
 
 
-def _has_cache_control(value: object, depth: int = 4) -> bool:
-    """Return whether ``cache_control`` occurs in the body, a tool, or a block of the system prompt or a message."""
-    inner = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
-    found = isinstance(value, dict) and "cache_control" in value
-    return found or (depth > 0 and any(_has_cache_control(each, depth - 1) for each in inner))
+def _cache_controls(value: object, depth: int = 4) -> Iterator[object]:
+    """Yield each ``cache_control`` of the body, its tools, and the blocks of its system prompt and messages."""
+    if isinstance(value, dict):
+        if "cache_control" in value:
+            yield value["cache_control"]
+        value = list(value.values())
+    if isinstance(value, list) and depth > 0:
+        for each in value:
+            yield from _cache_controls(each, depth - 1)
 
 
 class Messages(Translated):
@@ -35,18 +43,25 @@ class Messages(Translated):
     _warms = False
     """Whether the request wants no tokens and only prefills the prompt for later requests."""
 
-    _caches = False
+    _controls: tuple[object, ...] = ()
 
     def translate(self, body: Translation) -> None:
-        self._caches = _has_cache_control(dict(body.fields.left))
+        self._controls = tuple(_cache_controls(dict(body.fields.left)))
         self._warms = body.fields.left.get("max_tokens") == 0
         if self._warms:
             body.fields.take("max_tokens", int)
             body.put("max_tokens", 1, "max_tokens")
         translate(body)
 
+    def read(self, document: object) -> Request:
+        request = super().read(document)
+        for control in self._controls[:MAX_CACHE_CONTROLS]:
+            request = with_retention(request, "cache_control.ttl", ttl_of(control))
+        return request
+
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
-        await tell(answer, request, sender, (SilentWriter if self._warms else MessageWriter)(answer, self._caches))
+        writer = SilentWriter if self._warms else MessageWriter
+        await tell(answer, request, sender, writer(answer, bool(self._controls)))
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
         kind = KINDS.get(error.status, "api_error" if error.status >= 500 else KINDS[400])
