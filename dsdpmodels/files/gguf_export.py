@@ -11,10 +11,12 @@ import numpy as np
 from dsdpmodels.base import UnsupportedModel
 
 from .dense import FAMILIES, Family
+from .gguf_config import ENDS
 from .gguf_files import CONTROL, TENSORS, TOP, USER_DEFINED
 from .hf_files import LlamaConfig, from_bf16, read_json
 from .splitters import splitter_of
 from .tokenizer_files import TokenizerFiles
+from .tokens import Text
 
 if TYPE_CHECKING:
     from gguf import GGUFWriter
@@ -120,13 +122,20 @@ def _add_tokenizer(writer: GGUFWriter, directory: Path, config: LlamaConfig) -> 
     if files.templates:
         writer.add_chat_template([{"name": name, "template": text} for name, text in files.templates.items()])
     settings: Mapping[str, Any] = read_json(directory / "config.json")
-    bos, eos = settings.get("bos_token_id"), settings.get("eos_token_id")
+    bos = settings.get("bos_token_id")
     writer.add_add_bos_token(files.open().encode("").ids[:1] == [bos])
     if isinstance(bos, int):
         writer.add_bos_token_id(bos)
-    # A configuration may list several end-of-sequence ids, and GGUF has three keys for them.
+    # GGUF has three keys for stop tokens. Chat templates print the first, and readers know those in ENDS by name.
     adders = writer.add_eos_token_id, writer.add_eot_token_id, writer.add_eom_token_id
-    for add, token in zip(adders, [eos] if isinstance(eos, int) else eos or ()):
+    eos = files.named.get("eos_token")
+    stops = sorted(Text(directory).eos_ids, key=lambda token: (tokens[token] != eos, tokens[token] in ENDS))
+    if lost := [tokens[token] for token in stops[len(adders) :] if tokens[token] not in ENDS]:
+        raise UnsupportedModel(
+            f"{directory}: GGUF holds {len(adders)} stop tokens, so the model would not stop at {lost}; "
+            "remove those that it does not need from eos_token_id"
+        )
+    for add, token in zip(adders, stops):
         add(token)
 
 
