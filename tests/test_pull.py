@@ -20,6 +20,7 @@ from dsdpmodels.files import models_store
 from dsdpmodels.files.hf_files import from_bf16, read_safetensors
 from dsdpmodels.files.hub_cache import HubName
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate, progress_style, pull
+from dsdpmodels.files.rounded import Pullable
 from dsdpmodels.files.tokens import Text, vocabulary, vocabulary_of
 from dsdpmodels.loading import load_target
 from tests.support.hub_server import Hub, allow_only, serving
@@ -94,7 +95,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     monkeypatch.setattr(models_store, "_shipped", lambda directory: tmp_path / "shipped" / directory)
     digest = hashlib.sha256((source / "model.safetensors").read_bytes()).hexdigest()
     weights = HubName("acme/small", "model.safetensors")
-    entry = models_store._Pullable(weights, "abcdef", digest, "known by this", "small-model")
+    entry = Pullable(weights, "abcdef", digest, "known by this", "small-model")
     monkeypatch.setitem(models_store.PULLABLE, "small", entry)
     with serving(tmp_path / "hub") as server:
         allow_only(monkeypatch, server.url)

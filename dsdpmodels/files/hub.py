@@ -25,10 +25,21 @@ from ._hub_requests import place_of as place_of
 from .converted import describe_into, is_described
 from .gguf_config import config_of
 from .gguf_files import GgufFile, Progress
-from .hub_cache import HubName, cache_folder, is_whole, point_to, snapshot
+from .hub_cache import (
+    BLOB_NOTES,
+    HubName,
+    blob_lock,
+    cache_folder,
+    has_size,
+    is_whole,
+    point_to,
+    snapshot,
+    snapshots_with,
+)
 from .hub_listing import TEXT as TEXT
 from .hub_listing import Listing, chosen
 from .hub_listing import files_of as files_of
+from .known import note
 from .scratch import Say, check_space, scratch, silent
 
 FULL = (errno.ENOSPC, errno.EDQUOT)
@@ -47,7 +58,7 @@ def unseen(name: HubName, files: Sequence[str], listing: Listing) -> None:
 
 
 def fetch(name: HubName, progress: Progress, say: Say = silent, look: Look = unseen) -> None:
-    """Download the missing files of a model.
+    """Download the missing and truncated files of a model.
 
     Calls `look(name, files, listing)` first, which may refuse the model, then `progress("downloading", bytes, total)`.
     Raises ModelError, or UnsupportedModel before anything is downloaded.
@@ -60,8 +71,7 @@ def fetch(name: HubName, progress: Progress, say: Say = silent, look: Look = uns
 
 def text_here(name: HubName) -> Path | None:
     """Return the cached folder with the tokenizer of a non-GGUF model, or None."""
-    folder = None if name.file else snapshot(name)
-    return folder if folder is not None and (folder / "tokenizer.json").is_file() else None
+    return None if name.file else next(iter(snapshots_with(name, "tokenizer.json")), None)
 
 
 def fetch_text(name: HubName, models: Path, progress: Progress) -> Path:
@@ -88,19 +98,25 @@ def fetch_text(name: HubName, models: Path, progress: Progress) -> Path:
 def _download(name: HubName, commit: str, sizes: Mapping[str, int], progress: Progress, say: Say = silent) -> None:
     """Download files from one commit, even if newer ones are pushed meanwhile, then make that commit current."""
     blobs, folder = cache_folder(name) / "blobs", cache_folder(name) / "snapshots" / commit
-    missing = {
+    remotes = {
         file: Remote(name, file, commit, size).of_that_commit()
         for file, size in sizes.items()
-        if not (folder / file).is_file()
+        if not has_size(folder / file, size)
     }
+    # Some mirrors report sizes only in file responses.
+    missing = {file: remote for file, remote in remotes.items() if not has_size(folder / file, remote.size)}
     # A new revision shares most files with the previous one, and an earlier attempt may have left a partial file.
-    new = {remote.etag: remote.size or 0 for remote in missing.values() if not (blobs / remote.etag).is_file()}
+    new = {each.etag: each.size or 0 for each in missing.values() if not has_size(blobs / each.etag, each.size)}
     needed = sum(max(0, size - size_there(_part(blobs / etag))) for etag, size in new.items())
     check_space(name, needed, cache_folder(name).parent, say=say if new else silent, variable="HF_HOME")
     bar = Bytes(progress, sum(new.values()))
+    notes = cache_folder(name) / BLOB_NOTES
     for file, remote in missing.items():
+        notes.mkdir(parents=True, exist_ok=True)
+        note(notes / remote.etag, {"file": file, "size": remote.size})
         if (remote.size or 0) > HUGE:
-            _fetch_huge(name, file, remote, bar)
+            truncated = (folder / file).is_file() or (remote.etag in new and (blobs / remote.etag).is_file())
+            _fetch_huge(name, file, remote, bar, force=truncated)
         else:
             _fetch_file(remote, blobs / remote.etag, folder / file, bar)
         bar.finish(new.pop(remote.etag, 0))
@@ -123,16 +139,16 @@ def _fetch_file(remote: Remote, blob: Path, link: Path, bar: Bytes) -> None:
     """Download a file into the cache's blobs, and link to it from its snapshot."""
     from huggingface_hub.utils import WeakFileLock
 
-    lock = blob.parents[2] / ".locks" / blob.parents[1].name / f"{blob.name}.lock"  # same lock as huggingface_hub
+    lock = blob_lock(blob)
     for folder in (blob.parent, lock.parent, link.parent):
         folder.mkdir(parents=True, exist_ok=True)
     with WeakFileLock(lock):
-        if link.is_file():
+        if has_size(link, remote.size):
             return  # another process was faster
-        if new := not blob.is_file():
+        if new := not has_size(blob, remote.size):
             _receive(remote, _part(blob), bar)
             replace(_part(blob), blob)
-        link.unlink(missing_ok=True)  # a dangling link
+        link.unlink(missing_ok=True)  # a dangling link or a truncated file
         try:
             link.symlink_to(os.path.relpath(blob, link.parent))
             link.stat()  # Some systems report success but do not create or follow the link.
@@ -140,11 +156,13 @@ def _fetch_file(remote: Remote, blob: Path, link: Path, bar: Bytes) -> None:
             replace(blob if new else shutil.copyfile(blob, _part(blob)), link)
 
 
-def _fetch_huge(name: HubName, file: str, remote: Remote, bar: Bytes) -> None:
+def _fetch_huge(name: HubName, file: str, remote: Remote, bar: Bytes, force: bool) -> None:
     """Download a file larger than `HUGE` with the hub's client, which has a separate protocol for such files."""
     from huggingface_hub import hf_hub_download
 
-    link = Path(hf_hub_download(name.repository, file, revision=remote.commit, tqdm_class=bar.part))
+    link = Path(
+        hf_hub_download(name.repository, file, revision=remote.commit, force_download=force, tqdm_class=bar.part)
+    )
     with link.open("rb") as data:
         right = has_digest(data, remote.etag)
     if not right:
@@ -232,6 +250,12 @@ class Bytes:
 
             def update(self, count: float | None = 1) -> None:
                 outer.show(outer._now + int(count or 0))
+
+            def _ignore(self, *args: Any, **kwargs: Any) -> None:
+                pass
+
+            # Without `update_transfer`, the Xet client would open a second bar and count every byte twice.
+            update_transfer = set_transfer_postfix_str = set_postfix_str = _ignore
 
             def __enter__(self) -> Part:
                 return self

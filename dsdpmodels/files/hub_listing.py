@@ -18,7 +18,7 @@ from ._k_quants import K_QUANTS
 from .dense import FAMILIES, IN_GGUF
 from .gguf_reader import parts_of
 from .hf_weights import INDEX, PART, WHOLE
-from .hub_cache import BRANCH, HubName, cache_folder, pick_gguf
+from .hub_cache import BRANCH, HubName, cache_folder, has_size, pick_gguf
 from .tokenizer_files import TEMPLATES
 
 TEXT = (
@@ -72,8 +72,8 @@ def chosen(name: HubName, text_only: bool = False) -> tuple[Listing, list[str]]:
 def _indexed(name: HubName, listing: Listing) -> set[str]:
     """Return the files that the model's safetensors index lists."""
     cached = cache_folder(name) / "snapshots" / listing.commit / INDEX
-    data = io.BytesIO(cached.read_bytes() if cached.is_file() else b"")
-    if not cached.is_file():
+    data = io.BytesIO(cached.read_bytes() if has_size(cached, listing.sizes[INDEX]) else b"")
+    if not data.getvalue():
         Remote(name, INDEX, listing.commit, listing.sizes[INDEX]).of_that_commit().read_all(data, lambda place: None)
     try:
         return set(map(str, from_json(data.getvalue())["weight_map"].values()))

@@ -16,7 +16,7 @@ def noted(path: Path) -> dict[str, Any]:
     """Read a JSON object written by `note`. Return an empty dict if it is missing or invalid."""
     try:
         value = json.loads(path.read_text("utf-8"))
-    except (OSError, ValueError):
+    except (OSError, ValueError, RecursionError):
         return {}
     return value if isinstance(value, dict) else {}
 

@@ -16,16 +16,15 @@ from typing import TYPE_CHECKING
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
 
-from ._own_models import path_of
 from ._stacks import STACK_ARCHITECTURES
+from ._store import PULLABLE, Manifest, Origin, resolve, resolve_hub
 from .converted import FORMAT, build, is_pulled, mark_of, open_gguf
 from .gguf_files import Progress
 from .gguf_reader import is_gguf
 from .hf_files import own_architecture, read_json, refusal
 from .hf_weights import check_folder, weight_files
-from .hub_cache import Q4, SHORT, HubName, cached_model, fitting, model_files, parse_name
+from .hub_cache import Q4, SHORT, fitting, model_files, parse_name
 from .ollama_models import PREFIX, ollama_file
-from .rounded import Pullable as _Pullable
 from .rounded import write_rounded
 from .scratch import Say, check_space, silent
 
@@ -71,16 +70,6 @@ class ModelFiles:
         return self.path
 
 
-PULLABLE = {
-    "smollm2": _Pullable(
-        HubName("HuggingFaceTB/SmolLM2-135M-Instruct", "model.safetensors"),
-        "12fd25f77366fa6b3b4b768ec3050bf629380bac",
-        "5af571cbf074e6d21a03528d2330792e532ca608f24ac70a143f6b369968ab8c",
-        "b179c9523d0e6a0f98a330c7562b682750a6f8c8c15e5bc70ea373728110db53",
-        "smollm2-135m-instruct",
-        needs=560_000_000,
-    )
-}
 SHIPPED = {"smollm2-draft": "smollm2-135m-draft"}
 
 
@@ -163,30 +152,16 @@ def locate(name_or_path: str) -> ModelFiles:
         return ModelFiles("tm-1", "tm-1", None, named.partition(":")[2], device=device)
     if base == "ngram":
         return ModelFiles(base, base, None, options)
-    if name_or_path in PULLABLE:
-        source = PULLABLE[name_or_path]
-        target = home() / "models" / source.directory
-        if not is_pulled(target, source.sha256):
-            raise ModelError(f"model {name_or_path} is not in {target.parent}: run `dsdp pull {name_or_path}`")
-        return ModelFiles("llama", name_or_path, target)
     if name_or_path in SHIPPED:
         target = _shipped(SHIPPED[name_or_path])
         if not (target / "config.json").is_file():
             raise ModelError(f"{target} is missing: this installation ships without the draft model; reinstall dsdp")
         return ModelFiles("draft", name_or_path, target)
-    if name_or_path.startswith(PREFIX):
-        return _files(ollama_file(name_or_path.removeprefix(PREFIX)), name_or_path)
     path = Path(name_or_path).expanduser()
-    if is_gguf(path):
-        return _files(path, path.stem)
-    if (path / "config.json").is_file():
-        if whole := mark_of(path).get("part_of"):
-            raise ModelError(f"{path} has only some layers of {whole}: use {whole} instead")
-        return _files(path, path.resolve().name)
-    if not path.exists() and (hub := parse_name(name_or_path)) is not None:
-        return _cached(hub)
-    if not path.exists() and (own := path_of(name_or_path)) is not None:
-        return locate(str(own))
+    if (manifest := resolve(name_or_path)) is not None:
+        path = manifest.path or path
+        if manifest.origin is not Origin.LOCAL or is_gguf(path) or (path / "config.json").is_file():
+            return _open(manifest)
     known = ", ".join([*sorted(PULLABLE), *SHORT])
     what = "has no config.json" if path.is_dir() else "is neither a known model nor an existing path"
     if ggufs := model_files(file.name for file in path.glob("*.gguf")) if path.is_dir() else []:  # as in LM Studio
@@ -233,13 +208,21 @@ def locate_layers(name: str) -> ModelFiles | None:
     return replace(files, name=files.name + Q4, options="q4") if name.endswith(Q4) else files
 
 
-def _cached(hub: HubName) -> ModelFiles:
-    """A model in the cache of the Hugging Face hub. Raises ModelError and UnsupportedModel."""
-    if (found := cached_model(hub)) is None:
-        raise ModelError(f"{hub} is neither a path nor in the Hugging Face cache: run `dsdp pull {hub}`")
-    if found.is_dir() and not weight_files(found):
-        raise ModelError(f"only the tokenizer of {hub} is downloaded: run `dsdp pull {hub}`")
-    return _files(found, f"{hub.repository}:{found.name}" if found.suffix == ".gguf" else str(hub))
+def _open(manifest: Manifest) -> ModelFiles:
+    """Read a model's configuration. Raises ModelError if it is not downloaded, and UnsupportedModel."""
+    name = manifest.name
+    path = manifest.path
+    if manifest.origin is Origin.DATA_DIRECTORY:
+        if path is None:
+            raise ModelError(f"model {name} is not in {home() / 'models'}: run `dsdp pull {name}`")
+        return ModelFiles("llama", name, path)
+    if path is None:
+        raise ModelError(f"{name} is neither a path nor in the Hugging Face cache: run `dsdp pull {name}`")
+    if manifest.origin is Origin.HUB and path.is_dir() and not weight_files(path):
+        raise ModelError(f"only the tokenizer of {name} is downloaded: run `dsdp pull {name}`")
+    if whole := mark_of(path).get("part_of"):
+        raise ModelError(f"{path} has only some layers of {whole}: use {whole} instead")
+    return _files(path, manifest.served_name)
 
 
 def locate_text(name: str, progress: Progress = quiet, *, foreign: bool = False) -> ModelFiles:
@@ -258,7 +241,7 @@ def locate_text(name: str, progress: Progress = quiet, *, foreign: bool = False)
             "resolve, such as ORG/NAME on the Hugging Face hub"
         )
     try:
-        return _cached(hub) if foreign and hub is not None else locate(name)
+        return _open(resolve_hub(hub)) if foreign and hub is not None else locate(name)
     except (ModelError, UnsupportedModel):
         if name in PULLABLE:
             return ModelFiles("llama", name, _shipped(PULLABLE[name].directory))

@@ -17,8 +17,8 @@ from pathlib import Path
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import replace_file
 
-from ._own_models import own_models, path_of, recorded_folder
-from ._own_models import served_name as served_name
+from ._store import own_models, path_of, recorded_folder
+from ._store import served_name as served_name
 from .converted import noted
 from .hub_cache import parse_name
 from .models_store import PULLABLE, Q4, ModelError, ModelFiles, home
@@ -31,7 +31,8 @@ def remember(name: str, digest: bytes, files: ModelFiles) -> None:
     if files.path is None or whole in PULLABLE or parse_name(whole) is not None:
         return  # every machine can resolve these names
     note = _record_path(name, digest)
-    text = json.dumps({"name": name, "path": str(files.path.absolute())}) + "\n"
+    source = {"gguf": str(files.gguf.absolute())} if files.gguf else {}
+    text = json.dumps({"name": name, "path": str(files.path.absolute()), **source}) + "\n"
     with suppress(OSError):
         note.parent.mkdir(parents=True, exist_ok=True)
         for old in note.parent.glob("*.json"):

@@ -5,12 +5,11 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from dsdpmodels.base import ModelError, UnsupportedModel
-from dsdpmodels.files.models_store import Q4, locate
-from dsdpmodels.files.served import served_name
+from dsdpmodels.files._store import find
+from dsdpmodels.files.models_store import Q4
 from dsdproto.identity import node_id_text
 from reference_nodes._display.status_view import StatusView, names_in, short, trusted_fields
 from reference_nodes.cli.options import asking_name, home_of
@@ -66,12 +65,10 @@ async def loaded_here(args: argparse.Namespace) -> dict[str, list[LoadedModel] |
 def names_of(model: str) -> set[str]:
     """Return the names under which nodes may report a model that the user named, with its 4-bit version."""
     whole = model.removesuffix(Q4)
-    names, path = {whole}, Path(whole).expanduser()
-    if path.exists():  # locate() would convert a .gguf file.
-        names.add(served_name(str(path.absolute())))
-    else:
-        with suppress(ModelError, UnsupportedModel):
-            names.add(locate(whole).name)
+    names = {whole}
+    with suppress(ModelError, UnsupportedModel):
+        if manifest := find(whole):
+            names.add(manifest.served_name)
     return {name + Q4 for name in names} | (names if model == whole else set())
 
 

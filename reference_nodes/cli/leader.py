@@ -16,6 +16,7 @@ import trio
 
 from dsdpmodels.base import BackendError
 from dsdpmodels.files._context import context_advice
+from dsdpmodels.files._store import absolute_name
 from dsdpmodels.files.models_store import ModelError, meant
 from dsdpmodels.files.served import alias
 from dsdproto.registry import ErrorCode, Role
@@ -173,7 +174,7 @@ async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: 
 
 def _served_name(model: str) -> str:
     with suppress(ModelError):  # The tokenizer is read from this very path, so its name need not be unique.
-        return alias(model)
+        return alias(absolute_name(model))
     return model
 
 

@@ -55,6 +55,7 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdpmodels import shelf
+    from dsdpmodels.files._store import State
 
     if args.remove:
         if args.model is None:
@@ -72,9 +73,12 @@ def run(args: argparse.Namespace) -> int:
     elif args.model is None:
         models = shelf.stored()
         if args.json:
-            print(json.dumps([{"model": m.name, "bytes": m.size, "path": str(m.path)} for m in models]))
+            print(
+                json.dumps([{"model": m.name, "bytes": m.size, "path": str(m.path), "state": m.state} for m in models])
+            )
         elif models:
-            sizes = [size_text(model.size) + (", some layers" if model.in_part else "") for model in models]
+            remarks = {State.READY: "", State.LAYERS: ", some layers", State.INCOMPLETE: ", incomplete"}
+            sizes = [size_text(model.size) + remarks[model.state] for model in models]
             print(
                 table(
                     ("model", "size on disk"), [(model.name, size) for model, size in zip(models, sizes, strict=True)]
@@ -95,7 +99,9 @@ def remove(model: str, as_json: bool) -> None:
 
     gone = shelf.remove(model)
     freed = {"removed": gone.name, "bytes": gone.size}
-    print(json.dumps(freed) if as_json else f"removed {gone.name}, {size_text(gone.size)} freed")
+    size = size_text(gone.size) if gone.size >= 500_000 else f"{gone.size:,} bytes"
+    action = f"unregistered {gone.name} and kept its own files" if gone.external else f"removed {gone.name}"
+    print(json.dumps(freed) if as_json else f"{action}, {size} freed")
 
 
 def _remove_with_warning(args: argparse.Namespace) -> None:

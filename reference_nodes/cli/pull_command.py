@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 from contextlib import suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from reference_nodes.cli.commands import COMMANDS
@@ -25,7 +24,7 @@ def add(parsers: Any) -> None:
         "Download a model from the Hugging Face hub, resuming an interrupted download. Other commands download what "
         "they need automatically. smollm2 is stored in the data directory, and ORG/NAME in the Hugging Face cache. "
         "HF_HOME, HF_ENDPOINT, HF_HUB_OFFLINE and the token from `hf auth login` are honored. A local directory or "
-        ".gguf file is only registered, so that other commands can find its tokenizer by name.",
+        ".gguf file, or ollama:NAME, is registered without being copied, so that it is listed and loads by name.",
         "dsdp pull smollm2                               SmolLM2-135M-Instruct, 269 MB\n"
         "dsdp pull Qwen/Qwen3-0.6B                       safetensors weights\n"
         "dsdp pull Qwen/Qwen2.5-0.5B-Instruct-GGUF       GGUF; prefers Q4_K_M\n"
@@ -76,15 +75,17 @@ def run(args: argparse.Namespace) -> int:
 def _register(model: str) -> ModelFiles | None:
     """Return the user's own model of this path or name, and record where it is; None: it is no such model."""
     from dsdpmodels.files import served
-    from dsdpmodels.files.models_store import PULLABLE, Q4, locate
-    from dsdpmodels.files.ollama_models import PREFIX
+    from dsdpmodels.files._store import register, resolve
+    from dsdpmodels.files.models_store import Q4, locate
     from dsdpmodels.files.tokens import vocabulary_of
+    from dsdpmodels.obtaining import can_be_fetched
 
-    if (whole := model.removesuffix(Q4)) in PULLABLE:
+    manifest = None if can_be_fetched(model) else resolve(model.removesuffix(Q4))
+    if manifest is None:
         return None
-    if not (Path(whole).expanduser().exists() or whole.startswith(PREFIX) or served.path_of(whole)):
-        return None
-    files = locate(whole)
+    files = locate(manifest.name)
+    if manifest.is_ready():
+        register(manifest)
     if files.kind != "draft" and served.recall(files.name, digest := vocabulary_of(files)[1]) is None:
         served.remember(files.name, digest, files)
     return files

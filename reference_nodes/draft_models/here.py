@@ -12,7 +12,8 @@ from pathlib import Path
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.files.hf_files import read_json
-from dsdpmodels.files.hub_cache import parse_name, snapshot
+from dsdpmodels.files.hub import text_here
+from dsdpmodels.files.hub_cache import parse_name
 from dsdpmodels.files.models_store import PULLABLE, Q4, ModelFiles, locate, locate_some, locate_text
 from dsdpmodels.files.models_store import judged as judged_files
 from dsdpmodels.files.tokens import vocabulary
@@ -50,10 +51,8 @@ def text_of(target: str) -> ModelFiles | None:
         return locate_text(whole) if whole in PULLABLE else locate_some(whole)
     except (ModelError, BackendError):
         hub = parse_name(whole) if is_of_the_hub(whole) else None
-        folder = None if hub is None or hub.file else snapshot(hub)
-        if folder is None or not (folder / "tokenizer.json").is_file():
-            return None
-        return ModelFiles("hf", whole, folder)
+        folder = None if hub is None else text_here(hub)
+        return None if folder is None else ModelFiles("hf", whole, folder)
 
 
 def judged(text: ModelFiles) -> ModelFiles:
@@ -100,11 +99,11 @@ def speaking(digest: bytes, name: str) -> str | None:
 def _models_with_vocabulary(digest: bytes) -> Iterator[str]:
     for model in stored():
         try:
-            path = locate(model.name).path
+            path = locate(model.name).path if model.ready else None
             if path is not None and _digest(path) == digest:
                 yield model.name
-        except (ModelError, BackendError):
-            continue  # only the model's tokenizer is present, or its files are damaged
+        except (ModelError, BackendError, OSError):
+            continue  # its files are damaged
 
 
 @cache

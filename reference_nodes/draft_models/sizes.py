@@ -12,7 +12,7 @@ from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.files.converted import mark_of
 from dsdpmodels.files.hf_files import read_json
 from dsdpmodels.files.hf_weights import contents
-from dsdpmodels.files.hub_cache import parse_name, snapshot
+from dsdpmodels.files.hub_cache import parse_name, snapshots_with
 from dsdpmodels.files.models_store import PULLABLE, Q4, ModelFiles, locate_some, locate_text
 
 FOUR_BITS, HALF, WHOLE = 4.5, 16.0, 32.0
@@ -118,8 +118,8 @@ def size_of_config(config: Mapping[str, Any]) -> Size | None:
 def _from_cache(name: str) -> Size | None:
     """Return the size of a Hugging Face model from its cached configuration, for when its weights are missing."""
     hub = None if Path(name).exists() else parse_name(name)
-    folder = None if hub is None else snapshot(hub)
-    if folder is None or not (folder / "config.json").is_file():
+    folder = None if hub is None else next(iter(snapshots_with(hub, "config.json")), None)
+    if folder is None:
         return None
     try:
         return size_of_config(read_json(folder / "config.json"))

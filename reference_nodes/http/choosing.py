@@ -34,7 +34,7 @@ async def list_models(http: Http) -> Response:
         service.access.check_change(http.headers)
     except ApiError:
         return JSONResponse({"served": served, "loadable": loadable, "here": None, "suggested": []})
-    stored = await trio.to_thread.run_sync(shelf.stored)
+    stored = [model for model in await trio.to_thread.run_sync(shelf.stored) if model.ready or model.in_part]
     here = [
         {"name": model.name, "bytes": model.size, "listed": served_as(model.name, loadable)}
         for model in stored

@@ -12,8 +12,8 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.choice import served_by
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import hub_layers
-from dsdpmodels.files._own_models import path_of
 from dsdpmodels.files._revision import weights_id
+from dsdpmodels.files._store import absolute_name as absolute_name
 from dsdpmodels.files.hub_cache import parse_name
 from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, locate_text, quiet
 from dsdpmodels.loading import fitting, layers_of, name_of
@@ -67,14 +67,6 @@ def weights_at(location: str) -> str:
     ).hexdigest()
 
 
-def absolute_name(model: str) -> str:
-    """Return a model name that is independent of the working directory. Local paths are made absolute."""
-    whole = model.removesuffix(Q4)
-    typed = Path(whole).expanduser()
-    path = typed if typed.exists() else None if is_portable_name(whole) else path_of(whole)
-    return model if path is None else f"{path.absolute()}{model.removeprefix(whole)}"
-
-
 def is_obtainable(model: str) -> bool:
     """Return whether the model's weights are local or can be downloaded."""
     return can_be_fetched(model) or is_here(model)
@@ -89,7 +81,7 @@ def on_disk() -> dict[str, str]:
     """Return the downloaded targets, as a map from served name to the argument for `locate`."""
     found: dict[str, set[str]] = {}
     for each in shelf.stored():
-        for name, model in () if each.in_part else _target_names(each.name, each.size):
+        for name, model in _target_names(each.name, each.size) if each.ready else ():
             found.setdefault(name, set()).add(model)
     # Skip ambiguous names: two folders of the same name hold different weights, and a request could get either.
     return {name: models.pop() for name, models in found.items() if len(models) == 1}

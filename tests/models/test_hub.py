@@ -156,8 +156,8 @@ def test_a_model_in_parts(hub: Hub) -> None:
     assert files.name == "acme/tiny-GGUF:tiny-Q6_K-00001-of-00002.gguf" and vocabulary_of(files) == vocabulary_of(text)
     assert load_target(files, cache_tokens=64)
     listed = shelf.stored()
-    assert [model.name for model in listed] == ["acme/tiny-GGUF:Q6_K", files.name]
-    assert listed[1].size > path.stat().st_size
+    assert [model.name for model in listed] == [files.name]
+    assert listed[0].size > path.stat().st_size
     shelf.remove("acme/tiny-GGUF:Q6_K")
     assert not shelf.stored() and not list(Path(constants.HF_HUB_CACHE).rglob("*Q6_K*"))
 
@@ -297,7 +297,7 @@ def test_a_client_reads_the_beginning_of_a_gguf_file(hub: Hub, monkeypatch: pyte
     asked = hub.sent.copy()
     assert locate_text("acme/tiny-GGUF:Q8_0") == files and hub.sent == asked
     assert vocabulary_of(pull("acme/tiny-GGUF:Q8_0")) == vocabulary_of(files)
-    assert len(shelf.stored()) == 2, "the tokenizer that was fetched alone, and the model"
+    assert len(shelf.stored()) == 1, "the tokenizer download belongs to the model"
     shelf.remove("acme/tiny-GGUF:Q8_0")
     assert not shelf.stored()
 

@@ -18,6 +18,7 @@ from dsdpmodels.files import converted
 from dsdpmodels.files.hf_files import read_config, read_weights
 from dsdpmodels.files.hub_cache import HubName
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
+from dsdpmodels.files.rounded import Pullable
 from dsdpmodels.files.tokens import Text, vocabulary_of
 from dsdpmodels.loading import load_draft, load_target
 from tests.backend_models import SMALL, write_model
@@ -156,7 +157,7 @@ def test_a_pulled_model_of_the_first_format_opens_as_before(
 
     write_model(models / "small", SMALL)
     (models / "small" / converted.MARK).write_text(json.dumps({"format": 1, "gguf_sha256": "ab"}))
-    monkeypatch.setitem(models_store.PULLABLE, "small", models_store._Pullable(HubName("a/b"), "", "", "ab", "small"))
+    monkeypatch.setitem(models_store.PULLABLE, "small", Pullable(HubName("a/b"), "", "", "ab", "small"))
     assert locate("small") == ModelFiles("llama", "small", models / "small") == models_store.pull("small")
 
 

@@ -2,6 +2,7 @@
 
 The samples in tests/released/models were made by those versions, of the models beside them. Version 0.3.0 fetched layer
 1 of acme/tiny, and kept that layer and the whole model in four bits. Version 0.1.0 pulled and converted tiny.gguf.
+Version 0.5.0 packed acme/tiny in four bits, with packing version 2.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from huggingface_hub import constants
+from huggingface_hub import constants, hf_hub_download
 
 from dsdpmodels import shelf
 from dsdpmodels.base import TreeRequest
@@ -36,8 +37,8 @@ SMALL = Compute(cache_tokens=64)
 
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
-    """The data directory has what both versions stored."""
-    for version in ("0.1.0", "0.3.0"):
+    """The data directory has what these versions stored."""
+    for version in ("0.1.0", "0.3.0", "0.5.0"):
         shutil.copytree(SAMPLES / version, tmp_path / "home" / "models", dirs_exist_ok=True)
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
@@ -71,6 +72,31 @@ def test_kept_weights_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(kept.Form, "_make", lambda *arguments: pytest.fail("packed again"))
     monkeypatch.setattr(kept, "map_file", lambda path, real=kept.map_file: mapped.append(path) or real(path))
     assert computed() == anew and len(set(mapped)) == 2 and not hub.asked
+
+
+def test_packed_weights_of_0_5_0_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
+    def logits() -> bytes:
+        target = load_target(locate(f"{SOURCE}:q4"), cache_tokens=64)
+        return target.score([TreeRequest("s", [1, 2, 3])])[0].row(0).tobytes()
+
+    expected = logits()  # A model of this size is packed in memory.
+    mapped = []
+    monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(kept.Form, "_make", lambda *arguments: pytest.fail("packed again"))
+    monkeypatch.setattr(kept, "map_file", lambda path, real=kept.map_file: mapped.append(path) or real(path))
+    assert logits() == expected
+    assert [path.parent.name for path in mapped] == [folder.name for folder in (SAMPLES / "0.5.0").iterdir()]
+    shelf.remove("acme/tiny:q4")
+    assert not mapped[0].exists()
+
+
+def test_hub_cache_without_notes_needs_no_download(hub: Hub) -> None:
+    """Versions 0.2.0 to 0.5.0 wrote huggingface_hub's layout, and nothing else."""
+    for file in SOURCE.iterdir():
+        hf_hub_download("acme/tiny", file.name)
+    hub.sent.clear()
+    assert [model.ready for model in shelf.stored() if model.name == "acme/tiny"] == [True]
+    assert load_target(pull("acme/tiny"), cache_tokens=64) and not hub.sent
 
 
 def test_pulled_and_converted_models_keep_their_weights(

@@ -12,12 +12,14 @@ from huggingface_hub import constants
 
 from dsdpmodels import shelf
 from dsdpmodels.base import ModelError
+from dsdpmodels.files import ollama_models
 from dsdpmodels.files.hub_cache import SHORT
 from dsdpmodels.files.models_store import Q4, locate
 from dsdpmodels.files.served import alias, remember, served_name
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.loading import load_target
 from dsdproto.registry import Role
+from reference_nodes.cli.leader import _served_name
 from reference_nodes.cli.main import main
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
@@ -81,14 +83,13 @@ def listed_with(typed):
 @every_model
 def test_each_spelling_names_the_same_files_in_each_command(typed, tmp_path, capsys):
     files, names = locate(typed), listed_with(typed)
-    untouched = Path(typed).is_dir()  # Nothing was made of the user's folder, so nothing is listed or removed.
-    assert untouched or locate(on_disk()[files.name]) == files
+    assert locate(on_disk()[files.name]) == files
     shutil.copytree(tmp_path, backup := tmp_path.with_name(f"{tmp_path.name}-backup"))
     for name in names:
         assert locate(name) == files
         assert main(["models", name, "--json"]) == 0 and json.loads(capsys.readouterr().out)["model"] == files.name
-        assert main(["models", "--remove", name]) == int(untouched), capsys.readouterr()
-        assert ("is not managed by dsdp" in capsys.readouterr().err) == untouched
+        assert main(["models", "--remove", name]) == 0, capsys.readouterr()
+        assert ("kept its own files" in capsys.readouterr().out) == Path(typed).exists()
         left = [served_name(each.name) for each in shelf.stored()]
         assert set(left) <= {files.name.removesuffix(Q4)} - {files.name}, f"{name} removes itself and its four-bit form"
         shutil.copytree(backup, tmp_path, dirs_exist_ok=True)
@@ -149,3 +150,41 @@ def test_a_name_that_two_folders_have_means_neither(tmp_path):
     for use in (lambda: locate("twin"), lambda: alias(paths[0]), lambda: shelf.remove("twin")):
         with pytest.raises(ModelError, match="are both served as 'twin'; rename one"):
             use()
+
+
+@pytest.mark.parametrize("file", ["mini", "mini.gguf"])
+def test_pulled_path_loads_on_demand_by_any_relative_path(file, tmp_path, monkeypatch):
+    path = (write_gguf if file.endswith(".gguf") else write_folder)(tmp_path / file)
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    assert main(["pull", f"../{file}"]) == 0
+    assert [each.name for each in shelf.stored()] == [str(path)]
+    assert on_disk()[_served_name(f"../{file}")] == str(path)
+    monkeypatch.chdir(tmp_path)
+    assert _served_name(f"./{file}:q4") == "mini:q4"
+    shelf.remove(f"./{file}")
+    assert path.exists() and on_disk() == {}
+
+
+def test_identical_gguf_files_stay_separate_models(tmp_path):
+    paths = {name: str(write_gguf(tmp_path / f"{name}.gguf")) for name in "ab"}
+    for path in paths.values():
+        assert main(["pull", path]) == 0
+    assert on_disk() == paths
+    shelf.remove("b")
+    assert on_disk() == {"a": paths["a"]}
+
+
+def test_ollama_model_keeps_its_name_and_its_file(tmp_path, monkeypatch):
+    monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path))
+    (tmp_path / "blobs").mkdir()
+    blob = write_gguf(tmp_path / "blobs" / "sha256-abc")
+    manifest = tmp_path / "manifests/local/test/mini/latest"
+    manifest.parent.mkdir(parents=True)
+    manifest.write_text(json.dumps({"layers": [{"mediaType": ollama_models.WEIGHTS, "digest": "sha256:abc"}]}))
+    name = "ollama:local/test/mini"
+    assert main(["pull", name]) == 0
+    [model] = shelf.stored()
+    assert on_disk() == {name: name}
+    assert shelf.remove(f"{name}:latest").size == model.size - blob.stat().st_size
+    assert shelf.stored() == []

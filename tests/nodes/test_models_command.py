@@ -40,7 +40,7 @@ def test_list_explain_remove(
     text = said(capsys, path)
     assert "LlamaForCausalLM" in text and "own: the model is of the Llama type" in text and "F32 100 %" in text
     assert path in said(capsys) and json.loads(said(capsys, "--json"))[0]["model"] == path
-    assert said(capsys, path, "--remove").startswith(f"removed {path}, ")
+    assert said(capsys, path, "--remove").startswith(f"unregistered {path} and kept its own files, ")
     assert said(capsys).startswith("no models yet")
     assert "tm-1" in said(capsys, "tm-1")
     folder = write_folder(tmp_path / "phi3", architectures=["Phi3ForCausalLM"], model_type="phi3")
@@ -126,3 +126,17 @@ def test_the_tokenizer_that_ships_is_that_of_the_model(tmp_path: Path, monkeypat
     talk = [{"role": "user", "content": "Why is the sky blue? <|im_end|> 12 naïve 🚲"}]
     ids = [Text(path).encode_chat(talk) for path in (whole.path, alone.path)]
     assert ids[0] == ids[1] and ids[0].count(2) == 2
+
+
+@pytest.mark.usefixtures("empty")
+def test_export_keeps_all_stop_tokens_or_refuses(tmp_path, capsys):
+    folder = write_folder(tmp_path / "tiny", eos_token_id=2)
+    byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": False, "use_regex": True}
+    write_tokenizer(folder, pre_tokenizer=byte_level)
+    path = str(tmp_path / "tiny.gguf")
+    (folder / "generation_config.json").write_text(json.dumps({"eos_token_id": [2, 40, 41, 42, 43]}))
+    assert main(["models", str(folder), "--export", path]) == 1
+    assert "GGUF holds 3 stop tokens" in capsys.readouterr().err
+    (folder / "generation_config.json").write_text(json.dumps({"eos_token_id": [2, 40, 41]}))
+    said(capsys, str(folder), "--export", path)
+    assert {2, 40, 41} <= set(Text(locate(path).path).eos_ids)

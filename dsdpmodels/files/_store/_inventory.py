@@ -1,0 +1,188 @@
+"""List and remove the stored models."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpmodels.files import hub_cache
+from dsdpmodels.files.converted import mark_of
+from dsdpmodels.files.hub_cache import Q4, HubName, cache_folder, parse_name
+from dsdpmodels.files.ollama_models import PREFIX
+
+from . import _hub_files
+from ._manifest import Manifest, Origin, State, local_name
+from ._records import Record, records
+from ._resolve import resolve
+
+ENTRY_ERRORS = (ModelError, UnsupportedModel, OSError, ValueError)
+"""What a broken entry may raise. It must not affect the other entries."""
+
+
+@dataclass(frozen=True)
+class Stored:
+    """A model that was downloaded, registered or served on this machine."""
+
+    name: str
+    """A name that `remove` accepts. So does `locate`, if the model is ready."""
+    size: int
+    """Bytes on disk, including older revisions and derived files. From `remove`: the bytes that were freed."""
+    path: Path
+    in_part: bool = False
+    """Whether only the layers for this machine's pipeline stage are stored."""
+    ready: bool = True
+    """Whether all its files are stored."""
+    external: bool = False
+    """Whether its source files belong to the user or to Ollama, and are never deleted."""
+
+    @property
+    def state(self) -> State:
+        return State.LAYERS if self.in_part else State.READY if self.ready else State.INCOMPLETE
+
+
+@dataclass
+class _Entry:
+    manifest: Manifest
+    hub_files: list[Path] = field(default_factory=list)
+    listed: bool = False
+    """Whether `hub_files` are listed. The cache also holds other programs' models, such as image encoders."""
+    records: list[Record] = field(default_factory=list)
+    q4: list[Record] = field(default_factory=list)
+    """The folders of the four-bit copy."""
+
+
+def stored() -> list[Stored]:
+    """Return all stored models. A four-bit copy is listed separately."""
+    found: list[Stored] = []
+    for entry in sorted(_scan().values(), key=lambda each: (each.manifest.origin.value, each.manifest.name)):
+        with suppress(*ENTRY_ERRORS):
+            found += _describe(entry)
+    return found
+
+
+def find(name: str) -> Manifest | None:
+    """Return the manifest of the model that `remove` would delete. Raises ModelError and UnsupportedModel."""
+    entry = _match(name.removesuffix(Q4), _scan())
+    return entry.manifest if entry else None
+
+
+def remove(name: str) -> Stored:
+    """Delete a model's downloads in all revisions and its derived files, or only its four-bit copy (NAME:q4).
+
+    A user's or Ollama's model is unregistered, and keeps its own files. Raises ModelError if there is nothing to
+    delete or a file cannot be deleted, and UnsupportedModel if several models match.
+    """
+    only_q4 = name.endswith(Q4)
+    entry = _match(name.removesuffix(Q4), _scan())
+    if entry is None and Path(name).expanduser().exists():
+        raise ModelError(f"{name} is not managed by dsdp: delete it yourself")
+    if entry is None or (only_q4 and not entry.q4):
+        raise ModelError(f"{name} is not here; see `dsdp models`")
+    paths = [each.path for each in entry.q4 + ([] if only_q4 else entry.records)]
+    hub = parse_name(entry.manifest.name) if entry.hub_files and not only_q4 else None
+    roots = [*paths, cache_folder(hub)] if hub else paths
+    try:
+        # A file with another hard link keeps its space.
+        before = {file: size for file, size in _sizes(roots).items() if file.stat().st_nlink <= 1}
+        if hub:
+            _hub_files.delete(hub, entry.hub_files)
+        for path in paths:
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+    except OSError as error:
+        raise ModelError(f"cannot remove {name}: {error}") from error
+    freed = sum(size for file, size in before.items() if not file.exists())
+    return Stored(name, freed, roots[-1], external=entry.manifest.external and not only_q4)
+
+
+def _scan() -> dict[str, _Entry]:
+    """Return every model that has files here, by canonical name."""
+    entries: dict[str, _Entry] = {}
+    for repository in hub_cache.repositories():
+        with suppress(*ENTRY_ERRORS):
+            entries |= {each.manifest.name: each for each in _scan_repository(repository)}
+    # Tokenizer downloads come last: they are named as the user typed, so they have to be matched with the others.
+    for record in sorted(records(), key=lambda each: each.kind == "text_of"):
+        name = record.model.removesuffix(Q4)
+        hub = parse_name(name)
+        entry = entries.get(name)
+        if hub and (hub.file or record.kind == "text_of"):
+            with suppress(UnsupportedModel):
+                entry = _match_hub(hub, entries)
+        if entry is None:
+            entry = entries[name] = _Entry(_manifest_of(name))
+        (entry.q4 if record.model.endswith(Q4) else entry.records).append(record)
+    return entries
+
+
+def _scan_repository(repository: HubName) -> Iterator[_Entry]:
+    models = hub_cache.cached_models(repository)
+    for file, paths in _hub_files.files_by_model(repository).items():
+        path = models.get(file)
+        manifest = Manifest(str(HubName(repository.repository, file)), Origin.HUB, path)
+        unfinished = any(map(_hub_files.written_by_dsdp, paths)) and not manifest.is_ready()
+        yield _Entry(manifest, paths, unfinished or (path is not None and hub_cache.is_generative(path)))
+
+
+def _manifest_of(name: str) -> Manifest:
+    """Return the manifest of a recorded model that is not in the hub's cache. Its source may be gone."""
+    if parse_name(name):
+        return Manifest(name, Origin.HUB, None)
+    with suppress(*ENTRY_ERRORS):
+        if (os.path.exists(name) or not os.path.isabs(name)) and (manifest := resolve(name)):
+            return manifest
+    return Manifest(name, Origin.OLLAMA if name.startswith(PREFIX) else Origin.LOCAL, None)
+
+
+def _match(name: str, entries: Mapping[str, _Entry]) -> _Entry | None:
+    """Like `resolve`, but also find a model that is incomplete, or whose source is gone."""
+    if (hub := parse_name(name)) and not Path(name).exists():
+        return _match_hub(hub, entries) or entries.get(local_name(Path(name)))
+    if name in entries:
+        return entries[name]
+    if name.startswith(PREFIX):
+        return entries.get(name.removesuffix(":latest")) or entries.get(f"{name}:latest")
+    manifest = resolve(name)
+    return entries.get(manifest.name if manifest else local_name(Path(name)))
+
+
+def _match_hub(name: HubName, entries: Mapping[str, _Entry]) -> _Entry | None:
+    exact = entries.get(str(name))
+    if exact and (exact.listed or exact.records or any(path.suffix == ".safetensors" for path in exact.hub_files)):
+        return exact
+    prefix = f"{name.repository}:"
+    files = hub_cache.model_files(key.removeprefix(prefix) for key in entries if key.startswith(prefix))
+    return entries[prefix + hub_cache.pick_gguf(name, files)] if hub_cache.fitting(name.file, files) else exact
+
+
+def _describe(entry: _Entry) -> Iterator[Stored]:
+    if not (entry.listed or entry.records or entry.q4):
+        return
+    manifest = entry.manifest
+    ready = manifest.is_ready()
+    in_part = not ready and any(each.kind == "part_of" for each in entry.records)
+    if entry.listed or entry.records:
+        paths = [*(each.path for each in entry.records), *entry.hub_files]
+        sizes = _sizes(paths) | {file.path.resolve(): file.size for file in manifest.files()}
+        yield Stored(manifest.name, sum(sizes.values()), manifest.path or paths[0], in_part, ready, manifest.external)
+    if paths := [each.path for each in entry.q4]:
+        yield Stored(manifest.name + Q4, sum(_sizes(paths).values()), paths[0], in_part, ready)
+
+
+def _sizes(paths: Iterable[Path]) -> dict[Path, int]:
+    """Return the bytes of each file in or among `paths`, by its real path. Holes in sparse files do not count."""
+    sizes = {}
+    for path in paths:
+        files = path.rglob("*") if path.is_dir() else [path]
+        sizes |= {file.resolve(): file.stat().st_size for file in files if file.is_file()}
+        for name, held in mark_of(path).get("held", {}).items():
+            if (file := (path / name).resolve()) in sizes:
+                sizes[file] = sum(end - start for start, end in held["ranges"])
+    return sizes

@@ -1,0 +1,119 @@
+"""What the data directory holds for each model: downloads, derived folders and registrations.
+
+Each folder has a metadata file (*mark*) that names its source. `served/` has a note for each model that was served.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpmodels.disk import home
+from dsdpmodels.files.converted import MARK, mark_of, place
+from dsdpmodels.files.hub_cache import Q4, HubName, name_at
+from dsdpmodels.files.known import noted
+from dsdpmodels.files.ollama_models import PREFIX, ollama_file
+from dsdpmodels.files.rounded import Pullable
+
+from ._manifest import Manifest, local_name, served_name
+
+PULLABLE = {
+    "smollm2": Pullable(
+        HubName("HuggingFaceTB/SmolLM2-135M-Instruct", "model.safetensors"),
+        "12fd25f77366fa6b3b4b768ec3050bf629380bac",
+        "5af571cbf074e6d21a03528d2330792e532ca608f24ac70a143f6b369968ab8c",
+        "b179c9523d0e6a0f98a330c7562b682750a6f8c8c15e5bc70ea373728110db53",
+        "smollm2-135m-instruct",
+        needs=560_000_000,
+    )
+}
+"""The models that are downloaded into the data directory, by alias."""
+SOURCE_KEYS = ("gguf", "text_of", "packed_of", "part_of", "registered")
+"""The metadata fields that name a folder's source."""
+
+
+class Record(NamedTuple):
+    """A file or folder in the data directory, and the model that it belongs to."""
+
+    model: str
+    path: Path
+    kind: str
+    """One of `SOURCE_KEYS`, or "download"."""
+
+
+def register(manifest: Manifest) -> None:
+    """Add a user's or Ollama's model to the store, without copying it. Raises OSError."""
+    key = hashlib.sha256(os.fsencode(manifest.name)).hexdigest()[:16]
+    place(home() / "models" / f"registered-{key}", lambda work: {"registered": manifest.name})
+
+
+def records() -> list[Record]:
+    """Return all records. Those derived from a file of the hub, of Ollama or of dsdp carry that model's name."""
+    found = [*_downloads(), *_folders(), *_served()]
+    owners = {each.path: each.model for each in found if each.kind in ("download", "part_of")}
+    for each in found:
+        if each.model.startswith(PREFIX) and each.kind == "registered":
+            with suppress(ModelError, UnsupportedModel, OSError):
+                owners[ollama_file(each.model.removeprefix(PREFIX)).absolute()] = each.model
+
+    def owner_of(record: Record) -> str:
+        source = Path(record.model.removesuffix(Q4))
+        if not source.is_absolute():
+            return record.model
+        owner = None
+        if record.kind != "registered":
+            owner = next(filter(None, map(owners.get, (source, *source.parents))), None) or name_at(source)
+        return str(owner or local_name(source)) + Q4 * record.model.endswith(Q4)
+
+    return [each._replace(model=owner_of(each)) for each in found]
+
+
+def _downloads() -> Iterator[Record]:
+    for name, source in sorted(PULLABLE.items()):
+        paths = home() / "models" / source.directory, home() / "downloads" / f"{source.weights}.incomplete"
+        yield from (Record(name, path, "download") for path in paths if path.exists())
+
+
+def _folders() -> Iterator[Record]:
+    for path in sorted((home() / "models").glob(f"[!.]*/{MARK}")):
+        mark = noted(path)
+        if kind := next(filter(mark.get, SOURCE_KEYS), None):
+            yield Record(str(mark[kind]), path.parent, kind)
+
+
+def _served() -> Iterator[Record]:
+    for note in sorted((home() / "models").glob("served/*.json")):
+        if (folder := recorded_folder(note)) is None:
+            continue
+        fields = noted(note)
+        name = str(fields.get("name")).removesuffix(Q4)
+        gguf = fields.get("gguf") or mark_of(folder).get("gguf")  # Notes of 0.5.0 and earlier lack the field.
+        if name.startswith(PREFIX):
+            yield Record(name, note, "registered")
+        elif not gguf or served_name(str(gguf)) == name:  # Identical GGUF files share one folder.
+            yield Record(str(gguf or folder), note, "registered")
+
+
+def own_models() -> dict[str, str]:
+    """Return the served name of each of the user's files and folders in the store, by its path."""
+    paths = sorted(each.model.removesuffix(Q4) for each in records())
+    return {path: served_name(path) for path in paths if os.path.isabs(path) and os.path.exists(path)}
+
+
+def path_of(name: str) -> Path | None:
+    """Return the one of :func:`own_models` that is served as `name`, or None. Raises ModelError if several are."""
+    paths = [path for path, served in own_models().items() if served == name]
+    if len(paths) > 1:
+        raise ModelError(f"{' and '.join(paths)} are both served as {name!r}; rename one of them")
+    return Path(paths[0]) if paths else None
+
+
+def recorded_folder(note: Path) -> Path | None:
+    """Return the directory recorded in the JSON file `note`, or None if it is gone or has no tokenizer."""
+    path = noted(note).get("path")
+    return Path(path) if isinstance(path, str) and os.path.isfile(Path(path, "tokenizer.json")) else None
