@@ -184,3 +184,18 @@ async def test_a_guests_markdown_does_not_delay_the_owners(config, monkeypatch):
             assert (await owner.post("/dsdp/markdown", json={"texts": ["Hi"]})).is_success
         finally:
             release.set()
+
+
+@in_trio
+async def test_a_release_admits_every_waiting_body_that_fits():
+    caller = Caller("client", "127.0.0.1")
+    large = Reservation(caller)
+    await large.acquire(BUDGET_BYTES["client"] // 4)
+    async with trio.open_nursery() as nursery:
+        for _ in range(2):
+            nursery.start_soon(Reservation(caller).acquire, BUDGET_BYTES["client"] // 7)
+        await wait_all_tasks_blocked()
+        assert len(nursery.child_tasks) == 2
+        large.release()
+        await wait_all_tasks_blocked()
+        assert not nursery.child_tasks

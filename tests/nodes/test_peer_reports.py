@@ -5,17 +5,18 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdproto._placement import authorized
-from dsdproto.registry import ModelState, Role
+from dsdproto.registry import Feature, ModelState, Role
 from dsdproto.wire import messages as m
 from dsdproto.wire.schema import validate
 from reference_nodes.healing import Machine, Room, plan
 from reference_nodes.network._legacy_reports import from_status, to_facts
-from reference_nodes.network._peer_reports import Peer
+from reference_nodes.network._peer_reports import Peer, PeerReports
 from reference_nodes.up._cluster_view import machines_of
 from reference_nodes.up._desired import DesiredModel
 from reference_nodes.up.cluster import cluster_of
@@ -72,3 +73,13 @@ def test_a_limited_node_cannot_change_the_number_of_layers() -> None:
         peer = Peer(replace(HELLO, models=(replace(stage, layers=offered),)), report, limited=True)
         (_, other), layers = machines_of(me, 16, [peer], DESIRED)
         assert (layers, other.holds, other.room) == (16, holds, Room())
+
+
+def test_a_brief_report_keeps_the_last_addresses_and_load():
+    reports = PeerReports(Mock(), m.PeerReport)
+    link = Mock(features=(Feature.PLACEMENT,))
+    full = sample(m.PeerReport, full=True)
+    assert full.addresses and full.load
+    reports.take(link, full)
+    reports.take(link, m.PeerReport())
+    assert reports.of(link) == m.PeerReport(addresses=full.addresses, load=full.load)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import re
+import sys
 from types import SimpleNamespace
 from typing import Any
 
@@ -128,9 +129,10 @@ def test_a_forwarded_address_may_have_a_port(entry: str, host: str) -> None:
 @example(UPGRADE, UPGRADE.index(b"dsdp.tls"), b"\xff", 0)
 def test_no_first_bytes_break_the_gate(good: bytes, at: int, noise: bytes, lost: int) -> None:
     async def main() -> None:
-        port, said = Port(), list[str]()
-        port.gate._say = lambda source, text, loud=True: said.append(text)
+        port = Port()
+        caught = []
+        port.gate._say = lambda *_: caught.append(sys.exception())
         assert await port.visit("10.0.0.1", good[:at] + noise + good[at + lost :]) is None
-        assert "a bug" not in str(said)
+        assert all(isinstance(error, NodeError | None) for error in caught), caught
 
     run(main)
