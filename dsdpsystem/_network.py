@@ -43,6 +43,15 @@ def is_up(name: str) -> bool:
     return said not in ("down", "lowerlayerdown", "notpresent", "dormant")
 
 
+def receive_only_on(sock: socket.socket, index: int) -> None:
+    """Restrict a wildcard socket to one interface. Raises OSError; before Linux 5.7, this needs root.
+
+    Linux otherwise delivers a multicast group's packets from every interface on which any program has joined it.
+    """
+    if sys.platform == "linux" and sock.getsockname()[0] in ("0.0.0.0", "::"):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, os.fsencode(socket.if_indextoname(index)))
+
+
 def write_socket(number: int, data: bytes) -> int:
     """Write to a socket by its descriptor or handle, and return the number of bytes written. Raises OSError."""
     if sys.platform != "win32":

@@ -44,7 +44,7 @@ from reference_nodes.network._link_limits import has_all_roles
 from reference_nodes.network._own_report import own_report
 from reference_nodes.network._peer_reports import PeerReports
 from reference_nodes.network.connect_errors import NoGuest
-from reference_nodes.network.interfaces import choose_interfaces, is_loopback, present_interfaces
+from reference_nodes.network.interfaces import choose_interfaces, is_loopback, listen_addresses, present_interfaces
 from reference_nodes.network.link import Link, LinkOptions
 from reference_nodes.network.peers import MAX_HANDSHAKES, Accept, Peers
 from reference_nodes.network.presence import Places, Presence
@@ -254,7 +254,7 @@ def places_of(config: NodeConfig) -> Places:
     if config.follow is None:
         return Places(fixed, tuple(present_interfaces(config.interfaces)) if config.interfaces is not None else ())
     found = present_interfaces(config.follow)
-    hosts = [item.addresses[0] for item in found if item.addresses]
+    hosts = list(listen_addresses(found))
     hosts += [host for host in fixed if is_loopback(host)]
     return Places(tuple(dict.fromkeys(hosts)), () if config.interfaces is None else tuple(found))
 

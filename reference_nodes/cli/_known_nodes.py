@@ -62,7 +62,9 @@ def known_members(identity: NodeIdentity) -> dict[str, str]:
         cluster = load_cluster(cluster_dir(identity.directory.parent.parent))
         if cluster.cluster_id == identity.cluster_id:
             found |= {node_id_text(each.node): each.name for each in members(cluster.directory)}
-    gone = {node_id_text(each) for each in (identity.node_id, *identity.trust_store.entries)}
+    store = identity.trust_store
+    store.refresh()
+    gone = {node_id_text(each) for each in (identity.node_id, *store.entries)}
     return {node: name for node, name in found.items() if node not in gone}
 
 

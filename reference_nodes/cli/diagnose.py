@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
@@ -122,8 +122,12 @@ async def diagnose(
         targets += [(*at, node) for node, at in answered.items() if all(peer.node_id != node for peer in found)]
         targets += [(host, peer.port, peer.node_id) for peer in found[:MAX_PROBES] for host in peer.addresses]
         own = set()
+        probed = await _probe_all(targets, identity)
+        reached = {target[1:] for target in targets if target[2] and probed[target].code == "peer-reachable"}
         for host, port, expected in targets:
-            finding = await probe(host, port, identity, expected=expected)
+            finding = probed[host, port, expected]
+            if finding.severity is Severity.ERROR and (port, expected) in reached:
+                finding = replace(finding, severity=Severity.WARNING, advice="The node answers at another address.")
             findings.append(finding)
             if finding.code != "peer-reachable":
                 continue
@@ -134,6 +138,24 @@ async def diagnose(
         if len(own) > 1:
             findings.append(_double(identity, own))
         findings[:1] = check_identity(base, name)[1]  # A peer may just have said that this machine is revoked.
+    return findings
+
+
+_Target = tuple[str, int, bytes | None]
+"""Host, port and the expected node ID."""
+
+
+async def _probe_all(targets: Sequence[_Target], identity: NodeIdentity) -> dict[_Target, Finding]:
+    findings = {}
+    limiter = trio.CapacityLimiter(8)  # Anybody can announce addresses (clause SEC-2).
+
+    async def run(host: str, port: int, expected: bytes | None) -> None:
+        async with limiter:
+            findings[host, port, expected] = await probe(host, port, identity, expected=expected)
+
+    async with trio.open_nursery() as nursery:
+        for target in targets:
+            nursery.start_soon(run, *target)
     return findings
 
 

@@ -13,7 +13,7 @@ from reference_nodes.config import asking_config as asking_config
 from reference_nodes.network._browsing import asking_places as asking_places
 from reference_nodes.network._browsing import multicast_fault as multicast_fault
 from reference_nodes.network.discovery import Found, MulticastUnavailable, announce, browse, open_multicast
-from reference_nodes.network.interfaces import choose_interfaces, comes_late
+from reference_nodes.network.interfaces import choose_interfaces, comes_late, listen_addresses
 from reference_nodes.network.txt import Description
 from reference_nodes.node import NodeConfig
 from reference_nodes.trust import NodeIdentity, load_identity
@@ -45,7 +45,7 @@ def serving_places(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str
     for item in chosen:
         if not item.addresses:
             raise UsageError(f"interface {item.name} has no address to listen on; name one with --host")
-    hosts = tuple(item.addresses[0] for item in chosen)
+    hosts = listen_addresses(chosen)
     if wanted:
         return hosts, wanted
     return tuple(dict.fromkeys((*hosts, LOOPBACK))), tuple(LOOPBACK if item.loopback else item.name for item in chosen)

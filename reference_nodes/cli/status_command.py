@@ -7,8 +7,6 @@ import json
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-import trio
-
 from reference_nodes._display.overview import Overview
 from reference_nodes._display.status_view import StatusView, is_limited, names_in, trusted_fields
 from reference_nodes.cli._details import without_clauses
@@ -17,6 +15,7 @@ from reference_nodes.cli.options import add_command, add_json, add_network, add_
 from reference_nodes.cli.output import figures, say
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.errors import NodeError
+from reference_nodes.network._happy_eyeballs import first_success
 
 if TYPE_CHECKING:
     from reference_nodes.trust import NodeIdentity
@@ -108,44 +107,36 @@ async def nodes_found(args: argparse.Namespace, identity: NodeIdentity) -> list[
     from reference_nodes.cli._known_nodes import with_known
 
     async def asked() -> list[dict[str, Any]]:
-        addresses = list(args.peer) or ([] if args.no_mdns else await _announced(args, identity))
-        found = [await _ask(address, identity) for address in addresses]
+        nodes = [(peer,) for peer in args.peer] or ([] if args.no_mdns else await _announced(args, identity))
+        found = [await _ask(addresses, identity) for addresses in nodes]
         return [each for each in found if args.peer or StatusView(each)["error"]["code"].text != "revoked"]
 
     return await (asked() if args.peer else with_known(identity, asked, LISTEN_SECONDS))
 
 
-async def _announced(args: argparse.Namespace, identity: NodeIdentity) -> list[str]:
+async def _announced(args: argparse.Namespace, identity: NodeIdentity) -> list[tuple[str, ...]]:
     """Addresses of the nodes of our cluster that announce themselves now."""
     from reference_nodes.cli.network import looking_places
-    from reference_nodes.network.discovery import Found, Lost, MulticastUnavailable, browse, open_multicast
-    from reference_nodes.network.interfaces import choose_interfaces
+    from reference_nodes.network._browsing import announced_nodes
+    from reference_nodes.network.discovery import MulticastUnavailable
 
-    found: dict[str, str] = {}
     try:
-        async with (
-            open_multicast(choose_interfaces(looking_places(args, identity))) as multicast,
-            browse(multicast, identity.cluster_id) as events,
-        ):
-            with trio.move_on_after(LISTEN_SECONDS):
-                async for event in events:
-                    if isinstance(event, Found):
-                        host = event.peer.addresses[0]
-                        found[event.peer.service] = f"{f'[{host}]' if ':' in host else host}:{event.peer.port}"
-                    elif isinstance(event, Lost):
-                        found.pop(event.peer.service, None)
+        return await announced_nodes(looking_places(args, identity), identity.cluster_id, LISTEN_SECONDS)
     except MulticastUnavailable as error:
         say(f"note: {error}")
-    return sorted(found.values())
+        return []
 
 
-async def _ask(address: str, identity: NodeIdentity) -> dict[str, Any]:
+async def _ask(addresses: tuple[str, ...], identity: NodeIdentity) -> dict[str, Any]:
     from reference_nodes.cli.asking import ask_status
+    from reference_nodes.network.connect_errors import ConnectError
 
-    try:
-        return {"asked_at": address, **await ask_status(address, identity)}
-    except NodeError as error:
-        return {"asked_at": address, "error": {"code": error.code, "text": str(error)}}
+    errors: list[NodeError] = []
+    if winner := await first_success(addresses, lambda address: ask_status(address, identity), errors.append):
+        return {"asked_at": winner[0], **winner[1]}
+    # An error from the node itself says more than one from an unreachable address.
+    error = min(errors, key=lambda error: isinstance(error, ConnectError))
+    return {"asked_at": addresses[0], "error": {"code": error.code, "text": str(error)}}
 
 
 def _text(document: dict[str, Any]) -> str:

@@ -17,6 +17,7 @@ from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import UsageError, add_command, add_json, count, home_of
 from reference_nodes.cli.output import say
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.paths import default_node
 
 if TYPE_CHECKING:
     from dsdproto.identity import JoinToken
@@ -119,7 +120,7 @@ def _node_here(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str, ..
     from reference_nodes.paths import node_dir
     from reference_nodes.up._options import read_options
 
-    directory = node_dir(home_of(args))
+    directory = node_dir(home_of(args), default_node(home_of(args)))
     own = load_known(directory).own
     kept = read_options(directory).get("advertise") if not (args.advertise or args.host or args.port) else None
     given = args.advertise or texts([kept] if isinstance(kept, str) else kept)
@@ -130,11 +131,12 @@ def _node_here(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str, ..
 def _fleet(args: argparse.Namespace, cluster: Cluster) -> int:
     from reference_nodes.addresses import into_token
     from reference_nodes.cli.up_command import PORT
-    from reference_nodes.network.interfaces import choose_interfaces
+    from reference_nodes.joining.join_service import MAX_ADDRESSES
+    from reference_nodes.network.interfaces import choose_interfaces, listen_addresses
     from reference_nodes.trust._tokens import FLEET_LIFETIME, TokenPolicy, new_token, store_token
 
     outside, own = _node_here(args)
-    addresses = outside or own or advertised((item.addresses[0] for item in choose_interfaces()), PORT)
+    addresses = outside or (own or advertised(listen_addresses(choose_interfaces()), PORT))[:MAX_ADDRESSES]
     token = new_token(cluster, [*map(into_token, addresses)], time.time() + (args.ttl or FLEET_TTL))
     lifetime = timedelta(seconds=args.lifetime) if args.lifetime else FLEET_LIFETIME
     kept = store_token(cluster, token, TokenPolicy(args.roles, args.fleet, lifetime), time.time())

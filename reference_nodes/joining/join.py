@@ -22,6 +22,7 @@ from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error, Join, Joined
 from dsdpsystem._network import permission_hint
 from reference_nodes.addresses import from_token, peer_address
+from reference_nodes.errors import NodeError
 from reference_nodes.joining.join_service import Admitted, JoinDesk, OfferEnded, offer
 from reference_nodes.joining.join_wire import (
     EXCHANGE_SECONDS,
@@ -33,7 +34,8 @@ from reference_nodes.joining.join_wire import (
     receive_message,
 )
 from reference_nodes.network import tls
-from reference_nodes.network.connect_errors import ConnectError, explain
+from reference_nodes.network._happy_eyeballs import first_success
+from reference_nodes.network.connect_errors import explain
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, AlreadyThere, name_of_host, node_dir
 from reference_nodes.trust import NodeIdentity, NoIdentity, load_identity, new_key, renew_identity, save_identity
 from reference_nodes.trust.authority import CLOCK_SLACK
@@ -158,13 +160,12 @@ def places_in(token: JoinToken) -> list[tuple[str, int]]:
 
 
 async def _reach(token: JoinToken) -> tls.Stream:
-    failures = []
-    for host, port in places_in(token):
-        try:
-            return await tls.connect_join(host, port, token.authority, timeout=DIAL_SECONDS)
-        except ConnectError as fault:
-            # Also when somebody else answers: private addresses mean other machines on other networks.
-            failures.append(fault)
+    async def dial(address: tuple[str, int]) -> tls.Stream:
+        return await tls.connect_join(*address, token.authority, timeout=DIAL_SECONDS)
+
+    failures: list[NodeError] = []
+    if winner := await first_success(places_in(token), dial, failures.append, trio.aclose_forcefully):
+        return winner[1]
     reasons = " ".join(fault.text for fault in failures)
     raise JoinUnreachable(
         f"cannot reach the join service at any of the token's addresses. {reasons}",

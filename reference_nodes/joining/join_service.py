@@ -43,6 +43,8 @@ VALID_SECONDS = 600.0
 MAX_WRONG = 5
 """Wrong secrets until the service closes. Only those count that name its secret id, so strangers cannot close it."""
 MAX_CONVERSATIONS = 8
+MAX_ADDRESSES = 10
+"""As many IPv6 addresses as fit in a token (clause J-1)."""
 FAREWELL_SECONDS = 1.0
 UNSPECIFIED = ("", "0.0.0.0", "::")
 UNKNOWN = "this token is not known here, or was replaced by a newer one; ask for a new token"
@@ -88,7 +90,7 @@ async def offer(
     Raises :class:`OfferEnded`, or :class:`JoinError` if none of ``hosts`` can be listened on.
     """
     listeners = await _listen(hosts, port)
-    addresses = [*map(into_token, advertised)] or [_address_text(listener) for listener in listeners]
+    addresses = [*map(into_token, advertised)] or [_address_text(listener) for listener in listeners[:MAX_ADDRESSES]]
     desk = JoinDesk(cluster, addresses, valid_for=valid_for, clock=clock, roles=roles)
     on_token(desk.token)
     with trio.move_on_after(valid_for):

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import trio
+
+from reference_nodes.addresses import address_text
 from reference_nodes.network._known_addresses import known_here
-from reference_nodes.network.discovery import MulticastUnavailable, open_multicast
+from reference_nodes.network.discovery import Found, Lost, MulticastUnavailable, browse, open_multicast
 from reference_nodes.network.interfaces import choose_interfaces, list_interfaces, present_interfaces
 from reference_nodes.trust import NodeIdentity
 
@@ -30,3 +33,17 @@ async def multicast_fault(interfaces: tuple[str, ...]) -> str:
             return ""
     except MulticastUnavailable as error:
         return error.text
+
+
+async def announced_nodes(interfaces: Sequence[str], cluster_id: bytes, seconds: float) -> list[tuple[str, ...]]:
+    """Browse for ``seconds``, and return every HOST:PORT of each node. Raises MulticastUnavailable, InterfaceError."""
+    found: dict[str, tuple[str, ...]] = {}
+    async with open_multicast(choose_interfaces(interfaces)) as multicast, browse(multicast, cluster_id) as events:
+        with trio.move_on_after(seconds):
+            async for event in events:
+                match event:
+                    case Found(peer):
+                        found[peer.service] = tuple(address_text(host, peer.port) for host in peer.addresses)
+                    case Lost(peer):
+                        found.pop(peer.service, None)
+    return sorted(found.values())

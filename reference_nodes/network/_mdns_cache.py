@@ -5,6 +5,8 @@ zeroconf keeps at most 10,000 records, whatever their size. Only a TXT record ca
 
 from __future__ import annotations
 
+from collections import deque
+
 from zeroconf import DNSText, RecordUpdate, RecordUpdateListener, Zeroconf
 
 from reference_nodes.network.txt import MAX_RECEIVED_TXT_BYTES
@@ -19,15 +21,16 @@ class OversizedRecords(RecordUpdateListener):
     def __init__(self, zc: Zeroconf) -> None:
         super().__init__()
         self._cache = zc.cache
-        self._records: dict[DNSText, None] = {}
+        self._records: deque[DNSText] = deque()
 
     def async_update_records(self, zc: Zeroconf, now: float, records: list[RecordUpdate]) -> None:
         for update in records:
             if isinstance(update.new, DNSText) and len(update.new.text) > MAX_RECEIVED_TXT_BYTES:
-                self._records[update.new] = None
+                self._records.append(update.new)
 
     def async_update_records_complete(self) -> None:
-        for record in list(self._records)[:-MAX_OVERSIZED_RECORDS]:
-            del self._records[record]
+        while len(self._records) > MAX_OVERSIZED_RECORDS:
+            record = self._records.popleft()
             if self._cache.async_get_unique(record) is not None:
                 self._cache.async_remove_records([record])
+            record.text = b""  # zeroconf's expiry heap keeps a reference to a removed record.

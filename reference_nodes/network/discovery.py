@@ -31,6 +31,8 @@ from typing import Any
 
 import trio
 
+from dsdpsystem._network import receive_only_on
+
 try:
     import zeroconf
     from zeroconf import ServiceBrowser, ServiceInfo, ServiceStateChange, Zeroconf
@@ -154,6 +156,12 @@ async def open_multicast(interfaces: Sequence[Interface]) -> AsyncIterator[Multi
     try:
         if not zc.engine.senders:
             raise _unavailable(names, "the interface does not support multicast")
+        if len(interfaces) == 1:
+            for reader in zc.engine.readers:
+                try:
+                    receive_only_on(reader.sock, interfaces[0].index)
+                except OSError as fault:
+                    log.info("cannot restrict multicast DNS to %s: %s", names, fault)
         zc.add_listener(OversizedRecords(zc), None)
         yield Multicast(zc, tuple(interfaces))
     finally:

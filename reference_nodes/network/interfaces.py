@@ -7,6 +7,7 @@ address, and the default leaves out what is known to be virtual and says why.
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 import re
 import socket
@@ -85,7 +86,9 @@ def list_interfaces(
     if adapters is None:
         from ifaddr import get_adapters  # comes with zeroconf, which a node whose peers are named does without
 
-        adapters = get_adapters()
+        adapters = list(get_adapters())
+        for adapter in adapters:
+            adapter.ips = [item for item in adapter.ips if item.is_IPv4 or not _is_tentative(item.ip[0])]
     is_up = is_up or _network.is_up
     found = []
     for adapter in adapters:
@@ -93,7 +96,7 @@ def list_interfaces(
             continue
         name, description = _network.adapter_names(adapter)
         zone = _network.zone(adapter)
-        ipv4 = tuple(str(item.ip) for item in adapter.ips if item.is_IPv4)
+        ipv4 = tuple(sorted((str(item.ip) for item in adapter.ips if item.is_IPv4), key=_preference))
         ipv6 = tuple(_with_zone(item.ip, zone) for item in adapter.ips if isinstance(item.ip, tuple))
         interface = Interface(name, adapter.index or 0, ipv4, ipv6, description=description)
         found.append(replace(interface, skip=_reason_to_skip(interface, is_up(name))))
@@ -117,6 +120,27 @@ def choose_interfaces(wanted: Sequence[str] = (), available: Sequence[Interface]
         return chosen
     chosen = [_find(text, available) for text in wanted]
     return list(dict.fromkeys(chosen))
+
+
+def listen_addresses(interfaces: Iterable[Interface]) -> tuple[str, ...]:
+    """Return every address of the interfaces, best first. One is enough for loopback."""
+    hosts = (host for item in interfaces for host in (item.addresses[:1] if item.loopback else item.addresses))
+    return tuple(sorted(dict.fromkeys(hosts), key=_preference))
+
+
+def _preference(host: str) -> tuple[bool, int]:
+    return _address(host).is_link_local, _address(host).version
+
+
+def _is_tentative(host: str) -> bool:
+    """Return whether an IPv6 address cannot be bound, because duplicate address detection is running or has failed."""
+    try:
+        if not _address(host).is_link_local:
+            with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
+                probe.bind((host, 0))
+    except OSError as error:
+        return error.errno == errno.EADDRNOTAVAIL
+    return False
 
 
 def is_loopback(host: str) -> bool:

@@ -25,11 +25,12 @@ from dsdproto.policy._bounds import forget_departed
 from dsdproto.registry import ALPN_STATE, Role
 from reference_nodes.addresses import EACH, address_text, split_way
 from reference_nodes.errors import NodeError
+from reference_nodes.network._happy_eyeballs import first_success
 from reference_nodes.network._link_limits import link_refusal, prune_names
 from reference_nodes.network._log_once import MAX_MESSAGES, LogOnce
 from reference_nodes.network._lookup import follow
 from reference_nodes.network.accepting import accept_all
-from reference_nodes.network.connect_errors import AWAY, explain
+from reference_nodes.network.connect_errors import AWAY, WrongNode, explain
 from reference_nodes.network.discovery import Event as DiscoveryEvent
 from reference_nodes.network.discovery import Found, Lost, PeerAddress
 from reference_nodes.network.link import Link
@@ -115,6 +116,15 @@ Accept = Callable[[trio.SocketStream], Awaitable[Opened | None]]
 """Does the server side of TLS. Raises :class:`NodeError`; None: the connection is over, and nothing is left to say."""
 MakeLink = Callable[[int, Opened, bool, str], Link]
 """(number, stream, dialer, address) -> a link that was not started yet"""
+
+
+async def dial_node(dial: Dial, node_id: bytes | None, address: tuple[str, int]) -> Opened:
+    """Dial an address. Raises :class:`NodeError`, also if ``node_id`` is given and another node answers."""
+    opened = await dial(*address)
+    if opened.node_id is not None and node_id not in (None, opened.node_id):
+        await opened.discard()
+        raise WrongNode(f"{address_text(*address)} is {node_id_text(opened.node_id)}, which is not the announced node")
+    return opened
 
 
 class Peers:
@@ -374,24 +384,25 @@ class Peers:
 
     async def _attempt(self, entry: _Dialed) -> bool:
         """Dial once and run the link to its end. Whether it came up."""
-        others = 0
-        for host, port in entry.addresses:
+        errors: list[NodeError] = []
+        remaining = list(entry.addresses)
+
+        async def dial(address: tuple[str, int]) -> Opened:
             try:
-                opened = await self._dial(host, port)
+                return await dial_node(self._dial, None if entry.static else entry.node_id, address)
             except NodeError as error:
-                loud = error.code not in AWAY or (entry.static and entry.failures >= PATIENT)
+                loud = error.code not in (*AWAY, WrongNode.code) or (entry.static and entry.failures >= PATIENT)
                 stale = entry.known and (not entry.name or error.code in AWAY)
                 self._tell(entry.label, f"dialing {entry.label}: {error}", loud and not stale)
                 entry.error = str(error)
-                continue
+                remaining.remove(address)
+                raise
+
+        while winner := await first_success(tuple(remaining), dial, errors.append, Opened.discard):
+            (host, port), opened = winner
+            remaining.remove((host, port))
             node_id = opened.node_id
             if node_id is not None:
-                if not entry.static and node_id != entry.node_id:  # one address may mean another machine on each
-                    await trio.aclose_forcefully(opened.stream)
-                    entry.error = f"{host}:{port} is {node_id_text(node_id)}, which is not the announced node"
-                    self._tell(entry.label, entry.error, False)
-                    others += 1
-                    continue
                 if entry.static:
                     entry.node_id = node_id
                 # Two addresses of one node may answer at once, and the second link would end the first.
@@ -410,6 +421,7 @@ class Peers:
                 return self._needless(entry, self.node_id)
             if link.lived:
                 return True
+        others = 0 if entry.static else sum(isinstance(error, WrongNode) for error in errors)
         if others and others == len(entry.addresses):  # forged, or of a node that has moved: it will be announced anew
             self._dialed.pop(entry.label, None)
         return False

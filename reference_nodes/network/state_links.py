@@ -5,13 +5,16 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import trio
 
 from dsdproto.effects import Unreached
 from dsdproto.identity import node_id_text
 from reference_nodes.errors import NodeError
-from reference_nodes.network.peers import Dial, Peers
+from reference_nodes.network._happy_eyeballs import first_success
+from reference_nodes.network.peers import Dial, Peers, dial_node
+from reference_nodes.network.transport import Opened
 
 log = logging.getLogger("dsdp.state")
 
@@ -36,13 +39,12 @@ class StateLinks:
         self._nursery.start_soon(self._reach, node_id)
 
     async def _reach(self, node_id: bytes) -> None:
+        def report(error: NodeError) -> None:
+            log.info("cannot get the KV cache from %s: %s", node_id_text(node_id), error)
+
         places = self._peers.addresses(node_id)
-        for host, port in places:
-            try:
-                opened = await self._dial(host, port)
-            except NodeError as error:
-                log.info("cannot get the KV cache from %s: %s", node_id_text(node_id), error)
-                continue
+        if winner := await first_success(places, partial(dial_node, self._dial, node_id), report, Opened.discard):
+            (host, port), opened = winner
             link = await self._peers.run_link(opened, True, f"{host}:{port}", node_id)
             if link.lived:
                 return  # the link has already reported its own end

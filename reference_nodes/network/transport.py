@@ -98,6 +98,10 @@ class Opened:
     address: str = ""
     """of a peer that was accepted, where the socket does not tell it"""
 
+    async def discard(self) -> None:
+        """Close the stream before HELLO."""
+        await trio.aclose_forcefully(self.stream)
+
 
 class TlsTransport:
     """Mutual TLS with nodes of one cluster. Raises what :meth:`NodeIdentity.check_validity` raises."""
