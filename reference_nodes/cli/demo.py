@@ -6,6 +6,7 @@ import argparse
 import dataclasses
 import statistics
 import sys
+from collections import Counter
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
@@ -68,6 +69,9 @@ class Demo:
         self.painter = painter
         self.drafters = drafters
         self.done: list[Measured] = []
+        self.draft_nodes = [*cluster.leaders, *cluster.drafters]
+        self.leader = cluster.leaders[0] if cluster.leaders else cluster.target
+        """Leads the runs with drafts. The target leads its own baseline, which therefore has no round trips."""
 
     def contract(self, prompt: Prompt, max_tokens: int) -> Contract:
         return make_contract(
@@ -84,7 +88,7 @@ class Demo:
             self.cluster.node,
             contract,
             max_drafters=drafters,
-            leader=self.cluster.leader,
+            leader=self.cluster.id_of(self.leader) if drafters else self.cluster.leader,
             show=show,
             domain=NOBODY,
             **text,
@@ -100,15 +104,16 @@ class Demo:
         """With drafters and without, in turn; the first run is shown."""
         repeat = self.args.repeat or (1 if self.args.prompts else 3)
         contract = self.contract(prompt, self.args.max_tokens)
-        link = await self.cluster.node.leader_link(self.cluster.leader, 10.0)
+        link = await self.cluster.node.leader_link(self.cluster.id_of(self.leader), 10.0)
         if not self.args.json:
             print(f"\n{self.painter.bold('> ' + prompt.text)}\n")
         measured = Measured("", [], [], 0, 0)
-        before, delivery = await self.cluster.wire(), wire_bytes(self.cluster.node, link)
+        before, delivery = await self.cluster.wire(self.leader), wire_bytes(self.cluster.node, link)
         with nullcontext() if self.args.json else WholeAnswer(self.painter) as answer:
             text = {"stream": self.vocabulary.stream(begin=not prompt.raw), "say": answer and answer.say}
             measured.drafted.append(await self.generate(contract, self.drafters, **text))
-        measured.draft_bytes = (await self.cluster.wire()).since(before, "draft")
+        after = await self.cluster.wire(self.leader)
+        measured.draft_bytes = after.since(before, "draft") + after.since(before, "verify")
         measured.delivery_bytes = wire_bytes(self.cluster.node, link) - delivery
         if not self.args.json and sys.stderr.isatty():
             say(self.painter.dim(f"timing a run without drafts, then {repeat - 1} more with and without ..."))
@@ -171,7 +176,9 @@ class Demo:
 
     def _drafters(self, shown: list[Generation]) -> list[dict[str, Any]]:
         """Every draft node, with how many of the tokens shown came from it."""
-        shares = {row["node"]: row["committed"] for row in drafter_list(shown)}
+        shares: Counter[str] = Counter()
+        for row in drafter_list(shown):
+            shares[row["node"]] += row["committed"]  # A leader's n-gram lookup has its own row.
         return [
             {
                 "name": child.name,
@@ -180,7 +187,7 @@ class Demo:
                 "address": child.address,
                 "committed": shares.get(short_node_id(parse_node_id(child.node)), 0),
             }
-            for child in self.cluster.drafters
+            for child in self.draft_nodes
         ]
 
     def text(self, report: dict[str, Any]) -> str:

@@ -41,8 +41,9 @@ def add(parsers: Any) -> None:
         run,
         COMMANDS["demo"],
         "Run a target node and drafters as processes on this machine, connected by mutual TLS on the loopback "
-        "interface. The response is streamed, colored by which node proposed each token. The demo then times the "
-        "target with and without drafters and compares the outputs. The model is downloaded if needed.",
+        "interface. The first drafter takes turns with the target on the cores. The response is streamed, colored by "
+        "which node proposed each token. The demo then times the target with drafters and alone on all cores, and "
+        "compares the outputs. The model is downloaded if needed.",
         "dsdp demo\n"
         'dsdp demo --prompt "Why is the sky blue?" --temperature 0.8 --seed 3\n'
         "dsdp demo --drafters 1\n"
@@ -119,22 +120,27 @@ def log_directory(wanted: Path | None) -> Iterator[Path]:
 
 
 async def _demo(args: argparse.Namespace, drafters: list[str], logs: Path) -> int:
+    from dsdpmodels.cores import usual_threads
     from reference_nodes.cli.demo import Demo
-    from reference_nodes.cli.local import members_for, met_text, open_local
+    from reference_nodes.cli.local import Member, members_for, met_text, open_local
 
     painter = Painter()
     vocabulary = read_vocabulary(args.model)
     members, target_options = members_for(args.model, drafters), compute_options(args)
+    # Only a leader's own drafter can take turns with the target, so the first drafter's node leads.
+    threads = compute_of(args).threads or usual_threads()
+    leading = ("--roles", "leader,drafter", "--shared-cores", "--no-voter", "--threads", str(threads))
+    leaders = [Member(first.name, (*first.options, *leading)) for first in members[:1]]
     async with open_local(
-        args.model, members, say, logs=logs, mdns=not args.no_mdns, target_options=target_options
+        args.model, members[1:], say, logs=logs, leaders=leaders, mdns=not args.no_mdns, target_options=target_options
     ) as cluster:
+        demo = Demo(args, cluster, vocabulary, painter, len(drafters))
         if not args.json:
             met = f"{len(members) + 1} node processes, found {met_text(cluster)}, connected over mutual TLS 1.3"
             print(f"\n{painter.bold('DSDP demo')}: {met}")
             rows = {"target": f"{args.model} at {cluster.target.address}"}
-            rows |= {child.name: f"{name} at {child.address}" for child, name in zip(cluster.drafters, drafters)}
+            rows |= {child.name: f"{name} at {child.address}" for child, name in zip(demo.draft_nodes, drafters)}
             print(figures(rows))
-        demo = Demo(args, cluster, vocabulary, painter, len(drafters))
         await demo.warm_up()
         for prompt in args.questions:
             await demo.measure(prompt)

@@ -175,7 +175,7 @@ async def open_local(
 ) -> AsyncIterator[LocalCluster]:
     """Start the target (leader and verifier in one process), the others and a client, and wait until all are linked.
 
-    :param leaders: more leaders, which have no model and use the target's.
+    :param leaders: more leaders, which have no target model and use the target's.
     :param mdns: find each other by multicast DNS if it works here.
     :param in_order: link drafters to the leaders one after another, so that sessions prefer earlier ones.
 

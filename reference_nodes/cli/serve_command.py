@@ -146,6 +146,11 @@ def add(parsers: Any) -> None:
     leader.add_argument(
         "--no-voter", action="store_true", help="run a leader that does not vote, and so supports only solo sessions"
     )
+    leader.add_argument(
+        "--shared-cores",
+        action="store_true",
+        help="the verifier is another process on this machine: let this node's drafter take turns with it",
+    )
     add_audit(leader)
     identity = parser.add_argument_group("identity")
     add_node(identity)
@@ -255,6 +260,8 @@ def run(args: argparse.Namespace) -> int:
         args.roles = tuple(sorted({*args.roles, Role.VOTER}))
     if Role.VERIFIER in args.roles and args.model is None:
         raise UsageError("a verifier needs --model, for example: --model smollm2")
+    if args.shared_cores and not {Role.LEADER, Role.DRAFTER} <= set(args.roles):
+        raise UsageError("--shared-cores requires the leader and drafter roles: a leader schedules its own drafter")
     if args.audit and Role.LEADER not in args.roles:
         raise UsageError("--audit requires the leader role, because the leader schedules audits")
     http = http_options(args)
@@ -352,6 +359,7 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
             width=args.width,
             group_size=args.group_size,
             audit=args.audit,
+            shared_cores=args.shared_cores,
         ),
         trace_jobs=args.trace_jobs,
         token=token,

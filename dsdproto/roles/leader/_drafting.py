@@ -109,7 +109,7 @@ def _competes(leader: LeaderState, session: Session, drafter: DrafterSeat) -> bo
 
 def _contender(session: Session, drafter: DrafterSeat) -> Contender:
     colocated = session.verifier is not None and drafter.key[0] == session.verifier.key[0]
-    return Contender.COLOCATED if colocated else Contender.REMOTE
+    return Contender.COLOCATED if colocated or drafter.shares_cores else Contender.REMOTE
 
 
 def _remote(session: Session) -> list[DrafterSeat]:

@@ -64,3 +64,5 @@ class LeaderConfig:
     audits"""
     audit: float = 0.0
     """fraction of responses that a second verifier audits, 0 to 1 (clause L-22)"""
+    shared_cores: bool = False
+    """whether its verifiers are processes on this node's cores, so that its own drafter may take turns with them"""

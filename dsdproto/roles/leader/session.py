@@ -169,6 +169,8 @@ class DrafterSeat:
     """verified tokens that it has not been asked to prefill yet"""
     busy: bool = False
     """a step from before it took turns may still be running, so its next turn cannot be timed"""
+    shares_cores: bool = False
+    """whether it runs on the cores of any verifier, even one of another node"""
     takes_turns: bool = False
     """whether it drafts only when the leader gives it a turn, between the target's forward passes"""
     step: Step | None = None

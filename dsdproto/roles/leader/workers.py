@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dsdproto.effects import CancelTimer, Key, Refuse, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR, CancelTimer, Key, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.policy._autoscaling import SESSIONS_PER_DRAFTER
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Feature, Role, Scope
@@ -240,6 +240,7 @@ def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterSeat]:
         seated.add(neighbour.node_id)  # One seat for each identity, however many links it has.
         session.entries[number] = entry
         session.drafters[key] = DrafterSeat(key, entry, credit=0, guest=guest)
+        session.drafters[key].shares_cores = leader.config.shared_cores and link == LOCAL_NEAR
         leader.seats[key] = Seat(Role.DRAFTER, session)
         neighbour.drafts += 1
         seats.append(session.drafters[key])

@@ -1,0 +1,41 @@
+"""A leader's own drafter takes turns with a verifier in another process on the same cores."""
+
+from dsdplab.simulator.world import SimNode
+from dsdpmodels.tm1 import tm1_draft
+from dsdproto.node import NodeMachine
+from dsdproto.registry import Role
+from dsdproto.roles.drafter import Drafter, DrafterConfig
+from dsdproto.roles.leader import Leader, LeaderConfig
+from reference_nodes.runtime.executors import DraftExecutor
+from tests.cluster import EXPAND, FORWARD, TARGET, Cluster, contract, hello, offer
+
+
+def response_seconds(shared_cores):
+    """Simulate a response on cores where a forward pass takes three times as long if the drafter runs freely."""
+    cluster = Cluster(delay=0.0001)
+    cluster.target(leads=False)
+    options = f"{TARGET},a=52429,d=1"
+    model = offer(Role.DRAFTER, f"tm-1:{options}")
+    machine = NodeMachine(hello("drafter", [Role.LEADER, Role.DRAFTER], [model]))
+    leader = Leader(LeaderConfig(shared_cores=shared_cores), machine.channel)
+    machine.roles = {Role.LEADER: leader, Role.DRAFTER: Drafter(DrafterConfig(model))}
+    node = SimNode("drafter", machine)
+    node.run[Role.DRAFTER] = (DraftExecutor(tm1_draft(options)).run, lambda work: EXPAND)
+    cluster.world.add(node)
+    cluster.world.connect("drafter", "target", cluster.delay)
+
+    def forward_seconds(work):
+        seats = [seat for session in leader.sessions.values() for seat in session.drafters.values()]
+        return FORWARD if all(seat.takes_turns or seat.rests for seat in seats) else 3 * FORWARD
+
+    target = cluster.world.nodes["target"]
+    target.run[Role.VERIFIER] = (target.run[Role.VERIFIER][0], forward_seconds)
+    terms = contract(max_tokens=200)
+    session = cluster.open(terms, leader="drafter")
+    cluster.finish(session)
+    cluster.check(session, terms)
+    return cluster.world.now
+
+
+def test_taking_turns_beats_competing_for_cores():
+    assert response_seconds(shared_cores=True) < 0.75 * response_seconds(shared_cores=False)
