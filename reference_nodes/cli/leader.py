@@ -32,6 +32,7 @@ from reference_nodes.cli.output import Painter, WholeAnswer, say
 from reference_nodes.cli.question import gather_voters, request_of
 from reference_nodes.client import Started, make_contract, open_session
 from reference_nodes.node import open_node
+from reference_nodes.plain import Styled, echo
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.text._on_demand import cluster_model, load_on_demand
 from reference_nodes.text._reasons import explain
@@ -110,7 +111,8 @@ class Leader:
         report = document(done, done.text, delivery) | {"speedup_estimated": speedup}
         if not args.json and not args.quiet:
             machines = await drafter_names(self.node, done.drafters)
-            say("\n" + summary_text(done, report, Painter(sys.stderr), machines))
+            summary = summary_text(done, report, Painter(sys.stderr), machines)
+            echo("", *map(Styled, summary.split("\n")), stream=sys.stderr)
         if done.receipt is not None:
             args.receipt.write_text(json.dumps(done.receipt.document(), indent=1) + "\n", "utf-8")
             if not args.quiet:
