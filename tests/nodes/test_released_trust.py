@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import trio
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
@@ -24,7 +25,9 @@ from reference_nodes.node import open_node
 from reference_nodes.trust import cluster_id_of, load_cluster, load_identity
 from reference_nodes.trust._backup import back_up, restore
 from reference_nodes.trust._store import open_store
-from reference_nodes.trust.members import members
+from reference_nodes.trust._tokens import fleet_tokens
+from reference_nodes.trust.certificates import certificate_node_id, key_file
+from reference_nodes.trust.members import denied, members
 from reference_nodes.trust.revoked import revoke
 from tests.live import Town, in_trio
 from tests.support.membership import fleet_machine, join_machine, new_fleet
@@ -32,6 +35,9 @@ from tests.support.releases import RELEASES, unpack
 
 SAMPLES = json.loads((Path(__file__).parents[1] / "released/trust.json").read_text("utf-8"))
 """By release: a spent token, and the files of :func:`homes_of` that hold no private key."""
+STORES = json.loads((Path(__file__).parents[1] / "released/trust-0.5.0.json").read_text("utf-8"))
+"""A backup without its private key, which is the number 1, and a later trust store with lists of two epochs."""
+CERTIFICATES = {name: x509.load_pem_x509_certificate(pem.encode()) for name, pem in STORES["certificates"].items()}
 DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
 
 
@@ -120,3 +126,30 @@ async def test_what_an_old_node_makes_of_a_revoked_fleet(version, tmp_path, caps
         async with open_node(town.config(Role.CLIENT, identity=new, host=None, peers=(address,))):
             while not new.trust_store.is_revoked(unlisted.certificate):
                 await trio.sleep(0.01)
+
+
+def revoked_names(store):
+    return {name for name, certificate in CERTIFICATES.items() if store.is_revoked(certificate)}
+
+
+def test_a_trust_store_of_0_5_0_opens_unchanged(tmp_path):
+    ((name, text),) = STORES["store"].items()
+    (tmp_path / name).parent.mkdir(parents=True)
+    (tmp_path / name).write_text(text)
+    authority = x509.load_pem_x509_certificate(STORES["backup"]["files"]["authority.pem"].encode())
+    assert revoked_names(open_store(tmp_path / "nodes/default", authority)) == {"lost", "stolen", "pod"}
+    assert (tmp_path / name).read_text() == text
+
+
+def test_a_backup_of_0_5_0_is_restored_whole(tmp_path, monkeypatch):
+    then = CERTIFICATES["pod"].not_valid_before_utc
+    monkeypatch.setattr("reference_nodes.trust.certificates.utc_now", lambda: then)
+    key, _ = key_file(ec.derive_private_key(1, ec.SECP256R1()))
+    files = STORES["backup"]["files"] | {"authority.key": key.decode()}
+    (tmp_path / "backup").write_text(json.dumps(STORES["backup"] | {"files": files}))
+    cluster = restore(tmp_path / "backup", tmp_path / "home")
+    assert [member.name for member in members(cluster.directory)] == ["lost", "denied", "stolen"]
+    assert revoked_names(cluster.trust_store) == {"lost"}
+    assert denied(cluster) == {certificate_node_id(CERTIFICATES["denied"])}
+    (fleet,) = fleet_tokens(cluster)
+    assert [seat.certificate for seat in fleet.seats(then.timestamp())] == [CERTIFICATES["pod"]]
