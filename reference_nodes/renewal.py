@@ -4,14 +4,19 @@ The machine that ran `dsdp init` has the key of the cluster's certificate author
 certificate, and serves other machines' requests over their existing links. A new certificate on disk is loaded while
 the node runs, whoever wrote it; open links are not affected. A fleet machine (one that joined with a multi-use token)
 renews halfway through its certificate's lifetime, and rejoins with its token if that fails (clause FL-4).
+
+Identities without a link, such as the machine's client or an expired node, ask the CA directly (clause J-16).
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from datetime import timedelta
+from functools import partial
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -23,9 +28,16 @@ from dsdproto.errors import DsdpError
 from dsdproto.identity import node_id_of, node_id_text, spki_of
 from dsdproto.registry import Feature
 from dsdproto.wire.messages import Renew, Renewed
+from reference_nodes.addresses import address_text, peer_address
 from reference_nodes.errors import NodeError
-from reference_nodes.joining.join import join
+from reference_nodes.joining._recovery import request_certificate
+from reference_nodes.joining.join import JoinError, JoinUnreachable, join
+from reference_nodes.network._browsing import announced_nodes, asking_places
+from reference_nodes.network._happy_eyeballs import first_success
+from reference_nodes.network._known_addresses import known_here, load_all_known
+from reference_nodes.network._log_once import LogOnce
 from reference_nodes.paths import cluster_dir, replace_file
+from reference_nodes.plain import one_line
 from reference_nodes.running import Node
 from reference_nodes.trust import (
     Cluster,
@@ -36,10 +48,12 @@ from reference_nodes.trust import (
     read_identity,
     renew_identity,
 )
+from reference_nodes.trust._home import local_identities
 from reference_nodes.trust._limits import certified_roles, fleet_of, parent_node
 from reference_nodes.trust._tokens import TokenExhausted, load_token
 from reference_nodes.trust.certificates import certificate_name, load_public_key, utc_now
 from reference_nodes.trust.members import DENIED, denied
+from reference_nodes.trust.members import barred as barred
 
 log = logging.getLogger("dsdp.renewal")
 
@@ -49,6 +63,11 @@ ASK_AGAIN = 3600.0
 """Maximum seconds before an unanswered renewal request is repeated."""
 STEPS = 16
 """Minimum number of checks during a certificate's renewal window."""
+CLOCK_POLL_S = 5.0
+"""Seconds between reads of the wall clock, which can jump at any time."""
+BROWSE_S = 2.0
+MAX_DISCOVERED = 256
+"""Maximum announced addresses to ask, since anybody can announce one (clause SEC-2)."""
 NOT_ANEW = timedelta(days=1)
 """A certificate younger than this is not replaced, which limits the load on the CA."""
 
@@ -62,9 +81,47 @@ class Renewal:
     def __init__(self, node: Node, use: Callable[[NodeIdentity], None]) -> None:
         self._node, self._use = node, use
         self._asked = self._joined = -ASK_AGAIN
+        self._log_once = LogOnce(log)
 
     async def run(self) -> None:
         """Run until cancelled."""
+        async with trio.open_nursery() as nursery:
+            if self._node.config.host is not None or self._node.config.follow is not None:
+                nursery.start_soon(self._renew_machine)
+            await self._renew_node()
+
+    async def _renew_machine(self) -> None:
+        """Renew all of this machine's identities in the cluster, running or not."""
+        own = self._node.identity
+        assert own is not None
+        checked = utc_now()
+        interval = 0.0
+        while True:
+            await trio.sleep(CLOCK_POLL_S)
+            if 0 <= (utc_now() - checked).total_seconds() < interval:
+                continue
+            checked = utc_now()
+            interval = ASK_AGAIN
+            try:
+                found = await trio.to_thread.run_sync(local_identities, _base(own), own.cluster_id)
+            except OSError as error:
+                self._log_once(logging.WARNING, f"cannot read this machine's identities: {error}")
+                continue
+            for identity in (each for each in found if each.needs_renewal and not each.in_fleet):
+                try:
+                    await renew(identity, self._peer_addresses())
+                    await self._node.peers.tell_change()  # Wakes the task that loads new certificates.
+                except (NodeError, OSError) as error:
+                    self._log_once(logging.WARNING, f"cannot renew the certificate of {identity.name!r}: {error}")
+                    if identity.node_id == own.node_id and not identity.valid:
+                        interval = LOOK_EVERY
+
+    def _peer_addresses(self) -> list[str]:
+        announced = self._node.peers.announced.values()
+        discovered = (address_text(host, peer.port) for peer in announced for host in peer.addresses)
+        return [*self._node.config.peers, *islice(discovered, MAX_DISCOVERED)]
+
+    async def _renew_node(self) -> None:
         while True:
             identity, token = self._node.identity, self._node.config.token
             assert identity is not None
@@ -87,7 +144,7 @@ class Renewal:
         """Renew the certificate if it is due and the CA is on this machine, then load any new one from disk."""
         identity = self._node.identity
         assert identity is not None
-        if identity.expires_soon() and (cluster := authority_of(identity)) is not None:
+        if identity.needs_renewal and (cluster := authority_of(identity)) is not None:
             renew_here(cluster, identity)
         found = read_identity(identity.directory)
         if found.certificate != identity.certificate:
@@ -142,7 +199,7 @@ class Renewal:
         assert identity is not None
         try:
             certificate = x509.load_der_x509_certificate(der)
-            if certificate.not_valid_after_utc > identity.expires:
+            if certificate.not_valid_after_utc > identity.expires and replace(identity, certificate=certificate).valid:
                 renew_identity(identity, certificate)  # raises BadIdentity for a different key or CA
                 self._look()
         except (ValueError, NodeError, OSError) as error:
@@ -160,9 +217,50 @@ def authority_of(identity: NodeIdentity) -> Cluster | None:
 
 def renew_here(cluster: Cluster, identity: NodeIdentity) -> NodeIdentity:
     """Renew the certificate of an identity on the CA's own machine, unless it was issued recently."""
-    if utc_now() - identity.certificate.not_valid_before_utc < NOT_ANEW:
+    if identity.valid and utc_now() - identity.certificate.not_valid_before_utc < NOT_ANEW:
         return identity
     return renew_identity(identity, _reissue(cluster, identity.certificate, identity.name, ""))
+
+
+async def renew(identity: NodeIdentity, peers: Iterable[str]) -> NodeIdentity:
+    """Renew an identity at the CA: on this machine, at one of ``peers``, or at an address that a local node saved.
+
+    Raises :class:`JoinUnreachable` if the CA is at none of them; otherwise NodeError, OSError.
+    """
+    if (cluster := authority_of(identity)) is not None:
+        return await trio.to_thread.run_sync(renew_here, cluster, identity)
+    own = {address for known in load_all_known(identity) for address in known.own}
+    others = dict.fromkeys(each for each in (*known_here(identity)[0], *peers) if each not in own)
+    errors: list[NodeError] = []
+    addresses = filter(None, map(peer_address, others))
+    if winner := await first_success(addresses, partial(request_certificate, identity), errors.append):
+        return renew_identity(identity, winner[1])
+    unreachable = JoinUnreachable("the first machine, which issues certificates, cannot be reached.")
+    raise next((error for error in errors if isinstance(error, JoinError)), unreachable)
+
+
+def is_invalid(base: Path, name: str) -> bool:
+    """Return whether an identity is intact, but has a certificate that :func:`recover` must renew."""
+    try:
+        identity = load_identity(base, name, check=False)
+    except (NodeError, OSError):
+        return False
+    return not identity.valid and not identity.in_fleet
+
+
+async def recover(base: Path, name: str, peers: Sequence[str], interfaces: Sequence[str], mdns: bool) -> None:
+    """Try to renew an identity before its use. Failures are only logged: loading it raises what is still wrong."""
+    try:
+        identity = load_identity(base, name, check=False)
+        try:
+            await renew(identity, peers)
+        except JoinUnreachable:
+            if not mdns:
+                raise
+            nodes = await announced_nodes(asking_places(interfaces, identity), identity.cluster_id, BROWSE_S)
+            await renew(identity, islice(chain(*nodes), MAX_DISCOVERED))
+    except (NodeError, OSError) as error:
+        log.warning("cannot renew the certificate of %r: %s", name, one_line(str(error)))
 
 
 def _reissue(cluster: Cluster, old: x509.Certificate, name: str, address: str) -> x509.Certificate:
@@ -190,13 +288,6 @@ def identities(base: Path) -> Iterator[NodeIdentity]:
     for directory in sorted((base / "nodes").glob("*")):
         if (directory / "node.key").exists():
             yield load_identity(base, directory.name, check=False)
-
-
-def barred(cluster: Cluster) -> set[bytes]:
-    """Return the IDs of the nodes that may not get a certificate: denied and revoked ones."""
-    store = cluster.trust_store
-    store.refresh()
-    return denied(cluster) | store.entries
 
 
 def deny(cluster: Cluster, node_id: bytes) -> None:

@@ -36,7 +36,7 @@ SAMPLE = {
     Role.LEADER: ("solo-warm", "drafters-mixed", "verdict-digest", "verifier-dies", "drafter-token-outside", "quorum"),
 }
 """A few cases of each kind."""
-JOINING = {("Join", "client_key"), ("Join", "client_proof"), ("Joined", "client_certificate")}
+JOINING = {("Join", "client_key"), ("Join", "client_proof"), ("Join", "certificate"), ("Joined", "client_certificate")}
 """Fields that belong to the cases of joining, which have commands of their own."""
 EXAMPLE = [sys.executable, "-m", "conformance.examples.python"]
 

@@ -112,7 +112,7 @@ def test_a_leaf_says_what_it_should(cluster, make):
     assert leaf.not_valid_after_utc == now + NODE_LIFETIME
     common = leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value
     uris = extension(x509.SubjectAlternativeName).value.get_values_for_type(x509.UniformResourceIdentifier)
-    assert uris == [f"dsdp:node:{common}"]
+    assert uris == [f"dsdp:node:{common}", "dsdp:recoverable"]
     assert parse_node_id(common) == certificate_node_id(leaf)
 
 

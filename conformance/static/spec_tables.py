@@ -22,7 +22,7 @@ LATER = {
     "ATTACH": ("domain", "cache_domain", "retention_s"),
     "END": ("receipt",),
     "Stretch": (),
-    "JOIN": ("client_key", "client_proof"),
+    "JOIN": ("client_key", "client_proof", "certificate"),
     "JOINED": ("client_certificate",),
     "ModelOffer": ("grammars", "layers", "digests", "slots", "guesses"),
     "VERIFY": ("guesses",),

@@ -891,6 +891,8 @@ class Join:
     """a second key, for whoever asks the cluster from the newcomer's machine (clause J-11)"""
     client_proof: bytes | None = bstr(11, max=256, default=None)
     """as ``proof``, by and over ``client_key``"""
+    certificate: bytes | None = bstr(13, max=8192, default=None)
+    """DER; the sender's certificate, to be renewed without a token (clause J-16)"""
 
 
 @message(MessageType.JOINED, plane="join", senders=ANY)

@@ -6,16 +6,21 @@ is the one that holds the cluster's certificate authority.
 
 from __future__ import annotations
 
+import argparse
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import trio
 
 from dsdproto.identity import JoinToken
 from reference_nodes.addresses import address_text
+from reference_nodes.cli.options import home_of
 from reference_nodes.cli.output import say
+from reference_nodes.cli.runner import run_trio
 from reference_nodes.joining.join import JoinBroken, JoinError, JoinUnreachable, join, places_in
-from reference_nodes.renewal import authority_of
+from reference_nodes.paths import CLIENT_NAME, NoHome, asking_name
+from reference_nodes.renewal import authority_of, is_invalid, recover
 from reference_nodes.trust import NodeIdentity, TrustError, load_identity
 
 RETRY_BACKOFF_S = (0.5, 5.0)
@@ -25,6 +30,19 @@ RETRY_BACKOFF_S = (0.5, 5.0)
 def token_in_environment() -> str | None:
     """Return ``$DSDP_TOKEN``, if set. Unlike a command line, the environment is hidden from other users."""
     return os.environ.get("DSDP_TOKEN", "").strip() or None
+
+
+def recover_identities(args: argparse.Namespace) -> None:
+    """Renew the certificates that a command is about to use, if they are invalid."""
+    if getattr(args, "identity", None):
+        return
+    with suppress(NoHome):
+        home = home_of(args)
+        interfaces = args.interface or ([args.host] if getattr(args, "host", None) else [])
+        mdns = not getattr(args, "no_mdns", False)
+        for name in dict.fromkeys((asking_name(home, args.name), CLIENT_NAME)):
+            if is_invalid(home, name):
+                run_trio(recover, home, name, args.peer, interfaces, mdns)
 
 
 def valid_identity(home: Path, name: str, token: str) -> NodeIdentity | None:

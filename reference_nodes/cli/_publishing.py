@@ -126,7 +126,7 @@ def _client_identity(cluster: Cluster) -> NodeIdentity:
     if not node_dir(home, CLIENT_NAME).exists():
         return create_identity(cluster, home, CLIENT_NAME)
     for identity in sorted(local_identities(home, cluster.cluster_id), key=lambda each: each.name != CLIENT_NAME):
-        return renew_here(cluster, identity) if identity.expires_soon() else identity
+        return renew_here(cluster, identity) if identity.needs_renewal else identity
     raise NoIdentity(
         f"{node_dir(home, CLIENT_NAME)} is not an identity of this cluster.",
         "Move that directory elsewhere and try again.",

@@ -67,7 +67,7 @@ async def _drain(args: argparse.Namespace) -> int:
     from reference_nodes.process_file import process_of
     from reference_nodes.trust import load_identity
 
-    directory = load_identity(home_of(args), args.name).directory
+    directory = load_identity(home_of(args), args.name, check=False).directory
     process = process_of(directory)
     if process is None:
         raise NotRunning(

@@ -139,6 +139,10 @@ def _dispatch(args: argparse.Namespace) -> int:
 
     resolve_name(args)
     with service_cache():
+        if "peer" in args and "name" in args and args.command != "up":  # `up` first reads its saved options.
+            from reference_nodes.cli._enrolling import recover_identities
+
+            recover_identities(args)
         return args.run(args)
 
 

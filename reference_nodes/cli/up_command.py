@@ -121,7 +121,7 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from reference_nodes.cli._enrolling import token_in_environment, valid_identity
+    from reference_nodes.cli._enrolling import recover_identities, token_in_environment, valid_identity
     from reference_nodes.cli._up_options import Options
 
     begin_log("WARNING", "%(levelname)s %(name)s: %(message)s")
@@ -132,6 +132,7 @@ def run(args: argparse.Namespace) -> int:
     options = Options(args, _check)
     with options.tried():
         _warn_unused_key(args)
+        recover_identities(args)
         return start(args, _http(args), options.took)
 
 

@@ -21,6 +21,7 @@ from reference_nodes.errors import UsageError
 from reference_nodes.node import NodeConfig
 from reference_nodes.paths import asking_name
 from reference_nodes.paths import home as usual_home
+from reference_nodes.renewal import is_invalid, recover
 from reference_nodes.text.calls import Wanted
 from reference_nodes.text.parsing import TOOL_NAME
 from reference_nodes.text.request import DRAFTERS, FOLLOWERS, Request, Tool
@@ -208,6 +209,8 @@ class Cluster:
             return self._thread
 
     async def _config(self) -> NodeConfig:
+        if is_invalid(self._home, self._name):
+            await recover(self._home, self._name, self._peers, self._interfaces, self._mdns)
         identity = load_identity(self._home, self._name)
         config, _ = await asking_config(identity, self._peers, self._interfaces, self._mdns)
         return config

@@ -12,6 +12,7 @@ import trio
 from dsdproto.identity import JoinToken
 from dsdproto.wire.messages import Join, Joined
 from reference_nodes.addresses import into_token
+from reference_nodes.joining._recovery import NO_SECRET_ID, answer_recovery
 from reference_nodes.joining.join_service import MAX_WRONG, UNKNOWN, Admitted, OfferEnded, answer_join, redeem, refusal
 from reference_nodes.network._gate import Arrival
 from reference_nodes.trust._limits import Roles
@@ -40,6 +41,8 @@ class JoinHandler:
 
     def decide(self, request: Join, address: str = "") -> Joined:
         """Admit the joining node, or raise PeerError(JOIN_REFUSED) with the clause and a message for it."""
+        if request.certificate is not None and request.secret_id == NO_SECRET_ID:
+            return answer_recovery(self._cluster, request)
         try:
             token = load_token(self._cluster, token_id(request.secret_id))
             if token is None or token.abandoned:

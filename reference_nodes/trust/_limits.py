@@ -14,6 +14,7 @@ from dsdproto.registry import FLEET_URI, ROLE_URI, Role
 from reference_nodes.trust.certificates import TrustError
 
 CLIENT_URI = "dsdp:client-of:"
+RECOVERABLE_URI = "dsdp:recoverable"
 
 Roles = frozenset[Role] | None
 """A set of allowed roles. None means all roles."""
@@ -51,6 +52,11 @@ def parent_node(certificate: x509.Certificate) -> bytes | None:
     """Return the id of the node that this client joined with, and is revoked with (clause J-15)."""
     text = next(iter(_uri_values(CLIENT_URI, certificate)), "")
     return bytes.fromhex(text) if re.fullmatch("[0-9a-f]{64}", text) else None
+
+
+def is_recoverable(certificate: x509.Certificate) -> bool:
+    """Return whether its issuer lists revocations long enough to renew it a year after it expires (clause J-16)."""
+    return "" in _uri_values(RECOVERABLE_URI, certificate)
 
 
 def check_roles(certificate: x509.Certificate, wanted: Iterable[Role]) -> None:

@@ -8,8 +8,9 @@ bytes of the SHA-256 of its public key.
 from __future__ import annotations
 
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
@@ -19,8 +20,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dsdproto.identity import node_id_of, node_id_text
 from dsdproto.registry import Role
-from reference_nodes.paths import AlreadyThere, check_name, publish_directory
-from reference_nodes.trust._limits import CLIENT_URI, limit_names
+from reference_nodes.paths import AlreadyThere, check_name, publish_directory, replace_file
+from reference_nodes.trust._limits import CLIENT_URI, RECOVERABLE_URI, limit_names
 from reference_nodes.trust._store import REJOIN_ADVICE, TrustStore, open_store
 from reference_nodes.trust.certificates import (
     BadIdentity,
@@ -41,6 +42,9 @@ from reference_nodes.trust.certificates import (
 
 LIFETIME = timedelta(days=3650)
 NODE_LIFETIME = timedelta(days=365)
+RECOVERY_PERIOD = timedelta(days=365)
+"""How long after its expiry a certificate can be renewed without a token (clause J-16)."""
+LAST_EXPIRY_FILE = "last-expiry"
 CLOCK_SLACK = timedelta(minutes=5)
 """A certificate is valid from this long before it was issued: a clock a little behind still accepts it."""
 BEGIN_ANEW = "Start a new cluster in another folder: `DSDP_HOME=FOLDER dsdp up`."
@@ -178,6 +182,8 @@ def issue(
     names = [x509.DNSName(TLS_NAME), x509.UniformResourceIdentifier(f"dsdp:node:{text}"), *limit_names(roles, fleet)]
     if client_of is not None:
         names.append(x509.UniformResourceIdentifier(CLIENT_URI + client_of.hex()))
+    if fleet is None:
+        names.append(x509.UniformResourceIdentifier(RECOVERABLE_URI))
     usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     certificate = (
         certificate_builder(subject, ca.certificate.subject, public, now - CLOCK_SLACK, end)
@@ -189,4 +195,15 @@ def issue(
         .sign(ca.key, hashes.SHA256())
     )
     ca.trust_store.check(certificate, f"node {name!r}", REJOIN_ADVICE)
+    if fleet is None and end - last_expiry(ca) > timedelta(days=1):
+        with suppress(OSError):  # A full disk must not stop renewals.
+            replace_file(ca.directory / LAST_EXPIRY_FILE, f"{end.isoformat()}\n".encode(), 0o644)
     return certificate
+
+
+def last_expiry(ca: Cluster) -> datetime:
+    """Return the latest expiry that the CA has signed, within a day. After a wrong clock, it can be years away."""
+    try:
+        return datetime.fromisoformat((ca.directory / LAST_EXPIRY_FILE).read_text("ascii").strip()).astimezone(UTC)
+    except (OSError, ValueError):
+        return ca.certificate.not_valid_before_utc

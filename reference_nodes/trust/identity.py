@@ -153,11 +153,21 @@ class NodeIdentity:
 
     def check_validity(self, now: datetime | None = None) -> None:
         """Raises :class:`Expired` or :class:`NotYetValid`, saying what to do."""
-        renew = f"{how_to_renew(self.name)} On the machine that created the cluster, run `dsdp renew` instead."
+        renew = f"Check the clock, and try again while the first machine is running. {how_to_renew(self.name)}"
         if self.in_fleet:
             renew = "Fleet certificates are short-lived. Start the node with the fleet's token in $DSDP_TOKEN."
         check_validity(self.certificate, f"the certificate of node {self.name!r}", now, renew)
         check_validity(self.authority, "the cluster's authority", now, BEGIN_ANEW)
+
+    @property
+    def valid(self) -> bool:
+        """Whether its certificate is valid by this machine's clock."""
+        return self.certificate.not_valid_before_utc <= utc_now() <= self.expires
+
+    @property
+    def needs_renewal(self) -> bool:
+        """Whether its certificate expires soon, or was issued for the future by a wrong clock."""
+        return self.expires_soon() or not self.valid
 
     def expires_soon(self, now: datetime | None = None) -> bool:
         """Whether less than :attr:`renew_before` is left."""
@@ -168,8 +178,8 @@ def how_to_renew(name: str) -> str:
     """Advice for an identity whose certificate ends. A machine's client is renewed together with its node."""
     named = "" if name in (DEFAULT_NAME, CLIENT_NAME) else f" --name {name}"
     return (
-        f"To renew it, get a token from `dsdp up` on the first machine and run `dsdp up TOKEN{named}` here, or "
-        f"`dsdp join TOKEN --name {name}` if the node is running. The node keeps its key and its id."
+        f"To renew it manually, get a token from `dsdp up` on the first machine and run `dsdp up TOKEN{named}` here, "
+        f"or `dsdp join TOKEN --name {name}` if the node is running. The node keeps its key and its id."
     )
 
 

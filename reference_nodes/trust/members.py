@@ -94,3 +94,12 @@ def denied(cluster: Cluster) -> set[bytes]:
     """Return the IDs of the nodes that are denied renewal. Raises IdentityError if the file is malformed."""
     path = cluster.directory / DENIED
     return {parse_node_id(line) for line in path.read_text("utf-8").split()} if path.exists() else set()
+
+
+def barred(cluster: Cluster) -> set[bytes]:
+    """Return the IDs that may not get a certificate: denied and revoked nodes, and the clients of denied ones."""
+    store = cluster.trust_store
+    store.refresh()
+    nodes = denied(cluster)
+    clients = {member.client: member.node for member in members(cluster.directory) if member.client}
+    return nodes | store.entries | {client for client, node in clients.items() if node in nodes}

@@ -34,7 +34,7 @@ from reference_nodes.trust._lists import (
     version_vector,
 )
 from reference_nodes.trust._tokens import RETENTION_S, StoredToken, fleet_tokens, load_token
-from reference_nodes.trust.authority import NODE_LIFETIME, Cluster
+from reference_nodes.trust.authority import NODE_LIFETIME, RECOVERY_PERIOD, Cluster, last_expiry
 from reference_nodes.trust.certificates import TrustError
 from reference_nodes.trust.members import members
 
@@ -48,7 +48,7 @@ MAX_WITH_FLEET_MACHINES = MAX_REVOKED * 3 // 4
 
 class _Expiry(NamedTuple):
     time: float
-    """Unix time after which no certificate that the entry revokes is valid"""
+    """Unix time after which no certificate that the entry revokes is valid or renewable"""
     fleet: str = ""
     """the revoked fleet that the entry is part of"""
 
@@ -131,7 +131,8 @@ def _sign(cluster: Cluster, previous: tuple[Revoked, ...], entries: _Entries) ->
     if len(listed) > MAX_REVOKED:
         raise TrustError(
             f"the revocation list is full ({MAX_REVOKED} entries); nothing was changed.",
-            f"Remove an id whose certificate has expired with --undo. The ids are in {cluster.directory / FILE}.",
+            "Pass an id whose certificate has expired to `dsdp renew --deny NODE`, then remove it with --undo. "
+            f"The ids are in {cluster.directory / FILE}.",
         )
     nodes = tuple(sorted(listed))
     return Revoked(number, nodes, sign(cluster.key, REVOKED_CONTEXT, revoked_payload(number, b"".join(nodes))))
@@ -140,7 +141,8 @@ def _sign(cluster: Cluster, previous: tuple[Revoked, ...], entries: _Entries) ->
 def _issued_until(cluster: Cluster, now: float) -> dict[bytes, _Expiry]:
     """Return an upper bound on the validity of each known node's certificates, if it gets no more from now on."""
     ids = [node for member in members(cluster.directory) for node in (member.node, member.client) if node]
-    bounds = [(now + NODE_LIFETIME.total_seconds(), node) for node in ids]
+    expiry = max(now + NODE_LIFETIME.total_seconds(), last_expiry(cluster).timestamp())
+    bounds = [(expiry + RECOVERY_PERIOD.total_seconds(), node) for node in ids]
     bounds += [(_last_expiry(token, now), seat.node_id) for token in fleet_tokens(cluster) for seat in token.seats(now)]
     return {node: _Expiry(bound) for bound, node in sorted(bounds)}
 

@@ -67,14 +67,14 @@ def test_a_fleet_needs_one_entry_and_a_full_list_changes_nothing(cluster, tmp_pa
     assert [len(fleet.seats(time.time())) for fleet in fleet_tokens(cluster)] == [1]
 
 
-def test_entries_leave_a_month_after_their_last_certificate(cluster, tmp_path):
+def test_entries_leave_a_month_after_their_last_renewable_certificate(cluster, tmp_path):
     now, fleet, laptop = time.time(), new_fleet(cluster)[1], join_machine(cluster, tmp_path / "laptop")[0].node_id
     pod = fleet_machine(fleet, tmp_path / "pod").node_id
     revoke_fleet(cluster, fleet.id, now)
     revoke_nodes(cluster, [laptop, IDS[0]], now)
     with pytest.raises(TrustError, match="revoked with fleet"):
         revoke(cluster, pod, undo=True)
-    for days, left in ((30, {laptop, pod, fleet_entry(fleet.id)}), (31, {laptop}), (394, {laptop}), (396, set())):
+    for days, left in ((30, {laptop, pod, fleet_entry(fleet.id)}), (31, {laptop}), (759, {laptop}), (761, set())):
         revoke_nodes(cluster, (), now + days * DAY)
         assert stored_entries(tmp_path / "first", cluster) == {IDS[0], *left}, "an unknown id stays"
 
