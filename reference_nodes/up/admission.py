@@ -11,6 +11,7 @@ from dsdproto.identity import JoinToken
 from reference_nodes.addresses import address_text, split_way
 from reference_nodes.joining.join import JoinError, join, places_in
 from reference_nodes.network import tls
+from reference_nodes.network._happy_eyeballs import first_success
 from reference_nodes.network.connect_errors import ConnectError, TimedOut
 from reference_nodes.paths import CLIENT_NAME, cluster_dir, node_dir
 from reference_nodes.trust import (
@@ -101,7 +102,9 @@ def _authority(home: Path, identity: NodeIdentity) -> Cluster | None:
 
 async def _nodes_at(token: JoinToken, identity: NodeIdentity) -> tuple[str, ...]:
     """Return the first reachable node address at the token's ports, or at the join port offsets below them."""
-    for host, port in places_in(token):
+
+    async def probe(place: tuple[str, int]) -> str:
+        host, port = place
         for node_port in (port,) if split_way(host)[0] else (port, port - JOIN_OFFSET, port - PAGE_OFFSET):
             try:
                 stream = await tls.connect(host, node_port, identity, timeout=KNOCK_SECONDS)
@@ -110,5 +113,8 @@ async def _nodes_at(token: JoinToken, identity: NodeIdentity) -> tuple[str, ...]
                     break  # The join cannot have used this address.
                 continue
             await trio.aclose_forcefully(stream)
-            return (address_text(host, node_port),)
-    return ()
+            return address_text(host, node_port)
+        raise ConnectError(f"no node of this cluster is at {host}.")
+
+    winner = await first_success(places_in(token), probe)
+    return () if winner is None else (winner[1],)
