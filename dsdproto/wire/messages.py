@@ -302,6 +302,10 @@ class NodeReport:
     models: tuple[LocalModel, ...] = array(13, LocalModel, max_items=MAX_LOCAL_MODELS, default=())
     api: str | None = tstr(14, max=256, default=None)
     """URL of its HTTP API, for display"""
+    previous: DesiredModel | None = sub(15, DesiredModel, default=None)
+    """present while ``desired`` is pending: the committed model (clause PL-9)"""
+    abandoned: int | None = uint(17, max=U64, default=None)
+    """highest stamp of an abandoned change, or 0; absent: a sender of draft 5 (clause PL-10)"""
 
 
 @record

@@ -289,6 +289,8 @@ type NodeReport struct {
 	ForwardUs *uint64       `dsdp:"12,0..4294967295,optional"`
 	Models    []LocalModel  `dsdp:"13,0..128,optional"`
 	Api       *string       `dsdp:"14,0..256,optional"`
+	Previous  *DesiredModel `dsdp:"15,0..0,optional"`
+	Abandoned *uint64       `dsdp:"17,0..18446744073709551615,optional"`
 }
 
 // Parameters is the record of that name.
@@ -742,6 +744,7 @@ type Join struct {
 	Name        string `dsdp:"5,0..64"`
 	ClientKey   []byte `dsdp:"9,0..1024,optional"`
 	ClientProof []byte `dsdp:"11,0..256,optional"`
+	Certificate []byte `dsdp:"13,0..8192,optional"`
 }
 
 // Joined is the message JOINED.
