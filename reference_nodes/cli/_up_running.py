@@ -24,7 +24,7 @@ from reference_nodes.textfiles import from_json
 from reference_nodes.trust import read_identity
 from reference_nodes.up._cluster_view import desired_of, machines_of
 from reference_nodes.up._controller import LIMITED_ROLES_ERROR
-from reference_nodes.up._desired import REQUEST_FILE, write_request
+from reference_nodes.up._desired import REQUEST_FILE, take_refusal, write_request
 from reference_nodes.up._events import Source
 from reference_nodes.up._local_models import identify
 from reference_nodes.up._settings import UpSettings
@@ -78,6 +78,8 @@ async def _request(settings: UpSettings, directory: Path, limited: bool) -> Sour
     with trio.move_on_after(ACCEPT_TIMEOUT_S):
         while (directory / REQUEST_FILE).exists():
             await trio.sleep(POLL_INTERVAL_S)
+        if reason := take_refusal(directory):
+            raise NotChanged(f"{plain(reason).rstrip('.')}.")
         say(f"the running node is switching to {source.name}; Ctrl-C stops waiting, but does not cancel the switch")
         return source
     (directory / REQUEST_FILE).unlink(missing_ok=True)

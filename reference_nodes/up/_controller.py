@@ -34,7 +34,7 @@ from reference_nodes.status import status_document
 from reference_nodes.trust import NodeIdentity
 from reference_nodes.up import _events as e
 from reference_nodes.up import _status
-from reference_nodes.up._desired import REQUEST_FILE, read_request
+from reference_nodes.up._desired import REQUEST_FILE, read_request, write_refusal
 from reference_nodes.up._local_models import identify, on_disk
 from reference_nodes.up._models import is_needed, role_of
 from reference_nodes.up._options import save_option
@@ -135,6 +135,10 @@ class Controller:
             source = e.Source(location, location, available=False)
         else:
             source = await in_thread(identify, location, self._settings.compute if state.saved.keeps else None)
+        # The reconciler reloads a model only if its digest differs, and a hub model has none (clause PL-5).
+        for each in state.having(Role.VERIFIER, Role.STAGE):
+            if (each.source.name, each.source.weights) == (source.name, source.weights):
+                await self.runner.check_up_to_date(each)
         self._dispatch(e.ModelRequested(source))
 
     def _observe(self) -> e.Observed:
@@ -220,6 +224,7 @@ class Controller:
                     await self.wish(model)
                 except ModelError as error:
                     self._tell(f"note: the cluster's model was not changed: {error}")
+                    write_refusal(self._directory, str(error))
                 (self._directory / REQUEST_FILE).unlink(missing_ok=True)
 
     async def _report(self) -> None:

@@ -59,7 +59,21 @@ def identify(location: str, compute: Compute | None) -> Source:
 
 def weights_at(location: str) -> str:
     """Return the hex digest of the model at an absolute path (clause PL-5), or an empty string for any other name."""
-    if not Path(location).is_absolute() or (files := locate_some(location)).path is None:
+    return _digest(locate_some(location)) if Path(location).is_absolute() else ""
+
+
+def is_outdated(loaded: ModelFiles, location: str) -> bool:
+    """Return whether ``location`` now resolves to a revision with other weights, configuration or tokenizer."""
+    if not is_here(location) or (current := locate(location)).path == loaded.path:
+        return False
+    try:
+        return _digest(current) != _digest(loaded)
+    except MODEL_ERRORS:  # The loaded revision has been deleted.
+        return True
+
+
+def _digest(files: ModelFiles) -> str:
+    if files.path is None:
         return ""
     paths = [files.path / name for name in TEXT_FILES if files.gguf is None and (files.path / name).is_file()]
     return sha256(

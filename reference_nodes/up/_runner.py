@@ -31,6 +31,7 @@ from reference_nodes.up._local_models import (
     bytes_of,
     capacity,
     is_obtainable,
+    is_outdated,
     is_portable_name,
     room_for,
     weights_at,
@@ -113,6 +114,18 @@ class Runner:
         source = e.Source(location, name_of(loaded), "" if role == Role.DRAFTER else weights_at(location))
         size = bytes_of(loaded.files, self._compute) if span == e.ALL else 0
         return e.Model(source, role, span, size, offer.vocabulary_digest)
+
+    async def check_up_to_date(self, model: e.Model) -> None:
+        """Raise ModelError if a loaded model differs from the files that its name now resolves to."""
+        name = model.source.name
+        for loaded in self.models.all():
+            if (role_of(loaded), name_of(loaded)) != (model.role, name):
+                continue
+            if await in_thread(is_outdated, loaded.files, model.source.location):
+                raise ModelError(
+                    f"{name} has changed on disk since it was loaded; "
+                    "to serve the new files, restart the node with `dsdp stop` and `dsdp up`"
+                )
 
     def discard(self) -> None:
         """Free a model that was loaded, and that is no longer going to be served."""
