@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from dsdpmodels.base import ModelError, TargetBackend, promises_bits
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._revision import weights_id
+from dsdpmodels.files._weights_guard import WeightsGuard
 from dsdpmodels.files.models_store import ModelFiles, locate_some
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.loading import layers_of, load_head, load_stage
@@ -23,6 +24,7 @@ from dsdproto.roles.stage import Stage, said
 from dsdproto.roles.verifier._assistant import Assistant
 from dsdproto.roles.verifier._pipeline import Pipeline, PipelineConfig
 from dsdproto.wire.messages import ModelOffer
+from reference_nodes.runtime._guarded import GuardedHead, GuardedStage
 from reference_nodes.runtime.offers import INLINE, LoadedTarget, Say, engines_of, offer_of, short
 from reference_nodes.runtime.parted import HeadExecutor, StageExecutor
 
@@ -83,11 +85,13 @@ def load_some(name: str, layers: str, say: Say, compute: Compute) -> LoadedHead 
     files = locate_some(name)
     part, inline = part_of(files, layers), files.kind in INLINE
     say(f"loading {said(part.start, part.stop)} of {files.name}")
+    guard = WeightsGuard(files)
     if part.start:
         stage = load_stage(files, part, compute, say)
-        return LoadedStage(files, StageExecutor(stage, inline=inline), _stage_offer(files, stage.held))
+        return LoadedStage(files, GuardedStage(guard, stage, inline=inline), _stage_offer(files, stage.held))
     head = load_head(files, part.stop, compute, say)
-    own, executor = _stage_offer(files, head.held), HeadExecutor(head, inline=inline, grammars=engines_of(files))
+    own = _stage_offer(files, head.held)
+    executor = GuardedHead(guard, head, inline=inline, grammars=engines_of(files))
     plan = replace(own, role=int(Role.VERIFIER), profile=None, profile_text=None, layers=None, digests=None, slots=None)
     return LoadedHead(files, executor, own, head.held.total, plan)
 

@@ -22,6 +22,7 @@ from typing import Any, Protocol
 
 import trio
 
+from dsdpmodels.base import ModelError
 from dsdproto.effects import (
     AfterSent,
     CancelTimer,
@@ -447,6 +448,9 @@ def _run(executor: Executor, effect: Compute) -> Computed:
     """A backend may fail in any way at all: that ends the sessions of this job, not the node."""
     try:
         return Computed(effect.job, executor.run(effect.work))
+    except ModelError as error:
+        log.error("%s", error)
+        return Computed(effect.job, error=str(error))
     except Exception as error:
         log.exception("job %s failed", effect.job)
         return Computed(effect.job, error=f"{type(error).__name__}: {error}")

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from dsdpmodels.base import DraftBackend, TargetBackend, capacity_of, has_head
 from dsdpmodels.compute import Compute
+from dsdpmodels.files._weights_guard import WeightsGuard
 from dsdpmodels.files.models_store import ModelFiles, locate, locate_text
 from dsdpmodels.files.tokens import speaks_otherwise, vocabulary_of
 from dsdpmodels.grammar import grammar_engine
@@ -18,6 +19,7 @@ from dsdpmodels.memory import ROOM
 from dsdproto.registry import MAX_GUESSES, Role
 from dsdproto.sampling.grammar import GrammarEngine
 from dsdproto.wire.messages import ModelOffer
+from reference_nodes.runtime._guarded import GuardedDrafter, GuardedVerifier
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
 
 DEFAULT = Compute()
@@ -57,9 +59,10 @@ def load_verifier(
     """
     files = locate(name)
     say(f"loading target {files.name}")
+    guard = WeightsGuard(files)
     backend = load_target(files, layers_times=layers_times, compute=compute, say=say)
     inline = files.kind in INLINE and not files.device
-    executor = VerifyExecutor(backend, inline=inline, grammars=engines_of(files))
+    executor = GuardedVerifier(guard, backend, inline=inline, grammars=engines_of(files))
     return LoadedTarget(files, backend, executor, offer_of(files, backend, executor.grammars))
 
 
@@ -101,6 +104,7 @@ def load_drafter(
     if target is not None:
         target_files = locate(target) if files.kind == "draft" else locate_text(target)
     say(f"loading drafter {files.name}")
+    guard = WeightsGuard(files)
     backend = load_draft(files, target_files, compute=compute, say=say)
     spoken = target_files if target_files is not None and speaks_otherwise(files, target_files) else files
     size, digest = vocabulary_of(spoken, target_files)
@@ -113,7 +117,8 @@ def load_drafter(
     )
     text = next((each.path for each in (spoken, target_files) if each is not None and each.path is not None), None)
     grammars = None if text is None else grammar_engine(text)
-    return LoadedDraft(files, backend, DraftExecutor(backend, inline=files.kind in INLINE, grammars=grammars), offer)
+    executor = GuardedDrafter(guard, backend, inline=files.kind in INLINE, grammars=grammars)
+    return LoadedDraft(files, backend, executor, offer)
 
 
 def _context(backend: TargetBackend | DraftBackend) -> int:

@@ -22,6 +22,7 @@ from dsdproto.registry import Role
 from reference_nodes.draft_models import is_here, usual
 from reference_nodes.healing import Room
 from reference_nodes.running import Node
+from reference_nodes.runtime._guarded import Guarded
 from reference_nodes.runtime.holding import LoadedHead, LoadedStage, load_some
 from reference_nodes.runtime.offers import load_drafter, load_verifier
 from reference_nodes.up import _events as e
@@ -121,7 +122,8 @@ class Runner:
         for loaded in self.models.all():
             if (role_of(loaded), name_of(loaded)) != (model.role, name):
                 continue
-            if await in_thread(is_outdated, loaded.files, model.source.location):
+            overwritten = isinstance(loaded.executor, Guarded) and loaded.executor.guard.changed()
+            if overwritten or await in_thread(is_outdated, loaded.files, model.source.location):
                 raise ModelError(
                     f"{name} has changed on disk since it was loaded; "
                     "to serve the new files, restart the node with `dsdp stop` and `dsdp up`"
