@@ -29,7 +29,7 @@ class VoterSupervisor:
     """Owns the voter's journal. Call :meth:`run` in a task, and :meth:`close` once the node's host has ended."""
 
     def __init__(self, node: Node, say: Say) -> None:
-        directory = node.config.store or (node.identity and node.identity.directory)
+        directory = node.config.store or (node.identity.directory if node.identity else None)
         assert directory is not None
         self._directory = directory
         self._node = node

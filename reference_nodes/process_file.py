@@ -6,7 +6,7 @@ import logging
 import os
 import platform
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from dsdpsystem._files import LOCKED_BYTES
@@ -34,9 +34,13 @@ class Elsewhere(NodeError):
 @contextmanager
 def announced(directory: Path) -> Iterator[bool]:
     """Hold the PID file during the block. Yields False, and changes nothing, if another process holds it."""
-    with open(directory / NAME, "a+b", buffering=0) as file:
+    with ExitStack() as stack:
         try:
+            file = stack.enter_context(open(directory / NAME, "a+b", buffering=0))
             free = locks.take(file)
+        except OSError as error:
+            log.warning("`dsdp drain` will not find this node: cannot write in %s: %s", directory, error.strerror)
+            free = False
         except locks.NoLocks as error:
             log.info("`dsdp drain` will not find this node: %s", error.text)
             free = False

@@ -43,10 +43,10 @@ Check = Callable[[argparse.Namespace], object]
 
 
 class Options:
-    """The options of one start. The constructor merges the saved options into ``args`` and adds two fields to it.
+    """The options of one start. The constructor merges the saved options into ``args`` and adds three fields to it.
 
     ``typed`` holds the argparse dests that were on the command line. ``kept`` holds the options file's path and
-    contents, as ``--json`` shows them.
+    contents, as ``--json`` shows them. ``new_options`` says whether any option but the model differs from the file.
 
     Raises :class:`UsageError`, and what ``check`` raises.
     """
@@ -70,6 +70,7 @@ class Options:
         self._anew = "all" in args.forget
         """whether ``--forget all`` discards every saved option"""
         found = {} if self._anew else self._saved()
+        args.new_options = any(found.get(key) != value for key, value in self._typed.items() if key != "model")
         self._dropped = [self._to_forget(name, found) for name in args.forget if name != "all"]
         self._dropped += [one for pair in CONFLICTS for one, other in (pair, pair[::-1]) if other in self._typed]
         if args.token is not None and self._cluster not in (None, JoinToken.parse(args.token).cluster):
@@ -107,7 +108,8 @@ class Options:
     def took(self) -> None:
         """Save the command-line options, once the start has succeeded or the running node has received them."""
         self._taken = True
-        self._keep(self._typed)
+        # A running node saves the model itself. Its next start would take another writer's value for a user's edit.
+        self._keep({key: value for key, value in self._typed.items() if key != "model" or not self._runs})
         if self._runs and (self._args.forget or self._typed.keys() - {"model"}):
             say("note: the running node applies only --model; other changes take effect at its next start")
 

@@ -8,7 +8,10 @@ machine. ``recall`` and ``keep`` load and save the state that persists between s
 from __future__ import annotations
 
 import argparse
+import logging
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -18,6 +21,7 @@ import trio
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
+from reference_nodes._problems import Problem, backoff
 from reference_nodes.cli._advertise import advertised
 from reference_nodes.cli._engine_report import engine_rows
 from reference_nodes.cli._enrolling import token_in_environment
@@ -29,38 +33,60 @@ from reference_nodes.cli.network import multicast_fault, serving_places
 from reference_nodes.cli.options import UsageError, compute_of, home_of
 from reference_nodes.cli.output import say, say_in_silence
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.cli.serving import serve
+from reference_nodes.cli.serving import NodeCrashed, serve
+from reference_nodes.errors import first_fault
 from reference_nodes.http import HttpOptions, HttpSide
 from reference_nodes.node import Node, NodeConfig
 from reference_nodes.paths import DEFAULT_NAME, cluster_dir, node_dir
 from reference_nodes.process_file import Elsewhere, process_of
 from reference_nodes.runtime.patience import still
+from reference_nodes.trust import TrustError, read_identity
 from reference_nodes.trust._limits import check_roles
 from reference_nodes.up._addresses import maintain_addresses
 from reference_nodes.up._controller import Controller, with_part
 from reference_nodes.up._initial_roles import Preparation, prefetch
 from reference_nodes.up._local_models import absolute_name
+from reference_nodes.up._models import collect
 from reference_nodes.up._settings import UpSettings
+from reference_nodes.up._startup import LOAD_ERRORS
 from reference_nodes.up.admission import Place, enter
-from reference_nodes.up.advice import advise
-from reference_nodes.up.memory import keep, recall
+from reference_nodes.up.advice import Advice, advise
+from reference_nodes.up.memory import is_damaged, keep, recall
+
+log = logging.getLogger("dsdp.up")
+
+STABLE_S = 3600.0
+"""Seconds for which a restart is reported as a problem. After that, the backoff starts over."""
 
 
 def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[], None]) -> int:
     """Serve until stopped, and return the exit code. ``took`` is called once the options are known to work."""
     directory = node_dir(home_of(args), args.name)
     settings = settings_of(args)
-    if settings.joining:
-        JoinToken.parse(args.token)
-    elif _is_running(directory):
+    if not settings.joining and _is_running(directory):
+        if args.token is not None:  # A valid token renews the certificate.
+            run_trio(enter, home_of(args), args.name, args.token)
         run_trio(talk_to_node, args, settings, directory)
         took()
         return 0
+    if settings.recovering:
+        say("note: the saved state is damaged, so this machine chooses its roles again and follows the cluster's model")
     prefetch(settings, recall(directory), settings.joining or (directory.exists() and not settings.first))
-    return run_trio(_up, args, settings, http, took)
+    crashes = 0
+    while True:
+        began = time.monotonic()
+        try:
+            return run_trio(_up, args, settings, http, None if crashes else took)
+        except NodeCrashed as crash:
+            crashes = 1 if time.monotonic() > began + STABLE_S else crashes + 1
+            log.error("restarting the node in %.0f s", backoff(crashes), exc_info=crash.__cause__)
+        settings = replace(settings, joining=False, new_options=False, recovering=True)
+        collect()
+        time.sleep(backoff(crashes))
 
 
 def settings_of(args: argparse.Namespace) -> UpSettings:
+    directory = node_dir(home_of(args), args.name)
     return UpSettings(
         model=args.model and absolute_name(args.model),
         draft_model=args.draft_model and absolute_name(args.draft_model),
@@ -68,10 +94,19 @@ def settings_of(args: argparse.Namespace) -> UpSettings:
         read_prompts=getattr(args, "read_prompts", False),
         compute=compute_of(args),
         typed=args.typed,
-        joining=args.token is not None,
+        joining=args.token is not None and not _is_member(directory, JoinToken.parse(args.token)),
+        new_options=getattr(args, "new_options", False),
+        recovering=is_damaged(directory),
         first=cluster_dir(home_of(args)).exists(),
         primary=args.name == DEFAULT_NAME,
     )
+
+
+def _is_member(directory: Path, token: JoinToken) -> bool:
+    try:
+        return read_identity(directory, check=False).cluster_id == token.cluster
+    except TrustError:
+        return False
 
 
 def _is_running(directory: Path) -> bool:
@@ -82,9 +117,9 @@ def _is_running(directory: Path) -> bool:
 
 
 async def _up(
-    args: argparse.Namespace, settings: UpSettings, http: HttpOptions | None, took: Callable[[], None]
+    args: argparse.Namespace, settings: UpSettings, http: HttpOptions | None, took: Callable[[], None] | None
 ) -> int:
-    """Enter the cluster, choose roles and serve. Return the exit code."""
+    """Enter the cluster, choose roles and serve. Return the exit code. ``took`` is None after a crash."""
     place = await enter(home_of(args), args.name, args.token)
     for note in place.notes:
         say(note)
@@ -107,30 +142,32 @@ async def _up(
     if http is not None and not args.unattended:
         http = guest_urls.attach(http)
 
+    advice: Advice | None = None
+    rows: dict[str, str] = {}
+
     def ready(node: Node, side: HttpSide | None) -> None:
         nonlocal running, page
         running, page = True, None if side is None else side.page
-        took()
+        if took is not None:
+            took()
         tell_ready(node, side, part, place, args, advice, rows, guest_urls.first)
 
     async def beside(node: Node) -> None:
         """Run the background tasks that last as long as the node."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(controller.run)
+            if took is None:
+                nursery.start_soon(_report_restart, node)
             nursery.start_soon(maintain_addresses, node, place.identity.directory, args.peer, args.interface)
             if place.cluster is not None:
                 nursery.start_soon(suggest_backup, place.cluster, node)
             if place.cluster is not None and not args.unattended:
                 nursery.start_soon(issue_join_tokens, place, args, node, page)
 
-    try:
-        with still("choosing this machine's roles", say_in_silence):
-            config = await _network(args, place)
-            controller = Controller(place.identity, settings, partial(print_update, as_json=args.json))
-            part = await controller.prepare(Preparation(settings, place.identity, config.peers, config.interfaces).run)
-            config = with_part(config, part)
-            if args.audit and Role.LEADER not in part.roles:
-                say("note: --audit has no effect here: pass it on the leader's machine")
+    async def run_node() -> int:
+        nonlocal advice, rows
+        config = with_part(network, part)
+        with still("checking the models", say_in_silence):
             advice = await trio.to_thread.run_sync(advise, config.target) if config.target and not part.layers else None
             computed = config.target or config.draft, config.compute, part.layers is not None
             rows = await trio.to_thread.run_sync(engine_rows, *computed, abandon_on_cancel=True)
@@ -143,13 +180,37 @@ async def _up(
             clients=args.json,
             beside=beside,
             opened=controller.attach,
+            restarts=True,
         )
+
+    try:
+        with still("choosing this machine's roles", say_in_silence):
+            network = await _network(args, place)
+            controller = Controller(place.identity, settings, partial(print_update, as_json=args.json))
+            preparation = Preparation(settings, place.identity, network.peers, network.interfaces)
+            part = await controller.prepare(preparation.run)
+        if args.audit and Role.LEADER not in part.roles:
+            say("note: --audit has no effect here: pass it on the leader's machine")
+        try:
+            return await run_node()
+        except Exception as error:
+            if running or not isinstance(cause := first_fault(error), LOAD_ERRORS):
+                raise
+            part = controller.open_failed(cause)
+            del cause  # Its traceback would keep a partly loaded model in memory.
+        return await run_node()
     except Exception:
         if place.how == "joined" and not running:
             say("this machine has joined; after fixing the error, run `dsdp up` without the token")
         raise
     finally:
         guest_urls.close()
+
+
+async def _report_restart(node: Node) -> None:
+    node.problems["restarted"] = Problem("this node restarted after an internal error.", "Its log has the details.")
+    await trio.sleep(STABLE_S)
+    del node.problems["restarted"]
 
 
 async def _network(args: argparse.Namespace, place: Place) -> NodeConfig:
@@ -160,7 +221,8 @@ async def _network(args: argparse.Namespace, place: Place) -> NodeConfig:
         say(f"note: {fault} Other nodes reach this one with --peer.")
     saved = recall(place.identity.directory)
     if (reached := tuple(dict.fromkeys((*place.peers, *saved.peers)))) != saved.peers:
-        keep(place.identity.directory, replace(saved, peers=reached))  # Even if this start fails, the next finds them.
+        with suppress(OSError):  # Even if this start fails, the next should find them.
+            keep(place.identity.directory, replace(saved, peers=reached))
     return NodeConfig(
         roles=place.identity.asking_roles,
         identity=place.identity,

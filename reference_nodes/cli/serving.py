@@ -6,8 +6,8 @@ import json
 import logging
 import os
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +19,7 @@ from reference_nodes.cli._context import context_of, context_text
 from reference_nodes.cli._url_files import stored_admin_url
 from reference_nodes.cli.output import say
 from reference_nodes.cli.processes import LOADING_VARIABLE
+from reference_nodes.errors import first_fault
 from reference_nodes.plain import echo
 
 if TYPE_CHECKING:
@@ -32,6 +33,10 @@ LOADING_INTERVAL_S = 30.0
 
 Ready = Callable[["Node", "HttpSide | None"], None]
 """Callback for a node that has started, with its HTTP server's address and key if it runs one."""
+
+
+class NodeCrashed(Exception):
+    """A running node has ended because of an internal error, which is ``__cause__``."""
 
 
 def json_ready(node: Node, side: HttpSide | None, **more: Any) -> None:
@@ -65,6 +70,7 @@ async def serve(
     clients: bool = True,
     beside: Callable[[Node], Awaitable[None]] | None = None,
     opened: Callable[[Node], Awaitable[None]] | None = None,
+    restarts: bool = False,
 ) -> int:
     """Run a node until SIGINT, SIGTERM, `dsdp drain` or, with ``until_eof``, the end of stdin. Return the exit code.
 
@@ -75,6 +81,7 @@ async def serve(
     :param clients: also report links to nodes that are only clients.
     :param beside: a background task that runs as long as the node.
     :param opened: awaited before the node serves HTTP and is reported as ready.
+    :param restarts: raise :class:`NodeCrashed` if a ready node fails, unless it was asked to stop or was revoked.
 
     Raises what :func:`reference_nodes.node.open_node` raises, and ConfigError from the HTTP server.
     """
@@ -85,16 +92,30 @@ async def serve(
     from reference_nodes.process_file import announced
     from reference_nodes.runtime.descriptors import raise_limit
     from reference_nodes.runtime.host import HostFailed
-    from reference_nodes.votes.journal_file import JournalError
+    from reference_nodes.trust import TrustError
 
     raise_limit()
-    failed = False
+    failed = restartable = stopping = False
     running: list[Node] = []
     call, calls = trio.open_memory_channel[int](0)
 
+    def node_to_stop() -> Node | None:
+        nonlocal stopping
+        stopping = True
+        return running[0] if running else None
+
+    @contextmanager
+    def crashes() -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            if restartable and not stopping and not isinstance(first_fault(error), TrustError):
+                raise NodeCrashed from error
+            raise
+
     async def end_on_signal() -> None:
         """Wait for a stop request, let the node hand off its sessions, then cancel everything."""
-        await farewell(calls, lambda: running[0] if running else None, say)
+        await farewell(calls, node_to_stop, say)
         logging.getLogger("dsdp.serve").info("leaving")
         nursery.cancel_scope.cancel()
 
@@ -105,7 +126,7 @@ async def serve(
             json_line(event="loading")
             await trio.sleep(LOADING_INTERVAL_S)
 
-    with trio.open_signal_receiver(*SIGNALS) as signals, ExitStack() as stack:
+    with crashes(), trio.open_signal_receiver(*SIGNALS) as signals, ExitStack() as stack:
         identity = config.identity
         findable = identity is not None and stack.enter_context(announced(identity.directory))
         async with trio.open_nursery() as nursery:
@@ -128,15 +149,15 @@ async def serve(
                     if identity is not None and findable and side is not None:
                         stack.enter_context(stored_admin_url(identity.directory, side.page))
                     ready(node, side)
+                    restartable = restarts
                     if beside is not None:
                         nursery.start_soon(beside, node)
                     await _report_links(node, as_json, clients, http is not None)
             except HostFailed as error:
+                if restartable and not stopping:
+                    raise
                 # The host has already logged the cause, with a traceback.
-                if isinstance(error.__cause__, JournalError):
-                    say(f"dsdp {command}: stopping, because the vote journal cannot be written: {error.__cause__}")
-                else:
-                    say(f"dsdp {command}: stopping because of an internal error (a bug in dsdp): {error}")
+                say(f"dsdp {command}: stopping because of an internal error (a bug in dsdp): {error}")
                 failed = True
                 nursery.cancel_scope.cancel()
     return FAILED if failed else 0

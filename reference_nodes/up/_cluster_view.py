@@ -13,18 +13,35 @@ from functools import lru_cache
 
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
-from dsdproto.wire.messages import NodeReport
+from dsdproto.wire import messages as m
 from reference_nodes.healing import Machine, Room, Span
 from reference_nodes.network._peer_reports import Peer
-from reference_nodes.up._desired import DesiredModel
+from reference_nodes.up._desired import UNKNOWN, DesiredModel, ModelRegister
 from reference_nodes.up._events import ALL
 
 id_text = lru_cache(maxsize=1024)(node_id_text)
 
 
-def desired_of(report: NodeReport) -> DesiredModel | None:
-    desired = report.desired
-    return DesiredModel(desired.stamp, desired.name, (desired.weights or b"").hex()) if desired else None
+def desired_of(report: m.NodeReport) -> DesiredModel | None:
+    return _from_wire(report.desired) if report.desired else None
+
+
+def register_of(report: m.NodeReport) -> ModelRegister:
+    """Return a member's replica of the cluster's model."""
+    desired = desired_of(report)
+    if report.abandoned is None:  # Up to 0.5.0, a report does not say whether its model has been served (PL-10).
+        return ModelRegister(pending=desired)
+    if report.previous is None:
+        return ModelRegister(desired or UNKNOWN, None, report.abandoned)
+    return ModelRegister(_from_wire(report.previous), desired, report.abandoned)
+
+
+def to_wire(desired: DesiredModel) -> m.DesiredModel:
+    return m.DesiredModel(stamp=desired.stamp, name=desired.model, weights=bytes.fromhex(desired.weights) or None)
+
+
+def _from_wire(desired: m.DesiredModel) -> DesiredModel:
+    return DesiredModel(desired.stamp, desired.name, (desired.weights or b"").hex())
 
 
 def machines_of(me: Machine, layers: int, peers: Sequence[Peer], desired: DesiredModel) -> tuple[list[Machine], int]:
@@ -49,6 +66,8 @@ def _machine(peer: Peer, desired: DesiredModel) -> tuple[Machine, int]:
     """Return a peer's placement state for the desired model, and the layer count that its report implies."""
     name, node = id_text(peer.hello.node_id), peer.report and peer.report.node
     theirs = node and desired_of(node)
+    if node and theirs and theirs.stamp < desired.stamp <= (node.abandoned or 0):
+        return Machine(name, room=Room(), fixed=True, seconds=0.0), 1  # It has given up on this change.
     if not node or not theirs or theirs.model != desired.model:
         # A member that is about to adopt the model will report its capacity soon. The others wait for that.
         unknown = not peer.limited and (peer.report is None or bool(node and node.follows and desired.stamp))

@@ -17,14 +17,16 @@ from typing import Any
 
 import trio
 
-from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.base import ModelError
 from dsdproto.identity import node_id_text, parse_node_id
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes._display.names import machine_name
 from reference_nodes._display.overview import Overview
+from reference_nodes._problems import Problem, backoff
 from reference_nodes.config import NodeConfig
 from reference_nodes.draft_models import is_here
+from reference_nodes.errors import UsageError
 from reference_nodes.healing import SETTLE
 from reference_nodes.network._legacy_reports import to_facts
 from reference_nodes.network._own_report import head_report
@@ -37,10 +39,12 @@ from reference_nodes.up import _status
 from reference_nodes.up._desired import REQUEST_FILE, read_request, write_refusal
 from reference_nodes.up._local_models import identify, on_disk
 from reference_nodes.up._models import is_needed, role_of
-from reference_nodes.up._options import save_option
+from reference_nodes.up._options import change_options
 from reference_nodes.up._reconciler import ROLE_LINGER_S, Reconciler
 from reference_nodes.up._runner import Runner, in_thread
 from reference_nodes.up._settings import UpSettings
+from reference_nodes.up._startup import CLUSTER_ERRORS, LOAD_ERRORS
+from reference_nodes.up._state_writer import StateWriter
 from reference_nodes.up.memory import Memory, keep, recall
 from reference_nodes.up.part import Part
 
@@ -69,27 +73,35 @@ class Controller:
 
     def __init__(self, identity: NodeIdentity, settings: UpSettings, tell: Tell) -> None:
         self._directory: Path = identity.directory
-        self._settings, self._tell, self._saved = settings, tell, recall(identity.directory)
-        epoch = time.time() - trio.current_time()
-        self._reconciler = Reconciler(node_id_text(identity.node_id), settings, self._saved, epoch)
+        self._settings, self._tell = settings, tell
+        self._writer = StateWriter(settings, self._write_state, self._write_option)
+        self._save_problem: Problem | None = None
+        self._running = False
+        self._reconciler = Reconciler(node_id_text(identity.node_id), settings, recall(identity.directory))
         self.state = self._reconciler.state
         self._scopes: dict[e.Request, trio.CancelScope] = {}
         self._forwards: dict[str, int] = {}
         self._document: tuple[dict[str, Any], float] | None = None
 
     async def prepare(self, run: Callable[[e.Request], Awaitable[Any]]) -> Part:
-        """Return the role assignment to open the node with. ``run`` carries out requests; its errors abort startup."""
-        actions = self._reconciler.handle(e.Start(), trio.current_time())
+        """Return the role assignment to open the node with. ``run`` carries out requests. Raises fatal errors."""
+        actions = self._reconciler.handle(e.Start(time.time()), trio.current_time())
         while actions:
             if not isinstance(action := actions.pop(0), e.Request):
                 self._perform(action)
                 continue
             try:
                 done = e.Done(action, await run(action))
-            except (ModelError, BackendError) as error:
+            except (*LOAD_ERRORS, *CLUSTER_ERRORS) as error:
                 done = e.Done(action, error=error)
             actions += self._reconciler.handle(done, trio.current_time())
-        return self.state.part
+        return self.state.opening
+
+    def open_failed(self, error: Exception) -> Part:
+        """Return an assignment without models, or raise ``error`` if new options may have caused it."""
+        for action in self._reconciler.handle(e.OpenFailed(error), trio.current_time()):
+            self._perform(action)
+        return self.state.opening
 
     async def attach(self, node: Node) -> None:
         """Inspect the opened node's models, so that :meth:`run` can take charge without a delay."""
@@ -103,11 +115,12 @@ class Controller:
         """Run until cancelled."""
         node = self._node
         try:
-            (self._directory / REQUEST_FILE).unlink(missing_ok=True)  # It was meant for an earlier process.
+            self._running = True
+            self._save(self.state.saved)
             async with trio.open_nursery() as self._nursery:
                 self._dispatch(replace(self._observe(), initial=self._initial))
                 node.upkeep, node.reports.polls_legacy = self, True
-                for task in (self._scan_disk, self._take_requests, self._report):
+                for task in (self._scan_disk, self._take_requests, self._retry_saves, self._report):
                     self._nursery.start_soon(task)
                 while True:
                     with trio.move_on_at(min(self._reconciler.deadline, trio.current_time() + OBSERVE_INTERVAL_S)):
@@ -139,7 +152,7 @@ class Controller:
         for each in state.having(Role.VERIFIER, Role.STAGE):
             if (each.source.name, each.source.weights) == (source.name, source.weights):
                 await self.runner.check_up_to_date(each)
-        self._dispatch(e.ModelRequested(source))
+        self._dispatch(e.ModelRequested(source, time.time()))
 
     def _observe(self) -> e.Observed:
         node, verifiers = self._node, self.runner.models.verifiers
@@ -158,6 +171,11 @@ class Controller:
         self._document = None
         for action in self._reconciler.handle(event, trio.current_time()):
             self._perform(action)
+        for code, problem in (_status.problems(self.state) | {"state-not-saved": self._save_problem}).items():
+            if problem is None:
+                self._node.problems.pop(code, None)
+            else:
+                self._node.problems[code] = problem
 
     def _perform(self, action: e.Action) -> None:
         match action:
@@ -191,15 +209,30 @@ class Controller:
                 self._dispatch(done)
 
     def _save(self, memory: Memory) -> None:
-        before, self._saved = (self._saved.asked or {}).get("model"), memory
-        if hasattr(self, "runner") and (model := (memory.asked or {}).get("model")) != before:
-            save_option(self._directory, "model", model)
         try:
-            keep(self._directory, replace(memory, peers=recall(self._directory).peers))
-        except OSError as error:
-            self._tell(
-                f"warning: cannot write {error.filename}: {error.strerror}. The next start will use older settings."
-            )
+            self._writer.write(memory, running=self._running)
+        except (OSError, UsageError, ValueError) as error:
+            text = f"cannot write {error.filename}: {error.strerror}" if isinstance(error, OSError) else str(error)
+            if self._save_problem is None:
+                self._tell(f"warning: {text}. The node keeps trying to save its settings.")
+            self._save_problem = Problem(text)
+        else:
+            self._save_problem = None
+
+    def _write_state(self, memory: Memory) -> None:
+        keep(self._directory, replace(memory, peers=recall(self._directory).peers))
+
+    def _write_option(self, model: str) -> None:
+        change_options(self._directory, {"model": model})
+
+    async def _retry_saves(self) -> None:
+        failures = 0
+        while True:
+            await trio.sleep(backoff(failures + 1))
+            if self._save_problem is not None:
+                self._save(self.state.saved)
+                self._dispatch(e.Tick())
+            failures = 0 if self._save_problem is None else failures + 1
 
     async def _scan_disk(self) -> None:
         def scan(named: dict[str, str], known: dict[str, str]) -> dict[str, str]:
@@ -216,16 +249,24 @@ class Controller:
                 while self.state.seen.busy:
                     await trio.sleep(OBSERVE_INTERVAL_S)
 
+    def _clear_request(self) -> bool:
+        """Delete the request file, and return whether it is gone."""
+        with suppress(OSError):
+            (self._directory / REQUEST_FILE).unlink()
+        return read_request(self._directory) is None
+
     async def _take_requests(self) -> None:
         while True:
-            await trio.sleep(OBSERVE_INTERVAL_S)
-            if (model := read_request(self._directory)) is not None:
-                try:
-                    await self.wish(model)
-                except ModelError as error:
-                    self._tell(f"note: the cluster's model was not changed: {error}")
-                    write_refusal(self._directory, str(error))
-                (self._directory / REQUEST_FILE).unlink(missing_ok=True)
+            # The first request was meant for an earlier process. None may be applied twice.
+            while not self._clear_request():
+                await trio.sleep(SETTLE)
+            while (model := read_request(self._directory)) is None:
+                await trio.sleep(OBSERVE_INTERVAL_S)
+            try:
+                await self.wish(model)
+            except ModelError as error:
+                self._tell(f"note: the cluster's model was not changed: {error}")
+                write_refusal(self._directory, str(error))
 
     async def _report(self) -> None:
         """Report to the operator when fault tolerance changes, and the speedup from drafting."""

@@ -43,8 +43,8 @@ def due_target(state: NodeState) -> ModelOffer | None:
 
 def _may_draft(state: NodeState) -> bool:
     """Return whether this machine should draft for the desired model, given its roles and the layers it holds."""
-    if state.saved.pinned:
-        return Role.DRAFTER in state.part.roles
+    if state.pinned_roles is not None:
+        return Role.DRAFTER in state.pinned_roles
     if not state.machine().drafts or state.having(Role.STAGE):
         return False
     if state.holds is None or state.having(Role.DRAFTER) or state.settings.first:

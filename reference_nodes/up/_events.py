@@ -71,6 +71,8 @@ class ChoosePart:
     """Benchmark the machine and download what it needs. Result: its initial role assignment and draft model results."""
 
     default_model: str
+    model: str | None = None
+    """replaces an outdated ``--model``"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -202,7 +204,16 @@ Action = Request | Cancel | Discard | Publish | Save | Say
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The process has started. Once ``Reconciler.state.prepared`` is set, open the node with its assigned roles."""
+    """The process has started. Once ``Reconciler.state.prepared`` is set, open the node with ``state.opening``."""
+
+    unix_time: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class OpenFailed:
+    """The node could not load its initial models. Open it again with the new ``state.opening``."""
+
+    error: Exception
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,6 +244,8 @@ class ModelRequested:
     """The operator wants another model for the cluster."""
 
     source: Source
+    unix_time: float
+    """read from the wall clock, because the Reconciler's clock stands still while the machine sleeps"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,7 +260,7 @@ class Tick:
     """``Reconciler.deadline`` has passed."""
 
 
-Event = Start | Observed | DiskScanned | ModelRequested | Done | Tick
+Event = Start | OpenFailed | Observed | DiskScanned | ModelRequested | Done | Tick
 
 T = TypeVar("T")
 Steps = Generator[Request | None, Any, T]

@@ -24,8 +24,9 @@ from reference_nodes.trust._limits import check_roles
 from reference_nodes.up import _events as e
 from reference_nodes.up._local_models import source_at
 from reference_nodes.up._prefill_assist import helping, offer
+from reference_nodes.up._roles import assign_roles
 from reference_nodes.up._settings import DEFAULT_MODEL, UpSettings
-from reference_nodes.up._startup import changed_options
+from reference_nodes.up._startup import LOAD_ERRORS, changed_options
 from reference_nodes.up.found import Found
 from reference_nodes.up.layers import missing_part, spare_part, told, whole_or_first
 from reference_nodes.up.memory import Memory
@@ -40,12 +41,11 @@ def prefetch(settings: UpSettings, saved: Memory, joined: bool) -> None:
 
     :param joined: the machine belongs to a cluster that was created elsewhere, or is about to join one.
     """
-    if (
-        saved.part is not None
-        and not settings.joining
-        and changed_options(settings, saved) <= ({"model"} if joined else set())
-    ):
-        return
+    changed = changed_options(settings, saved) - ({"model"} if joined else set())
+    if (joined or settings.first) and not settings.joining and not any(map(settings.saved_form().get, changed)):
+        return  # A restart must not fail here.
+    if not settings.joining and not joined and "model" not in changed:
+        settings = replace(settings, model=None)
     roles = settings.roles or ((Role.DRAFTER,) if joined else FOUNDER)
     for package in ("tokenizers", "llvmlite") if {Role.VERIFIER, Role.DRAFTER} & set(roles) else ():
         import_module(package)
@@ -83,6 +83,8 @@ class Preparation:
             case e.Restore(part):
                 models = part.roles, part.model, part.draft_model, self.settings.compute
                 return await _blocking(ensure_models, *models, layers=part.layers)
+            case e.ChoosePart(_, model) if model not in (None, self.settings.model):
+                return await replace(self, settings=replace(self.settings, model=model)).run(request)
             case e.ChoosePart(default_model):
                 joined = self.settings.roles is None and not self.settings.first
                 part, found = await (self._by_trial() if joined else self._as_asked(default_model))
@@ -99,9 +101,12 @@ class Preparation:
             return replace(part, roles=tuple(role for role in part.roles if role != Role.VERIFIER)), found
         part = await _blocking(spare_part, part, nodes, settings.model, settings.compute, say)
         if Role.VERIFIER in part.roles and part.model is not None:
-            await _blocking(ensure_model, part.model, compute=settings.compute)
-            part = replace(part, roles=(Role.LEADER, *part.roles))
-        return part, found
+            try:
+                await _blocking(ensure_model, part.model, compute=settings.compute)
+            except LOAD_ERRORS as error:  # Placement assigns the model again while the node runs.
+                say(f"note: this machine starts without {part.model}: {error}")
+                part = replace(part, roles=(), why="it could not download the model")
+        return replace(part, roles=assign_roles(part.roles, first=False, pinned=None)), found
 
     async def _as_asked(self, default_model: str) -> tuple[Part, Found | None]:
         """Use the roles from ``--roles``, or those of a cluster's first machine, and choose models for them."""

@@ -5,7 +5,6 @@ Keys are the option names without the leading dashes. :mod:`reference_nodes.cli.
 
 from __future__ import annotations
 
-import logging
 import time
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -16,8 +15,6 @@ from typing import Any
 from reference_nodes import locks, textfiles
 from reference_nodes.errors import UsageError
 from reference_nodes.paths import replace_file
-
-log = logging.getLogger("dsdp.up")
 
 FILE = "options.toml"
 LOCK = ".options.lock"
@@ -66,17 +63,6 @@ def change_options(directory: Path, changes: Mapping[str, Any], *, anew: bool = 
             elif value != before.get(key):
                 document[key] = value
         replace_file(path, tomlkit.dumps(document).encode(), 0o600)
-
-
-def save_option(directory: Path, name: str, value: str | None) -> None:
-    """Store ``--name`` for the next start in the identity directory ``directory``. None removes the option.
-
-    If the file cannot be read or written, log a warning and leave it unchanged, so that the node keeps running.
-    """
-    try:
-        change_options(directory, {name.replace("_", "-"): value})
-    except (UsageError, OSError, ValueError) as error:
-        log.warning("cannot save --%s for the next start: %s", name, error)
 
 
 @contextmanager

@@ -16,12 +16,10 @@ from typing import Any
 from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from dsdproto.wire.messages import ModelOffer
-from reference_nodes.healing import AGREE, GRACE, SETTLE, Reason, Room, answers, plan, preferred
+from reference_nodes.healing import GRACE, SETTLE, Reason, Room, answers, plan, preferred
 from reference_nodes.network._peer_reports import Peer
-from reference_nodes.up import _drafting, _startup, _status, _targets
+from reference_nodes.up import _drafting, _model_changes, _startup, _status, _targets
 from reference_nodes.up import _events as e
-from reference_nodes.up._cluster_view import desired_of
-from reference_nodes.up._desired import DesiredModel, Rollback
 from reference_nodes.up._events import ALL, Steps
 from reference_nodes.up._settings import UpSettings
 from reference_nodes.up._state import NodeState
@@ -51,26 +49,21 @@ class Reconciler:
     """Keeps one node's models and roles in line with what its cluster needs.
 
     :param me: the node's ID as text.
-    :param epoch: the Unix time at which the caller's clock reads 0.
 
     After every event, the actual state is compared with the desired state. A difference starts a job in one of three
     lanes: ``models`` changes what is loaded, ``fetch`` downloads, and ``probe`` measures the machine.
     """
 
-    def __init__(self, me: str, settings: UpSettings, saved: Memory, epoch: float = 0.0) -> None:
-        self.state = NodeState(me, settings, saved, epoch)
+    def __init__(self, me: str, settings: UpSettings, saved: Memory) -> None:
+        self.state = NodeState(me, settings, saved)
         self._jobs: dict[str, _Job] = {}
         self.observed: e.Observed | None = None
         self._members: dict[bytes, tuple[Peer, float]] = {}
         """the peers run by ``dsdp up``, each with the time at which its report expires; infinite while it is linked"""
-        self._requested: e.Source | None = None
+        self._requested: e.ModelRequested | None = None
         self._published: e.Publish | None = None
-        self._since: dict[str, float] = {}
-        """when each condition that :meth:`_lasted` tracks became true"""
         self._fetched: object = None
         """the goal whose layers have been downloaded"""
-        self._previous: str | None = None
-        """the model that was desired before the current one"""
         self._reason: Reason | None = None
         self._probed = self._draft_failed = -inf
 
@@ -83,23 +76,25 @@ class Reconciler:
     def settled(self) -> bool:
         """Whether no work remains other than recurring measurements."""
         times = self.state.steward.due, *(until for _, until in self._members.values())
-        return not (self._jobs or self._since.keys() - {"compare"} or self.state.failures or min(times) < inf)
+        return not (self._jobs or self.state.since.keys() - {"compare"} or self.state.failures or min(times) < inf)
 
     def handle(self, event: e.Event, now: float) -> list[e.Action]:
         """Return the actions that follow from an event. Raises a request's error if that prevents startup."""
         state = self.state
         state.now, state.deadline, state.actions = now, inf, []
         match event:
-            case e.Start():
-                self._start("models", self._prepare())
+            case e.Start(unix_time):
+                self._start("models", self._prepare(unix_time))
+            case e.OpenFailed(cause):
+                _startup.open_without_models(state, cause)
             case e.Observed():
                 self._observe(event)
             case e.DiskScanned(models):
                 if state.room == Room() and models.get(state.model or "") != state.disk.get(state.model or ""):
                     self._probed, state.room = -inf, None
                 state.disk = models
-            case e.ModelRequested(source):
-                self._request(source)
+            case e.ModelRequested():
+                _model_changes.request(state, event)
             case e.Done(request, result, error):
                 for lane in [lane for lane, job in self._jobs.items() if job.request is request]:
                     self._step(lane, result, error)
@@ -107,8 +102,8 @@ class Reconciler:
             pass
         return state.actions
 
-    def _prepare(self) -> Steps[None]:
-        self._requested = yield from _startup.start(self.state)
+    def _prepare(self, unix_time: float) -> Steps[None]:
+        self._requested = yield from _startup.start(self.state, unix_time)
 
     def _observe(self, seen: e.Observed) -> None:
         state, before, self.observed = self.state, self.observed, seen
@@ -119,7 +114,7 @@ class Reconciler:
             state.reset()
             state.steward.lost = state.now  # It cannot know yet which machines are about to connect.
             if self._requested is not None:
-                self._request(self._requested)
+                _model_changes.request(state, self._requested)
 
     def _bridge_relinks(self) -> None:
         """Update ``state.seen``, keeping peers whose link dropped less than :data:`RELINK_S` ago."""
@@ -159,70 +154,19 @@ class Reconciler:
         """Return a value that changes with the desired model or this machine's share, to detect outdated jobs."""
         return self.state.generation, self.state.holds
 
-    def _lasted(self, name: str, condition: object, seconds: float) -> bool:
-        """Return whether ``condition`` has held continuously for ``seconds``."""
-        if not condition:
-            self._since.pop(name, None)
-            return False
-        return self.state.reached(self._since.setdefault(name, self.state.now) + seconds)
-
-    # ------------------------------------------------------------ the desired model
-
-    def _adopt(self, desired: DesiredModel) -> None:
-        self._previous = self._previous if desired.model == self.state.model else self.state.model
-        self._since.pop("failing", None)
-        self.state.adopt(desired)
-
-    def _request(self, source: e.Source) -> None:
-        state, old = self.state, self.state.saved
-        state.failures.pop(source.name, None)
-        if source.available:
-            state.saved = replace(old, sources={**old.sources, source.name: source.location})
-        self._adopt(state.next_desired(source.name, source.weights))
-        if state.holds != state.loaded_span() or state.room == Room():  # The location may be new.
-            state.reset()
-        if old.wish is not None:
-            rollback = old.rollback or Rollback(old.wish, old.sources.get(old.wish.model))
-            state.save(replace(state.saved, rollback=rollback))
-
-    def _follow(self) -> None:
-        """Adopt the highest desired model. If no machine has one, adopt a model that is already being served."""
-        state, own = self.state, self.state.saved.wish
-        known = [each for each in (own, *map(desired_of, state.peer_members().values())) if each and each.stamp]
-        if known:
-            if (highest := max(known)) != own and (state.follows or highest.model == state.model):
-                self._adopt(highest)
-        elif (offers := state.offers(trusted=True)) and state.model not in offers and state.holds is None:
-            self._adopt(DesiredModel(0, min(offers)))
-
-    def _finish_change(self) -> None:
-        """Commit a model change once the model is served, or roll it back if no machine can serve it."""
-        state, saved = self.state, self.state.saved
-        state.serving_since = (state.serving_since or state.now) if state.serving() else None
-        if state.serving_since is not None and state.model is not None:
-            asked = dict(saved.asked or {})
-            if asked.get("model") is not None and (saved.rollback or state.redraft):
-                asked["model"] = state.location(state.model)  # Otherwise a saved --model would restore the old one.
-            if saved.rollback or asked != (saved.asked or {}):
-                state.save(replace(saved, rollback=None, asked=asked))
-        elif saved.rollback and self._lasted("failing", trouble := _status.trouble(state), AGREE):
-            name, old = state.model or "", saved.rollback.desired
-            sources = {key: path for key, path in saved.sources.items() if key not in (name, old.model)}
-            sources |= {old.model: saved.rollback.source} if saved.rollback.source else {}
-            state.saved = replace(saved, sources=sources)
-            self._adopt(state.next_desired(old.model, old.weights))
-            state.say(f"note: the model switch failed, so the cluster keeps {old.model}: {trouble}")
-            state.failures[name] = str(trouble), state.now + (AGREE if name == old.model else SETTLE)
-
     # ------------------------------------------------------------ reconciliation
 
     def _reconcile(self) -> bool:
         """Run one reconciliation pass. Return whether this machine's report changed, which calls for another."""
         state = self.state
-        state.failures = {name: failure for name, failure in state.failures.items() if not state.reached(failure[1])}
+        # If machines retried a pending model in turns, there would be no moment at which all of them have failed.
+        pending = state.model if state.saved.register.revertible and state.failed_loads else None
+        state.failures = {name: x for name, x in state.failures.items() if name == pending or not state.reached(x[1])}
         self._bridge_relinks()
-        self._follow()
-        self._finish_change()
+        _model_changes.reconcile(state)
+        retries = state.startup_error and state.saved.pinned and state.model not in state.failures
+        if retries and state.location(state.model or "") == state.part.model:
+            state.holds = state.holds or state.part.span  # The plan assigns no layers to a pinned machine.
         machines, layers = state.machines()
         if state.model is not None:
             if change := state.steward.look(machines, layers, state.quiet(), state.now):
@@ -257,8 +201,8 @@ class Reconciler:
         pending, free = state.holds != state.loaded_span(), "models" not in self._jobs
         waiting = not free or (pending and not state.having(Role.VERIFIER))
         surplus = not waiting and state.roles_with() != set(state.seen.hello.roles)
-        lingered = self._lasted("roles", surplus, ROLE_LINGER_S)
-        stuck = self._lasted("stuck", free and self._lacks_stages(), GRACE)
+        lingered = state.lasted("roles", surplus, ROLE_LINGER_S)
+        stuck = state.lasted("stuck", free and self._lacks_stages(), GRACE)
         if not free:
             return
         # Evicted layers are reloaded when a request needs them, or when the other model has been unloaded.
@@ -267,7 +211,7 @@ class Reconciler:
             self._start("models", _targets.take_share(state), lambda: self._goal() == goal)
         elif name := _targets.due_on_demand(state):
             self._start("models", _targets.load_on_demand(state, name))
-        elif (model := _targets.unneeded(state, self._previous)) and model.source.name not in state.seen.active:
+        elif (model := _targets.unneeded(state, state.previous_model)) and model.source.name not in state.seen.active:
             self._start("models", self._switch(_targets.unload(state, model)))
         elif stuck and (head := state.share()):
             # A head keeps the context length that its first stages allowed, but later ones may have less memory.
@@ -276,8 +220,8 @@ class Reconciler:
             self._start("models", self._draft(offer), lambda: self._goal() == goal)
         elif lingered and state.quiet():
             self._start("models", self._switch(_once(e.Switch(roles=state.roles_with()))))
-        elif self._lasted("compare", self._may_compare(), COMPARE_INTERVAL_S) and not state.seen.busy:
-            del self._since["compare"]
+        elif state.lasted("compare", self._may_compare(), COMPARE_INTERVAL_S) and not state.seen.busy:
+            del state.since["compare"]
             self._start("models", _drafting.improve(state), lambda: self._goal() == goal)
         elif not pending and not surplus:
             self._record_part()
@@ -289,10 +233,11 @@ class Reconciler:
     def _draft(self, offer: ModelOffer) -> Steps[None]:
         try:
             yield from _drafting.draft_for(self.state, offer)
-            self._draft_failed = -inf
+            self.state.draft_error = ""
         except ModelError as error:
-            if self._draft_failed == -inf:
+            if not self.state.draft_error:
                 self.state.say(f"note: no drafts for {offer.name} from this machine: {error}")
+            self.state.draft_error = str(error)
             self._draft_failed = self.state.now
 
     def _may_compare(self) -> bool:
@@ -318,6 +263,8 @@ class Reconciler:
             return None
         if state.room is None or (state.holds is None and not up and state.reached(self._probed + MEMORY_RECHECK_S)):
             return self._probe_memory(state.model)
+        if state.unfit and state.holds is None and state.reached(self._probed + _targets.LOAD_BACKOFF_S[1]):
+            return self._probe_memory(state.model)  # The hub may have been unreachable.
         idle = state.quiet() and not self._jobs
         if machines > 1 and state.room.whole and not state.saved.pinned and idle and state.reached(state.speed.due):
             return self._measure_speed(state.model)
@@ -326,7 +273,7 @@ class Reconciler:
     def _probe_memory(self, name: str) -> Steps[None]:
         state, desired = self.state, self.state.saved.wish
         room, layers, stored, unfit, self._probed = Room(state.holds == ALL), 1, state.holds == ALL, "", state.now
-        if state.holds != ALL and (state.saved.keeps or not state.saved.pinned):
+        if state.holds != ALL and (state.saved.keeps or not state.saved.pinned) and not state.settings.read_prompts:
             known = name in state.saved.sources or name in state.disk
             try:
                 room, layers, stored, weights = yield e.ProbeMemory(state.location(name), known)
@@ -360,22 +307,26 @@ class Reconciler:
         due = _drafting.due_target(state)
         if (state.redraft and due) or (holds is None and state.me in plan(*state.machines())):
             return
-        roles, drafts = set(map(Role, state.seen.hello.roles)) - {Role.CLIENT}, bool(state.having(Role.DRAFTER))
-        if holds is None or holds[0]:  # Models that were loaded on demand are not restored at the next start.
-            roles -= {Role.VERIFIER} if state.settings.first or state.saved.pinned else {Role.VERIFIER, Role.LEADER}
-        if holds is None or not holds[0]:
-            roles -= {Role.STAGE}
+        state.draft_error = state.draft_error if due else ""
+        blocked = state.model in state.failures or (state.saved.keeps and state.unfit)
+        if state.startup_error and (due or blocked or state.room is None):
+            return  # The saved assignment is still the one to restore.
+        state.startup_error = ""
+        # Models that were loaded on demand are not restored at the next start.
+        share, drafts = state.share(), state.having(Role.DRAFTER)
+        roles = state.assign(*(each.role for each in (share, *drafts) if each))
         model = state.location(state.model) if holds is not None else state.draft_target if drafts else before.model
         layers = None if holds is None or holds == ALL else f"{holds[0]}:{holds[1]}"
-        part = Part(tuple(sorted(roles)), model, state.draft_model if drafts else None, before.why, layers)
+        part = Part(roles, model, state.draft_model if drafts else None, before.why, layers)
         # Keep the reason from the initial benchmark until the machines have measured their speed.
         known, self._reason = self._reason, state.measured_reason() or self._reason
         corrected = self._reason != known and not state.saved.keeps and not due and _status.why(state) != before.why
         if corrected or replace(part, draft_model=before.draft_model) != before:
             part = replace(part, why=_status.why(state))
             state.actions.append(e.Say(part))
-        if part != before:
-            state.save(replace(state.saved, part=part))
+        weights = share.source.weights if share else state.saved.weights
+        if (part, weights) != (before, state.saved.weights):
+            state.save(replace(state.saved, part=part, weights=weights))
 
 
 def _once(switch: e.Switch) -> Steps[bool]:

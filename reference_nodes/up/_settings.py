@@ -24,13 +24,17 @@ class UpSettings:
     typed: frozenset[str] = frozenset()
     """names of the options that were on the command line"""
     joining: bool = False
-    """whether a join token was given"""
+    """whether the machine is joining a cluster that it was not a member of"""
     first: bool = False
     """whether this machine has the cluster's certificate authority"""
     primary: bool = True
     """whether this is the machine's main node, rather than an additional one started with ``--name``"""
     limited: bool = False
     """whether its certificate limits its roles"""
+    new_options: bool = False
+    """whether the command line changes a saved option other than the model"""
+    recovering: bool = False
+    """whether the saved state is damaged or the node has crashed; no option counts as new then"""
 
     def saved_form(self) -> dict[str, str | None]:
         """Return the options in the form that ``up.json`` stores."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from math import inf
 
 from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_REASON, ModelState, Role
@@ -11,9 +10,10 @@ from dsdproto.wire import messages as m
 from reference_nodes.healing import Machine, Reason, Room, Span, Speed, Steward, answers, plan
 from reference_nodes.network._legacy_reports import ACTIVE_S
 from reference_nodes.plain import clipped
-from reference_nodes.up._cluster_view import id_text, machines_of
-from reference_nodes.up._desired import DesiredModel
+from reference_nodes.up._cluster_view import id_text, machines_of, to_wire
+from reference_nodes.up._desired import UNKNOWN
 from reference_nodes.up._events import ALL, Action, Model, Observed, Save, Say, Steps
+from reference_nodes.up._roles import assign_roles
 from reference_nodes.up._settings import UpSettings
 from reference_nodes.up.memory import Memory
 from reference_nodes.up.part import Part
@@ -26,12 +26,23 @@ class NodeState:
     is a node run by ``dsdp up``.
     """
 
-    def __init__(self, me: str, settings: UpSettings, saved: Memory, epoch: float) -> None:
-        self.me, self.settings, self.saved, self.epoch = me, settings, saved, epoch
+    def __init__(self, me: str, settings: UpSettings, saved: Memory) -> None:
+        self.me, self.settings, self.saved = me, settings, saved
         self.now, self.deadline = 0.0, inf
         self.actions: list[Action] = []
         self.prepared = False
         """whether startup has chosen the roles, so that the node can be opened"""
+        self.opening: Part
+        """the assignment to open the node with"""
+        self.strict = False
+        """whether options are new, so that a model error at startup is the user's to correct"""
+        self.startup_error = ""
+        """why the node opened without its models; empty once it has those that it needs"""
+        self.draft_error = ""
+        self.since: dict[str, float] = {}
+        """when each condition that :meth:`lasted` tracks became true"""
+        self.previous_model: str | None = None
+        """the model that was desired before the current one"""
         self.seen: Observed
         """the latest snapshot of the node and its peers"""
         self.models: list[Model] = []
@@ -67,12 +78,21 @@ class NodeState:
         self.layers, self.speed, self.steward = 1, Speed(), Steward(self.me)
         """the model's layer count, this machine's measured speed, and the controller that decides its share"""
         self.serving_since: float | None = None
+        self.failed_loads = 0
+        """consecutive failures to download or load its share"""
 
     def reached(self, time: float) -> bool:
         """Return whether ``time`` has been reached. If not, schedule a Tick for it."""
         if self.now < time:
             self.deadline = min(self.deadline, time)
         return self.now >= time
+
+    def lasted(self, name: str, condition: object, seconds: float) -> bool:
+        """Return whether ``condition`` has held continuously for ``seconds``."""
+        if not condition:
+            self.since.pop(name, None)
+            return False
+        return self.reached(self.since.setdefault(name, self.now) + seconds)
 
     def sleep(self, seconds: float) -> Steps[None]:
         end = self.now + seconds
@@ -91,11 +111,6 @@ class NodeState:
         self.say(f"note: {name} cannot be served here: {error}")
         self.failures[name] = str(error), self.now + cooldown
 
-    def next_desired(self, name: str, weights: str) -> DesiredModel:
-        """Return a desired model that supersedes the current one."""
-        stamp = max(int(self.epoch + self.now), self.saved.wish.stamp + 1 if self.saved.wish else 1)
-        return DesiredModel(min(stamp, m.U64), name, weights)
-
     # ------------------------------------------------------------ this machine
 
     @property
@@ -110,7 +125,16 @@ class NodeState:
     @property
     def follows(self) -> bool:
         """Whether it adopts the cluster's model. A machine that was told to serve a different model keeps that one."""
-        return self.saved.wish is None or self.saved.wish.stamp > 0 or not self.saved.keeps or self.holds is None
+        dedicated = self.saved.keeps and (self.holds is not None or bool(self.startup_error))
+        return self.saved.wish is None or self.saved.wish.stamp > 0 or not dedicated
+
+    @property
+    def pinned_roles(self) -> tuple[Role, ...] | None:
+        return (self.settings.roles or self.part.roles) if self.saved.pinned else None
+
+    def assign(self, *loaded: Role) -> tuple[Role, ...]:
+        """Return :func:`assign_roles` for this machine."""
+        return assign_roles(loaded, first=self.settings.first, pinned=self.pinned_roles)
 
     def location(self, name: str) -> str:
         """Return where this machine looks for a model."""
@@ -135,11 +159,9 @@ class NodeState:
         return share.span if (share := self.share()) else None
 
     def roles_with(self, *more: Role) -> frozenset[Role]:
-        """Return the roles that its models require. Every machine is a voter, and a client so that it links to all."""
-        if self.saved.pinned:
-            return frozenset(map(Role, self.seen.hello.roles))
-        roles = frozenset({Role.CLIENT, Role.VOTER, *more, *(model.role for model in self.models)})
-        return roles | {Role.LEADER} if self.settings.first or Role.VERIFIER in roles else roles
+        """Return the roles for its HELLO. It is a client so that it links to all, and never drops a pinned role."""
+        kept = map(Role, self.seen.hello.roles if self.saved.pinned else [Role.CLIENT])
+        return frozenset({*kept, *self.assign(*more, *(model.role for model in self.models))})
 
     def machine(self) -> Machine:
         """Return this machine's input to the placement policy."""
@@ -149,11 +171,11 @@ class NodeState:
         return Machine(self.me, self.holds, ready, room, self.saved.keeps, pinned, drafts, self.stored, seconds)
 
     def report(self) -> m.NodeReport:
-        me, wish, desired = self.machine(), self.saved.wish, None
-        if wish is not None:
-            desired = m.DesiredModel(stamp=wish.stamp, name=wish.model, weights=bytes.fromhex(wish.weights) or None)
+        me, saved = self.machine(), self.saved
         return m.NodeReport(
-            desired=desired,
+            desired=to_wire(saved.wish) if saved.wish else None,
+            previous=to_wire(saved.rollback.desired) if saved.rollback else None,
+            abandoned=saved.abandoned,
             follows=int(self.follows),
             pinned=int(me.fixed),
             busy=int(self.seen.busy),
@@ -202,7 +224,7 @@ class NodeState:
 
     def machines(self) -> tuple[list[Machine], int]:
         """See :func:`machines_of`."""
-        return machines_of(self.machine(), self._layers(), self.seen.peers, self.saved.wish or DesiredModel(0, ""))
+        return machines_of(self.machine(), self._layers(), self.seen.peers, self.saved.wish or UNKNOWN)
 
     def offers(self, *, trusted: bool = False) -> dict[str, m.ModelOffer]:
         """Return the targets served now. With ``trusted``, limited nodes count only for the desired model (PL-3)."""
@@ -234,13 +256,3 @@ class NodeState:
         share = plan(machines, layers).get(self.me)
         measured = all(each.seconds is not None for each in machines if each.holds == (0, layers))
         return share.reason if share is not None and measured else None
-
-    def adopt(self, desired: DesiredModel) -> None:
-        """Switch to another desired model. The previous one stays loaded until the new one is served."""
-        before, self.saved = self.saved.wish, replace(self.saved, wish=desired, rollback=None)
-        if before is None or (before.model, before.weights) != (desired.model, desired.weights):
-            self.reset()
-            if before is not None and before.stamp:
-                keeps = self.saved.keeps and (self.settings.first or self.saved.pinned)
-                self.saved, self.redraft = replace(self.saved, keeps=keeps, found=None), True
-        self.save(self.saved)

@@ -11,6 +11,7 @@ from typing import Any
 
 from dsdproto.registry import ModelState, Role
 from dsdproto.roles.stage import said
+from reference_nodes._problems import Problem
 from reference_nodes.healing import Reason, copies, plan, survival
 from reference_nodes.network._peer_reports import model_listing
 from reference_nodes.plain import plain
@@ -46,13 +47,30 @@ def trouble(state: NodeState) -> str | None:
         return None
     if copies([share.layers for share in plan(machines, layers).values()], layers):
         return None
-    for model in (model for report in state.members().values() for model in report.models):
-        if model.name == state.model and model.state == ModelState.FAILED:
-            return f"{state.model} could not be loaded: {' '.join(plain(model.reason or '').split())}"
-    return (
+    return load_error(state) or (
         f"the connected machines together lack the memory for {state.model}. Add a machine, or choose a smaller model "
         "with `dsdp up --model`"
     )
+
+
+def load_error(state: NodeState) -> str | None:
+    """Return why some machine could not load the desired model, or None."""
+    prefix = f"{state.model} could not be loaded: "
+    for model in (model for report in state.members().values() for model in report.models):
+        if model.name == state.model and model.state == ModelState.FAILED:
+            return prefix + " ".join(plain(model.reason or "").split()).removeprefix(prefix)
+    return None
+
+
+def problems(state: NodeState) -> dict[str, Problem | None]:
+    """Return this machine's model faults by code, with None for those that it does not have."""
+    failure, _ = state.failures.get(state.model or "", ("", 0.0))
+    errors = {
+        "started-without-models": ("started without its models", state.startup_error),
+        "model-not-loaded": (f"cannot load {state.model}", failure or (state.unfit if state.saved.keeps else "")),
+        "drafter-not-loaded": ("cannot draft", state.draft_error),
+    }
+    return {code: Problem(f"this node {what}: {error}") if error else None for code, (what, error) in errors.items()}
 
 
 def survives(state: NodeState, named: Names) -> tuple[bool, str]:

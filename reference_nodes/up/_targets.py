@@ -12,6 +12,7 @@ from math import inf
 from dsdpmodels.base import ModelError
 from dsdpmodels.files.scratch import size_text
 from dsdproto.registry import ModelState, Role
+from reference_nodes._problems import backoff
 from reference_nodes.healing import SETTLE
 from reference_nodes.up._events import ALL, Discard, EstimateSize, Fetch, Load, Model, Steps, Switch
 from reference_nodes.up._state import NodeState
@@ -25,8 +26,8 @@ EVICTION_DELAY_S = 5.0
 EVICTION_TIMEOUT_S = 600.0
 IDLE_UNLOAD_S = 300.0
 """Seconds after which an idle model that was loaded on demand is unloaded. Same as Ollama's default."""
-LOAD_COOLDOWN_S = 300.0
-"""Seconds for which a machine leaves the desired model to other machines after a failed load."""
+LOAD_BACKOFF_S = (30.0, 300.0)
+"""Initial and maximum seconds for which a machine leaves the desired model to other machines after a failed load."""
 IN_MEMORY = (ModelState.LOADING, ModelState.LOADED, ModelState.ACTIVE)
 
 
@@ -54,12 +55,14 @@ def take_share(state: NodeState) -> Steps[None]:
             yield from _load(state, name, span, force=state.urgent)
             if state.model == name and state.loaded_span() is None and state.holds == span:
                 raise ModelError("cannot load the model: its files have changed since they were checked")
+            state.failed_loads = 0
     except ModelError as error:
         _give_up(state, error)
 
 
 def _give_up(state: NodeState, error: ModelError) -> None:
-    state.fail(state.model or "", error, LOAD_COOLDOWN_S)
+    state.failed_loads += 1
+    state.fail(state.model or "", error, backoff(state.failed_loads, *LOAD_BACKOFF_S))
     state.holds = state.loaded_span()
 
 

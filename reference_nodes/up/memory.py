@@ -12,7 +12,7 @@ from typing import Any
 from dsdproto.registry import Role
 from reference_nodes.network._known_addresses import known_section
 from reference_nodes.paths import node_dir, replace_file
-from reference_nodes.up._desired import DesiredModel, Rollback
+from reference_nodes.up._desired import UNKNOWN, DesiredModel, ModelRegister, Rollback
 from reference_nodes.up.found import Draft, Found
 from reference_nodes.up.part import AS_ASKED, Part
 
@@ -43,15 +43,46 @@ class Memory:
     pinned: bool = False
     """whether the operator chose its roles"""
     rollback: Rollback | None = None
-    """set while a model change that began here is under way"""
+    """set while ``wish`` is pending"""
+    abandoned: int = 0
+    """the highest stamp of an abandoned model change"""
+    typed_model: str | None = None
+    """the ``--model`` on the last start's command line"""
+    stale_option: bool = False
+    """whether the model in ``options.toml`` may be out of date"""
+    weights: str | None = None
+    """the digest that the files of ``part.model`` had when it was saved; None if unknown"""
+
+    @property
+    def register(self) -> ModelRegister:
+        """This machine's replica of the cluster's model, which is stored in the fields that 0.5.0 reads."""
+        if self.rollback is None:
+            return ModelRegister(self.wish or UNKNOWN, None, self.abandoned)
+        return ModelRegister(self.rollback.desired, self.wish, self.abandoned)
+
+    def with_register(self, register: ModelRegister) -> Memory:
+        rollback = self.rollback if register.pending else None
+        if register.pending and (rollback is None or rollback.desired != register.committed):
+            rollback = Rollback(register.committed, self.sources.get(register.committed.model))
+        wish = None if register.desired == UNKNOWN else register.desired
+        return replace(self, wish=wish, rollback=rollback, abandoned=register.abandoned)
 
 
 def recall(directory: Path) -> Memory:
     """Load the state from an identity directory. It is empty if the file is missing, damaged or of another version."""
+    return _read(directory) or Memory()
+
+
+def is_damaged(directory: Path) -> bool:
+    """Return whether an identity directory has saved state that cannot be read."""
+    return (directory / FILE).exists() and _read(directory) is None
+
+
+def _read(directory: Path) -> Memory | None:
     try:
         found = json.loads((directory / FILE).read_text("utf-8"))
         if found["v"] != VERSION:
-            return Memory()
+            return None
         part = found["part"] and _part(found["part"])
         wish, asked, rollback = found.get("wish"), found.get("asked"), found.get("rollback")
         return Memory(
@@ -64,9 +95,13 @@ def recall(directory: Path) -> Memory:
             asked and dict(asked),
             bool(found.get("pinned", part and part.why == AS_ASKED)),  # Up to 0.4.0, only this text said so.
             rollback and Rollback(_desired(rollback["desired"]), rollback["source"]),
+            int(found.get("abandoned", 0)),
+            found.get("typed_model"),
+            bool(found.get("stale_option")),
+            found.get("weights"),
         )
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
-        return Memory()
+        return None
 
 
 def keep(directory: Path, memory: Memory) -> None:

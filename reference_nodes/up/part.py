@@ -36,6 +36,14 @@ class Part:
     layers: str | None = None
     """the layers that it holds, as a ``--layers`` value; None means all"""
 
+    @property
+    def span(self) -> tuple[int, int] | None:
+        """``layers`` as a half-open range."""
+        if self.layers is None:
+            return None
+        first, _, end = self.layers.partition(":")
+        return int(first), int(end)
+
 
 @dataclass(frozen=True, slots=True)
 class Costs:

@@ -19,9 +19,10 @@ from reference_nodes import trust
 from reference_nodes.cli import up_command
 from reference_nodes.cli._up_options import savable_options
 from reference_nodes.cli.main import main, make_parser
+from reference_nodes.errors import UsageError
 from reference_nodes.paths import cluster_dir, node_dir
 from reference_nodes.process_file import announced
-from reference_nodes.up._options import FILE, save_option
+from reference_nodes.up._options import FILE, change_options
 from reference_nodes.up.admission import enter
 from tests.live import in_trio
 from tests.test_join import offering
@@ -160,7 +161,7 @@ def test_what_a_person_wrote_stays(machine: Machine) -> None:
     machine.file.write_text(text, "utf-16")
     args = machine.up("--threads", "2")
     assert (args.max_context, args.peer, args.roles, args.no_mdns) == (32768, ["a:1"], (Role.VOTER,), False)
-    save_option(machine.directory, "draft_model", "ngram")
+    change_options(machine.directory, {"draft-model": "ngram"})
     assert machine.file.read_text() == f'{text}threads = 2\ndraft-model = "ngram"\n'
 
 
@@ -196,7 +197,8 @@ def test_a_file_that_is_no_toml_is_left_until_all_is_forgotten(machine: Machine)
     assert "the closest match is port" in machine.said
     machine.up()
     machine.file.write_text("model = smollm2")
-    save_option(machine.directory, "model", "tm-1")
+    with pytest.raises(UsageError):
+        change_options(machine.directory, {"model": "tm-1"})
     machine.up(code=2)
     assert f"{machine.file} cannot be read as TOML" in machine.said and "line 1" in machine.said
     machine.up("--forget", "all")
@@ -232,7 +234,7 @@ def test_beside_a_node_that_runs_nothing_is_lost(machine: Machine) -> None:
     with announced(machine.directory):
         machine.up("--model", "tm-1:v=512")
         assert "next start" not in machine.said
-        machine.meanwhile = lambda: save_option(machine.directory, "model", "wished-elsewhere")
+        machine.meanwhile = lambda: change_options(machine.directory, {"model": "wished-elsewhere"})
         machine.up("--threads", "2")
     assert machine.kept() == {"model": "wished-elsewhere", "port": 7300, "threads": 2}
     assert "other changes take effect at its next start" in machine.said

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -17,9 +19,11 @@ import trio
 from reference_nodes.cli.asking import ask_status
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
 from reference_nodes.trust import begin, create_identity, load_identity
+from reference_nodes.up._desired import write_request
+from reference_nodes.up.memory import recall
 from tests.live import TARGET
 from tests.support.parrot import write_parrot
-from tests.support.releases import ROOT, unpack
+from tests.support.releases import RELEASES, ROOT, unpack
 
 pytestmark = pytest.mark.slow
 DRAFTER = {"roles": ["drafter", "voter"], "model": TARGET, "draft_model": "ngram", "why": "a trial", "layers": None}
@@ -36,6 +40,7 @@ def until(check, seconds=90):
 class Machine:
     def __init__(self, home: Path, *options: str) -> None:
         self.home, self.process = home, None
+        self.program = ["-m", "reference_nodes.cli.main"]
         with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
             port, self.http = one.getsockname()[1], two.getsockname()[1]
         self.address = f"127.0.0.1:{port}"
@@ -44,7 +49,7 @@ class Machine:
 
     def command(self, *words: str, source: Path = ROOT) -> dict:
         env = os.environ | {"DSDP_HOME": str(self.home), "HF_HOME": str(self.home / "hf"), "HF_HUB_OFFLINE": "1"}
-        return {"args": [sys.executable, "-m", "reference_nodes.cli.main", *words], "cwd": source, "env": env}
+        return {"args": [sys.executable, *self.program, *words], "cwd": source, "env": env}
 
     def start(self, source: Path = ROOT) -> Machine:
         with (self.home / "log").open("w") as log:
@@ -52,6 +57,19 @@ class Machine:
         until(lambda: '"event": "ready"' in (self.home / "log").read_text() or self.process.poll() is not None)
         assert self.process.poll() is None
         return self
+
+    def stop(self) -> int | None:
+        if self.process is None:
+            return None
+        self.process.terminate()
+        return self.process.wait(70)
+
+    def is_healthy(self, problems: list[str]) -> bool:
+        try:
+            response = httpx.get(f"http://127.0.0.1:{self.http}/health", trust_env=False)
+        except httpx.TransportError:
+            return False
+        return response.is_success and response.json().get("problems", []) == problems
 
     def up(self, *words: str) -> tuple[int, str]:
         done = subprocess.run(**self.command("up", *words), capture_output=True, text=True, timeout=120, check=False)
@@ -111,8 +129,94 @@ def test_a_running_node_changes_its_model_completely_or_not_at_all(machine, tmp_
     assert str(new) in options and "max-context = 999" in options and one.status()["up"]["trouble"] is None
 
 
-def test_a_cluster_of_version_0_4_0_is_upgraded_while_it_answers(machine, tmp_path: Path) -> None:
-    released = unpack("0.4.0", tmp_path / "released")
+@pytest.mark.parametrize("version", RELEASES)
+def test_home_of_a_release_opens(version: str, tmp_path: Path) -> None:
+    released = unpack(version, tmp_path / "released")
+    one = Machine(tmp_path / "home")
+    one.home.mkdir()
+    common, models = [word for word in one.options if word != "--unattended"], ["--model", TARGET]
+    one.options = [*common, *models]
+    try:
+        if version == "0.1.0":  # It had no `dsdp up`.
+            subprocess.run(**one.command("init", source=released), check=True)
+        else:
+            one.start(released).stop()
+            one.options = common
+        node_id, before = load_identity(one.home).node_id, recall(node_dir(one.home)).wish
+        assert one.start().answer()
+        after = recall(node_dir(one.home)).wish
+        assert after.model == TARGET and before in (None, after)
+        assert load_identity(one.home).node_id == node_id
+    finally:
+        one.stop()
+
+
+def test_model_changes_with_a_member_of_0_5_0(machine, tmp_path: Path) -> None:
+    new = machine("--model", TARGET, "--draft-model", "ngram").start()
+    old = machine().start(unpack("0.5.0", tmp_path / "released"))
+
+    def agree_on(model: str) -> bool:
+        return all(each.status()["up"]["model"] == model for each in (new, old))
+
+    until(lambda: agree_on(TARGET))
+    for requester, model in ((old, "tm-1:v=512,s=2"), (new, "tm-1:v=512,s=3")):
+        assert requester.up("--model", model)[0] == 0
+        until(partial(agree_on, model))
+    write_request(node_dir(new.home), "smollm2")  # The hub is offline.
+    until(lambda: agree_on("smollm2"))
+    until(lambda: agree_on(model) and old.answer())
+
+
+FAIL_ONCE = """
+import sys
+from reference_nodes import assembly
+from reference_nodes.cli import _up_start
+from reference_nodes.cli.main import main
+
+def fail_once(*arguments):
+    {0} = original
+    raise {1}
+
+original, {0} = {0}, fail_once
+sys.exit(main())
+"""
+
+
+def test_node_recovers_from_a_failed_load_and_a_crash(machine) -> None:
+    one = machine("--model", TARGET, "--draft-model", "ngram").start()
+    expected = one.answer()
+    for function, error, problems in (
+        ("assembly.load_verifier", "MemoryError", []),
+        ("_up_start.suggest_backup", "KeyError", ["restarted"]),
+    ):
+        one.stop()
+        one.program = ["-c", FAIL_ONCE.format(function, error)]
+        one.start()
+        until(partial(one.is_healthy, problems))
+        assert one.answer() == expected
+    assert one.stop() == 0
+
+
+def test_repeated_join_command_needs_no_first_machine(machine, tmp_path: Path) -> None:
+    one = machine("--model", TARGET, "--draft-model", "ngram")
+    one.options.remove("--unattended")
+    one.start()
+    token = until(lambda: re.search(r"dsdp-join-1-[\w-]+", (one.home / "log").read_text()))[0]
+    two = Machine(tmp_path / "two", token)
+    two.home.mkdir()
+    try:
+        two.start()
+        one.stop()
+        assert two.up(*two.options)[0] == 0
+        two.stop()
+        assert two.start().status()["up"]["model"] == TARGET
+    finally:
+        two.stop()
+
+
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+def test_rolling_upgrade_keeps_answering(machine, version: str, tmp_path: Path) -> None:
+    released = unpack(version, tmp_path / "released")
     machines = [machine("--model", TARGET, "--draft-model", "ngram"), machine(), machine(), machine()]
     for each in machines:
         each.start(released)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import errno
 import json
-from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -17,9 +17,11 @@ from reference_nodes.cli._up_options import Options
 from reference_nodes.cli._up_start import settings_of
 from reference_nodes.cli.main import make_parser
 from reference_nodes.paths import node_dir
+from reference_nodes.up import _initial_roles
 from reference_nodes.up._controller import Controller
 from reference_nodes.up._initial_roles import Preparation
-from reference_nodes.up._options import save_option
+from reference_nodes.up._options import change_options
+from reference_nodes.up._settings import UpSettings
 from reference_nodes.up.admission import enter
 from reference_nodes.up.memory import FILE, Memory, keep, recall
 from reference_nodes.up.part import FOUNDER, Part
@@ -47,7 +49,7 @@ async def test_the_first_machine_keeps_its_model_until_another_is_named(tmp_path
     for words in ((), ("--forget", "model"), ("--draft-model", "ngram")):
         again, _ = await start(tmp_path, *words)
         assert again.part and (again.part.model, again.wish, again.keeps) == (TARGET, first.wish, True), words
-    save_option(node_dir(tmp_path, "default"), "model", OTHER)  # as a person edits the file
+    change_options(node_dir(tmp_path, "default"), {"model": OTHER})  # as a person edits the file
     edited, _ = await start(tmp_path)
     assert edited.part and edited.wish and edited.wish > first.wish and edited.part.model == edited.wish.model == OTHER
 
@@ -62,6 +64,16 @@ async def test_a_full_disk_allows_a_restart(tmp_path, monkeypatch, capsys) -> No
     assert (await start(tmp_path))[0] == first
     assert f"warning: cannot write {node_dir(tmp_path, 'default') / FILE}: No space left" in capsys.readouterr().out
     assert (await start(tmp_path, "--roles", "leader,verifier"))[0] == first
+
+
+@in_trio
+async def test_joining_machine_that_cannot_download_only_votes(tmp_path, monkeypatch) -> None:
+    verifier = Part((Role.VERIFIER, Role.VOTER), TARGET, None, "it is faster")
+    monkeypatch.setattr(_initial_roles, "_peers_in_reach", AsyncMock(return_value=[]))
+    monkeypatch.setattr(_initial_roles, "explore", AsyncMock(return_value=(verifier, None)))
+    monkeypatch.setattr(_initial_roles, "ensure_model", Mock(side_effect=ModelError("the hub is unreachable")))
+    saved, _ = await start(tmp_path, "--draft-model", "ngram", joined=True)
+    assert saved.part.roles == (Role.VOTER,)
 
 
 @in_trio
@@ -81,13 +93,16 @@ async def test_a_second_node_with_a_model_of_its_own_does_not_change_the_cluster
 
 @pytest.mark.parametrize("keeps", [False, True])
 @in_trio
-async def test_a_machine_that_only_stood_by_starts_without_a_model_that_is_gone(tmp_path: Path, keeps: bool) -> None:
-    directory = (await enter(tmp_path, "default", None)).identity.directory
+async def test_missing_model_is_fatal_only_if_newly_named(tmp_path: Path, keeps: bool) -> None:
+    identity = (await enter(tmp_path, "default", None)).identity
     part = Part((Role.LEADER, Role.VERIFIER, Role.VOTER), str(tmp_path / "gone"), None, "it stands by")
-    keep(directory, Memory(part, keeps=keeps, asked={"model": None}))
-    with pytest.raises(ModelError) if keeps else nullcontext():
-        await start(tmp_path, joined=True)
-    assert recall(directory).part.roles == (part.roles if keeps else (Role.VOTER,))  # type: ignore[union-attr]
+    keep(identity.directory, Memory(part, keeps=keeps, asked={"model": None}))
+    controller = Controller(identity, UpSettings(), print)
+    opening = await controller.prepare(Preparation(UpSettings(), identity, (), None).run)
+    assert opening.roles == (Role.VOTER,)
+    assert recall(identity.directory).part == part
+    with pytest.raises(ModelError):
+        await start(tmp_path, "--model", str(tmp_path / "typo"))
 
 
 @pytest.mark.parametrize(

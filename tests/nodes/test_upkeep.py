@@ -24,9 +24,10 @@ from reference_nodes.text.errors import RequestError
 from reference_nodes.trust import renew_identity
 from reference_nodes.trust.authority import issue
 from reference_nodes.trust.certificates import spki_of
-from reference_nodes.up import _runner, _targets
+from reference_nodes.up import _controller, _runner, _targets
 from reference_nodes.up._desired import write_request
 from reference_nodes.up._local_models import identify
+from reference_nodes.up._options import read_options
 from reference_nodes.up.found import Found
 from reference_nodes.up.memory import recall
 from reference_nodes.up.part import AS_ASKED, FOUNDER
@@ -270,6 +271,35 @@ async def test_a_change_that_fails_to_load_is_undone_on_all_machines(
     await trio.sleep(2 * SETTLE)
     await swarm.ask(two)
     assert not one.parts and not two.parts and recall(two.identity.directory).rollback is None
+
+
+@in_swarm
+async def test_failed_save_is_reported_and_retried(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    one = await swarm.up()
+    one.state.saved = replace(one.state.saved, asked={"model": TARGET})
+    with monkeypatch.context() as disk:
+        disk.setattr(_controller, "change_options", Mock(side_effect=OSError(28, "No space left on device")))
+        await one.controller.wish(OTHER)
+        await trio.sleep(AGREE)
+        assert list(one.node.problems) == ["state-not-saved"]
+        assert recall(one.identity.directory).stale_option
+    await swarm.until(lambda: not one.node.problems, 10)
+    assert read_options(one.identity.directory) == {"model": OTHER}
+
+
+@in_swarm
+async def test_outage_of_the_default_model_is_retryable(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    one, two = await swarm.up(), await swarm.up()
+    await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
+    with monkeypatch.context() as hub:
+        hub.setattr(_runner, "load_verifier", Mock(side_effect=ModelError("the hub is unreachable")))
+        await swarm.kill(one)
+        await swarm.until(lambda: "model-not-loaded" in two.node.problems, HEALS)
+        for name in (TARGET, None):
+            with pytest.raises(RequestError) as caught:
+                await Catalogue(two.node).find(name)
+            assert caught.value.code == "model_unavailable"
+    await swarm.until(lambda: two.serves, 45)
 
 
 @in_swarm

@@ -27,8 +27,8 @@ from reference_nodes.network._peer_reports import Peer
 from reference_nodes.up import _events as e
 from reference_nodes.up._cluster_view import id_text
 from reference_nodes.up._reconciler import Reconciler
+from reference_nodes.up._roles import HOLDING
 from reference_nodes.up._settings import UpSettings
-from reference_nodes.up._startup import HOLDING
 from reference_nodes.up._state import NodeState
 from reference_nodes.up.found import Found
 from reference_nodes.up.memory import Memory
@@ -166,9 +166,8 @@ class Computer:
                     actions += self.reconciler.handle(e.Done(action, error=ModelError("a file is damaged")), site.now)
                 case e.Identify() | e.Restore() | e.ChoosePart():
                     actions += self.reconciler.handle(e.Done(action, self._result(action)), site.now)
-        part = self.state.part
-        first, end = map(int, (part.layers or f"0:{LAYERS}").split(":"))
-        self.runs = (first, end) if HOLDING & set(part.roles) else None
+        part = self.state.opening
+        self.runs = (part.span or WHOLE) if HOLDING & set(part.roles) else None
         self._roles, self._drafts = frozenset({Role.CLIENT, *part.roles}), part.draft_model is not None
         self._heard, self._requests, self._waking, self._alarm = {}, set(), False, inf
         site.lan.take_roles(self.name, self.runs, self._drafts)

@@ -1,0 +1,50 @@
+"""The cluster's model as a replicated value (clauses PL-4 and PL-8)."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from reference_nodes.up._desired import ERA, DesiredModel, ModelRegister, next_stamp
+from reference_nodes.up.memory import Memory, keep, recall
+
+NOW = 1_800_000_000
+versions = st.builds(DesiredModel, st.integers(1, 5), st.sampled_from("ab"))
+registers = st.builds(ModelRegister, versions, st.none() | versions, st.integers(0, 5)).map(ModelRegister().merge)
+
+
+@given(registers, registers, registers)
+def test_merge_is_idempotent_commutative_and_associative(a, b, c):
+    assert a.merge(a) == a
+    assert a.merge(b) == b.merge(a)
+    assert a.merge(b).merge(c) == a.merge(b.merge(c))
+
+
+@given(registers, registers, st.integers(0, 2 * NOW))
+def test_change_wins_at_any_clock_and_its_failure_undoes_nothing(own, other, clock):
+    changed = own.propose("new", "", clock)
+    assert own.merge(changed).desired.model == "new"
+    assert changed.abandon().merge(other).committed == own.merge(other).committed
+
+
+@pytest.mark.parametrize(
+    ("highest", "clock", "stamp"),
+    [
+        (1, NOW, NOW),
+        (0, 0, 3),
+        (NOW, NOW, NOW + 1),
+        (NOW + 60, NOW, NOW + 61),
+        (NOW + 61, NOW, ERA + NOW),
+        (ERA + NOW, NOW + 5, ERA + NOW + 5),
+        (2**64 - 1, NOW, 2**64 - 1),
+    ],
+)
+def test_next_stamp(highest, clock, stamp):
+    assert next_stamp(highest, clock) == stamp
+
+
+def test_pending_change_survives_a_restart(tmp_path):
+    register = ModelRegister(DesiredModel(5, "a"), DesiredModel(9, "b", "ab" * 32), 7)
+    saved = Memory(typed_model="a", stale_option=True, weights="").with_register(register)
+    keep(tmp_path, saved)
+    assert recall(tmp_path) == saved
+    assert saved.register == register

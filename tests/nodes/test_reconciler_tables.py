@@ -1,0 +1,260 @@
+"""Table-driven tests of the Reconciler: saved state, options and reports in; models, roles and actions out."""
+
+from dataclasses import replace
+
+import pytest
+
+from dsdplab.simulator.cluster import _hello, _offer
+from dsdpmodels.base import ModelError
+from dsdproto.registry import Role
+from dsdproto.wire import messages as m
+from reference_nodes.healing import Room
+from reference_nodes.network._peer_reports import Peer
+from reference_nodes.sessions import NoLeader
+from reference_nodes.up import _events as e
+from reference_nodes.up import _status
+from reference_nodes.up._cluster_view import id_text, to_wire
+from reference_nodes.up._desired import DesiredModel, ModelRegister
+from reference_nodes.up._reconciler import Reconciler
+from reference_nodes.up._roles import assign_roles
+from reference_nodes.up._settings import UpSettings
+from reference_nodes.up.memory import Memory
+from reference_nodes.up.part import FOUNDER, Part
+
+NOW = 1000
+A, B, C = DesiredModel(10, "a"), DesiredModel(20, "b"), DesiredModel(30, "c")
+HOLDER = (Role.LEADER, Role.VERIFIER, Role.VOTER)
+FIRST = Memory(Part(HOLDER, "b", None, ""), wish=B, keeps=True, asked={"model": "b"})
+VOTER = Memory(Part((Role.VOTER,), None, None, ""), asked={})
+HANGS = object()
+
+
+def model(name, role=Role.VERIFIER, span=e.ALL):
+    return e.Model(e.Source(name, name), role, span, vocabulary=_offer(role, name, 0).vocabulary_digest)
+
+
+def typed(name, **more):
+    return {"model": name, "typed": frozenset({"model"}), **more}
+
+
+def member(desired, previous=None, abandoned=0, *, serves=False, loads=False):
+    """A peer without free memory. With ``abandoned=None``, it runs version 0.5.0."""
+    report = m.NodeReport(
+        desired=to_wire(desired),
+        previous=previous and to_wire(previous),
+        abandoned=abandoned,
+        holds=e.ALL if serves or loads else None,
+        ready=int(not loads),
+        room=m.MemoryFit(whole=0, head=0, stage=0),
+        **dict.fromkeys(("follows", "layers", "keeps"), 1),
+        **dict.fromkeys(("pinned", "busy", "drafts", "stored"), 0),
+    )
+    offers = (_offer(Role.VERIFIER, desired.model, 0),) if serves else ()
+    return Peer(_hello("peer", HOLDER, offers, 0), m.PeerReport(node=report))
+
+
+class Driver:
+    """Answers requests at once. ``results`` overrides the result for a request type with a value, an error or HANGS."""
+
+    def __init__(self, saved, results=(), **settings):
+        self.reconciler = Reconciler(id_text(_hello("me", (), (), 0).node_id), UpSettings(**settings), saved)
+        self.state = self.reconciler.state
+        self.results = dict(results)
+        self.log = []
+        self.now = 0.0
+        self.send(e.Start(NOW))
+        self.roles = {Role.CLIENT, *self.state.opening.roles}
+
+    def send(self, event):
+        for action in self.reconciler.handle(event, self.now):
+            self.log.append((self.now, action))
+            if isinstance(action, e.Request):
+                result = self.results.get(type(action)) or self._result(action)
+                if result is not HANGS:
+                    self.send(e.Done(action, error=result) if isinstance(result, Exception) else e.Done(action, result))
+
+    def run(self, seconds, *peers):
+        starts = self.reconciler.observed is None and Role.VERIFIER in self.roles
+        initial = (model(self.state.opening.model),) if starts else ()
+        for _ in range(seconds):
+            self.now += 1
+            offers = tuple(_offer(each.role, each.source.name, 0) for each in self.state.models or initial)
+            self.send(e.Observed(_hello("me", tuple(sorted(self.roles)), offers, 0), peers, initial=initial))
+
+    def times(self, kind):
+        return [now for now, action in self.log if isinstance(action, kind)]
+
+    def problems(self):
+        return [code for code, problem in _status.problems(self.state).items() if problem]
+
+    def _result(self, request):
+        match request:
+            case e.Identify(location):
+                return e.Source(location, location)
+            case e.ChoosePart(default, chosen):
+                return Part(HOLDER, chosen or default, None, ""), None
+            case e.ProbeMemory():
+                return Room(self.state.saved.keeps), 1, True, ""
+            case e.EstimateSize():
+                return 0, 0, 0
+            case e.Load(name, _, span):
+                return model(name, Role.STAGE if span[0] else Role.VERIFIER, span)
+            case e.ChooseDrafter(target):
+                return target.name, "ngram", None
+            case e.LoadDrafter():
+                return model("ngram", Role.DRAFTER)
+            case e.Switch():
+                self.roles = request.roles or self.roles
+                return True
+        return None
+
+
+def table(names, rows):
+    return pytest.mark.parametrize(names, rows.values(), ids=list(rows))
+
+
+@table(
+    "saved, settings, desired",
+    {
+        "default after a restore": (Memory(), {}, DesiredModel(1, "smollm2")),
+        "first choice": (Memory(), typed("a"), DesiredModel(NOW, "a")),
+        "damaged state": (Memory(), typed("a", recovering=True), DesiredModel(2, "a")),
+        "plain restart": (FIRST, {"model": "b"}, B),
+        "same model typed": (FIRST, typed("b"), B),
+        "other model typed": (FIRST, typed("a"), DesiredModel(NOW, "a")),
+        "repeated command": (replace(FIRST, typed_model="a"), typed("a"), B),
+        "repeated model, new roles": (replace(FIRST, typed_model="a"), typed("a", roles=HOLDER), B),
+        "edited file": (FIRST, {"model": "a"}, DesiredModel(NOW, "a")),
+        "stale file": (replace(FIRST, stale_option=True), {"model": "a"}, B),
+    },
+)
+def test_only_a_users_change_creates_a_version(saved, settings, desired):
+    state = Driver(saved, first=True, **settings).state
+    assert state.saved.wish == desired
+    assert state.opening.model == desired.model
+
+
+@table("had, stamp", {"replaced here": ("aa", NOW), "replaced on another machine": ("bb", B.stamp)})
+def test_different_files_are_a_change_only_if_replaced_here(had, stamp):
+    saved = replace(FIRST, wish=replace(B, weights="aa"), weights=had)
+    driver = Driver(saved, {e.Identify: e.Source("b", "b", "bb")}, first=True)
+    assert driver.state.saved.wish.stamp == stamp
+
+
+@table(
+    "own, peer, expected",
+    {
+        "newer commit": ((A,), member(B), (B,)),
+        "older commit": ((B,), member(A), (B,)),
+        "guess": ((A,), member(DesiredModel(0, "z")), (A,)),
+        "change loading": ((A,), member(B, A, loads=True), (A, B)),
+        "change served": ((A,), member(B, A, serves=True), (B,)),
+        "change fails, predecessor from the peer": ((), member(B, A), (A, None, 20)),
+        "later change failed elsewhere": ((B,), member(A, None, 30), (B, None, 30)),
+        "abandoned here, served elsewhere": ((A, None, 20), member(B), (B, None, 20)),
+        "abandoned change returns": ((A, None, 20), member(B, A), (A, None, 20)),
+        "0.5.0 changes the model": ((A,), member(B, None, None, serves=True), (B,)),
+        "0.5.0 is stuck": ((A, None, 20), member(B, None, None), (DesiredModel(21, "a"), None, 20)),
+        "0.5.0 is loading": ((A, None, 20), member(B, None, None, loads=True), (A, None, 20)),
+        "0.5.0 served an earlier change": ((A, None, 30), member(B, None, None, serves=True), (B, None, 30)),
+    },
+)
+def test_replication(own, peer, expected):
+    driver = Driver(VOTER.with_register(ModelRegister(*own)))
+    driver.run(20, peer)
+    assert driver.state.saved.register == ModelRegister(*expected)
+
+
+def test_download_continues_when_a_peer_gives_up():
+    driver = Driver(FIRST.with_register(ModelRegister(B, C)), {e.Fetch: HANGS}, first=True)
+    driver.run(1)
+    driver.run(20, member(B, None, C.stamp))
+    assert driver.state.saved.register == ModelRegister(B, C)
+
+
+@table("limited, adopted", {"unrestricted": (False, "a"), "restricted": (True, None)})
+def test_new_machine_adopts_a_served_model(limited, adopted):
+    driver = Driver(VOTER)
+    driver.run(1, Peer(member(A, serves=True).hello, m.PeerReport(), limited))
+    assert driver.state.model == adopted
+
+
+@table("step, cancelled", {"download": (e.Fetch, True), "load": (e.Load, True), "switch": (e.Switch, False)})
+def test_newer_change_cancels_any_step_but_a_switch(step, cancelled):
+    driver = Driver(FIRST.with_register(ModelRegister(B, C)), {step: HANGS}, first=True)
+    driver.run(1)
+    (request,) = [action for _, action in driver.log if isinstance(action, step)]
+    driver.send(e.ModelRequested(e.Source("d", "d"), NOW))
+    assert ((driver.now, e.Cancel(request)) in driver.log) == cancelled
+    driver.send(e.Done(request, True))
+    assert (model("c") in driver.state.models) != cancelled
+
+
+DRAFTS = (Role.DRAFTER, Role.VOTER)
+STAGE = Part((Role.VOTER, Role.STAGE), "b", None, "", "8:16")
+OFFLINE = ModelError("the hub is unreachable")
+ALONE = NoLeader("no leader was found.")
+
+
+@table(
+    "saved, settings, failure, roles",
+    {
+        "model missing": (FIRST, {"first": True}, {e.Identify: OFFLINE}, HOLDER),
+        "restored while offline": (Memory(), {"first": True}, {e.ChoosePart: OFFLINE}, FOUNDER),
+        "pinned verifier": (replace(FIRST, pinned=True), {}, {e.Restore: OFFLINE}, HOLDER),
+        "pinned stage": (replace(FIRST, pinned=True, part=STAGE), {}, {e.Restore: OFFLINE}, STAGE.roles),
+        "state lost, cluster off": (Memory(), {"recovering": True}, {e.ChoosePart: ALONE}, DRAFTS),
+        "new roles, cluster off": (VOTER, {"roles": DRAFTS}, {e.ChoosePart: ALONE}, DRAFTS),
+    },
+)
+def test_start_without_models_and_recover(saved, settings, failure, roles):
+    driver = Driver(saved, failure, **settings)
+    assert set(driver.state.opening.roles) <= {Role.LEADER, Role.VOTER}
+    assert driver.problems() == ["started-without-models"]
+    driver.run(30, member(B, serves=True))
+    assert driver.roles == {Role.CLIENT, *roles}
+    assert driver.state.part.roles == roles
+    assert driver.problems() == []
+
+
+@table(
+    "saved, settings, error",
+    {
+        "new model": (FIRST, typed("a", first=True), OFFLINE),
+        "new engine": (FIRST, {"new_options": True}, OFFLINE),
+        "join": (Memory(), {"joining": True}, ALONE),
+    },
+)
+def test_start_fails_while_the_user_can_correct_it(saved, settings, error):
+    with pytest.raises(type(error)):
+        Driver(saved, {e.ChoosePart: error, e.Restore: error}, **settings)
+
+
+def test_repeated_options_need_no_cluster():
+    saved = Memory(Part(DRAFTS, "b", "ngram", ""), wish=B, asked={"model": "b", "roles": "drafter,voter"})
+    driver = Driver(saved, {e.ChoosePart: ALONE}, model="b", roles=DRAFTS, typed=frozenset({"model", "roles"}))
+    assert driver.state.opening == saved.part
+
+
+def test_download_is_retried_with_backoff():
+    driver = Driver(FIRST, {e.Fetch: OFFLINE}, first=True)
+    driver.send(e.OpenFailed(OFFLINE))
+    driver.roles = {Role.CLIENT, *driver.state.opening.roles}
+    driver.run(1100)
+    assert driver.times(e.Fetch) == [1, 31, 91, 211, 451, 751, 1051]
+    assert "model-not-loaded" in driver.problems()
+
+
+@table(
+    "loaded, first, pinned, roles",
+    {
+        "idle": ((), False, None, (Role.VOTER,)),
+        "first machine": ((), True, None, (Role.LEADER, Role.VOTER)),
+        "verifier": ((Role.VERIFIER,), False, None, HOLDER),
+        "stage": ((Role.STAGE,), False, None, STAGE.roles),
+        "pinned": ((Role.VERIFIER,), True, (Role.VERIFIER,), (Role.VERIFIER,)),
+        "pinned without its model": ((), False, DRAFTS, (Role.VOTER,)),
+    },
+)
+def test_assign_roles(loaded, first, pinned, roles):
+    assert assign_roles(loaded, first=first, pinned=pinned) == roles
