@@ -20,6 +20,11 @@ CAUGHT = {
     "plan-forgets-who-has-the-model": (207, "flap"),
     "one-measurement-is-believed": (130, "flap"),
     "every-change-is-urgent": (82, "mid-answer"),
+    "default-creates-a-version": (11, "model"),
+    "only-the-requester-rolls-back": (17, "model"),
+    "rollback-creates-a-version": (9, "model"),
+    "failed-option-write-is-forgotten": (74, "model"),
+    "stamps-omit-sleep": (159, "model"),
 }
 """Planted bugs, a seed that catches each, and the check."""
 
@@ -30,6 +35,8 @@ def test_a_sample() -> None:
     # Else nothing was tested.
     kinds = ("joins", "deaths", "returns", "changes of speed", "partitions and their ends", "changes")
     for kind in (*kinds, "deaths in mid-answer", "answers across a change", "reports of limited nodes"):
+        assert swarm.totals[kind] > 2, kind
+    for kind in ("model changes", "failed writes", "damaged files", "sleeps", "clock jumps", "restores", "hub outages"):
         assert swarm.totals[kind] > 2, kind
     assert swarm.totals["failed loads"]
     assert swarm.longest["without loading"] > 15.0

@@ -19,6 +19,7 @@ from itertools import permutations
 from math import inf
 from typing import Any
 
+from dsdplab.simulator._placement._model_changes import ModelChangeScenario
 from dsdplab.simulator._placement.asking import Answer, ask
 from dsdplab.simulator._placement.computer import OBSERVE_S, Computer, Site
 from dsdplab.simulator._placement.limited import arbitrary_peer
@@ -92,8 +93,15 @@ def play(seed: int) -> PlacementOutcome:
     """Run a seed to its end or to the first violation. Exceptions are reported as violations."""
     story = PlacementScenario(seed)
     healed = story.healed
+
+    def note(seconds: float, kind: str, text: str) -> None:
+        healed.counts[kind] += 1
+        healed.lines.append((story.site.now + seconds, text))
+
     try:
         story.tell()
+        healed.lines.append((story.site.now, "a second cluster starts, whose users change the model"))
+        ModelChangeScenario(seed, note).run()
     except Violation as found:
         healed.violation = found
     except Exception as error:

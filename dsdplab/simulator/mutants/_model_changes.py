@@ -1,0 +1,71 @@
+"""The five ways in which version 0.5.0 lost the cluster's model, as injectable bugs for ``--machines``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from dsdplab.simulator.mutants.planting import mutant
+from reference_nodes.up import _events as e
+from reference_nodes.up import _startup
+from reference_nodes.up._desired import ModelRegister
+from reference_nodes.up._reconciler import Reconciler
+from reference_nodes.up._state import NodeState
+from reference_nodes.up._state_writer import StateWriter
+from reference_nodes.up.memory import Memory
+
+Function = Callable[..., Any]
+
+
+@mutant("PL-8", (_startup, "_initial_register"), machines=True)
+def default_creates_a_version(original: Function) -> Function:
+    """A first machine without saved state takes its model for a user's choice."""
+    return lambda state, source, chosen, time: original(state, source, chosen or not state.saved.wish, time)
+
+
+@mutant("PL-9", (NodeState, "lasted"), machines=True)
+def only_the_requester_rolls_back(original: Function) -> Function:
+    """Only the machine on which a change began can abandon it."""
+
+    def lasted(self: NodeState, name: str, condition: object, seconds: float) -> Any:
+        requested_here = self.model in self.saved.sources
+        return original(self, name, condition and (name != "failing" or requested_here), seconds)
+
+    return lasted
+
+
+@mutant("PL-8", (ModelRegister, "abandon"), machines=True)
+def rollback_creates_a_version(original: Function) -> Function:
+    """A failed change is undone by a new version of the previous model."""
+    return lambda self: self.commit(replace(self.committed, stamp=self.desired.stamp + 1))
+
+
+@mutant("PL-8", (StateWriter, "write"), machines=True)
+def failed_option_write_is_forgotten(original: Function) -> Function:
+    """A failed write of options.toml is neither retried nor recorded."""
+
+    def write(self: StateWriter, saved: Memory, *, running: bool) -> None:
+        with suppress(OSError):
+            original(self, saved, running=running)
+        if running:
+            self._option = (saved.asked or {}).get("model")
+            original(self, saved, running=running)
+
+    return write
+
+
+@mutant("PL-8", (Reconciler, "handle"), machines=True)
+def stamps_omit_sleep(original: Function) -> Function:
+    """Stamps are the wall time at startup plus the monotonic time since then."""
+    epochs: dict[str, float] = {}
+
+    def handle(self: Reconciler, event: e.Event, now: float) -> Any:
+        if isinstance(event, e.Start):
+            epochs[self.state.me] = event.unix_time - now
+        elif isinstance(event, e.ModelRequested):
+            event = replace(event, unix_time=epochs[self.state.me] + now)
+        return original(self, event, now)
+
+    return handle
