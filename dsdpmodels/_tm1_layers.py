@@ -41,6 +41,14 @@ class Layers:
     def state(self, slots: Iterable[int]) -> bytes:
         return np.array([self._contexts[slot] for slot in slots], ROW).tobytes() * len(self._part)
 
+    def restore(self, slots: Sequence[int], state: bytes) -> None:
+        """Store the result of :meth:`state`. Raises BadRequest."""
+        size = ROW.itemsize * len(slots) * len(self._part)
+        if len(state) != size:
+            raise BadRequest(f"got {len(state)} bytes of state for {len(slots)} positions, which take {size}")
+        for slot, context in zip(slots, np.frombuffer(state, ROW).tolist()):
+            self._contexts[slot] = context
+
 
 def held_of(model: TestModel, part: range, slots: int | None, max_context: int) -> Held:
     """Describe some layers to other machines. Raises ModelError if the model lacks them."""
@@ -72,3 +80,8 @@ class LayersStage:
     def state(self, slots: Sequence[int]) -> bytes:
         """Return the cached state of these slots, layer by layer (see `GivesState`)."""
         return self._layers.state(slots)
+
+    def restore(self, slots: Sequence[int], parents: Sequence[int], state: bytes) -> None:
+        """Store the result of :meth:`state` (see `RestoresState`)."""
+        self._places.put(slots, parents)
+        self._layers.restore(slots, state)

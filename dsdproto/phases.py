@@ -54,6 +54,7 @@ FEATURE_FIELDS: dict[type, tuple[tuple[str, Feature], ...]] = {
         ("assist", Feature.ASSIST),
         ("retention_s", Feature.RETENTION),
     ),
+    m.Rows: (("restore", Feature.RESTORE),),
     m.Followed: (("token", Feature.AUDITS), ("margin", Feature.AUDITS)),
     m.Assigned: (("certificate", Feature.RECEIPTS),),
     m.End: (("receipt", Feature.RECEIPTS),),

@@ -221,6 +221,8 @@ class Feature(IntEnum):
     """Idle verifiers act as stages for each other's prefill: ``assist`` of ASSIGN, and SEAT to a verifier."""
     RETENTION = 39
     """Clients may ask for longer cache retention: ``retention_s`` of OPEN, ATTACH and ASSIGN."""
+    RESTORE = 41
+    """Stages import the KV state of a cached prefix: ``restore`` of ROWS."""
 
 
 class ModelState(IntEnum):

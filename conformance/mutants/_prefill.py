@@ -1,5 +1,5 @@
 """Mutants (nodes with one injected bug) for a pipeline stage that hands over its model state after prefill. An entry
-lists name, bug, violated clause, and source patches. One case must detect them all."""
+lists name, bug, violated clause, and source patches."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
@@ -19,4 +19,5 @@ MUTANTS: tuple[Mutant, ...] = (
     _stage("stage-state-unasked", "sends state for each ROWS", "PF-1", Patch(STAGE, "bool(rows.state) and", "")),
     _stage("stage-state-behind-the-answer", "sends PASSED first", "PF-1", Patch(STAGE, "tenant.answers.append(Passed(", "tenant.answers.appendleft(Passed(")),
     _stage("stage-state-by-place", "orders its state by place", "PF-2", Patch("reference_nodes.runtime._stage_executor", "self.backend.state(work.slots)", "self.backend.state(sorted(work.slots))")),
+    Mutant("stage-restores-by-place", "stores restored state in the order of its places", "PF-7", "stage", ("stage/restores-state",), (Patch("dsdpmodels._tm1_layers", "self._layers.restore(slots, state)", "self._layers.restore(sorted(slots), state)"),)),
 )  # fmt: skip

@@ -255,7 +255,7 @@ class Engine:
         self._blank[slots] = True
         ends = cache.chain[start + STATE_BLOCK - 1 : end : STATE_BLOCK]
         self._hidden[ends], self._blank[ends] = hidden, False
-        if not self._same_seam(cache):
+        if not self._same_seam(cache, end - 1):
             cache.cut(have)
             raise StateDiffers(
                 f"the imported KV cache of position {end - 1} differs from the one computed here, so it is rejected"
@@ -289,8 +289,10 @@ class Engine:
         self._hidden[slots], self._blank[slots] = hidden, False
         return slots
 
-    def vouch(self, key: Hashable, length: int) -> None:
-        """Cut such a session to `length` positions, and compute the last one again. Raises BadRequest, StateDiffers."""
+    def vouch(self, key: Hashable, length: int, seam: int | None = None, tail: Sequence[int] = ()) -> None:
+        """Cut such a session to `length` positions, and append `tail`. The same forward pass computes the position
+        before `seam` again (None: `length`; 0: none). Raises BadRequest, StateDiffers.
+        """
         cache = self._touch(key)
         if len(cache.tokens) < length:
             raise BadRequest(
@@ -298,23 +300,31 @@ class Engine:
                 f"{length} positions are expected, but {len(cache.tokens)} are cached"
             )
         cache.cut(length)
-        self._reserve(1, {key})
-        if not self._same_seam(cache):
+        seam = length if seam is None else seam
+        if not seam:
+            self.prefill(key, [*cache.tokens, *tail], len(tail))
+            return
+        check_tree([*cache.tokens, *tail], (), (), self.vocab_size, length)
+        self._check_length(length + len(tail))
+        self._reserve(1 + len(tail), {key})
+        if not self._same_seam(cache, seam - 1, tail):
             raise StateDiffers(
-                f"the imported KV cache of position {length - 1} differs from the one computed here, so it is rejected"
+                f"the imported KV cache of position {seam - 1} differs from the one computed here, so it is rejected"
             )
 
-    def _same_seam(self, cache: SessionCache) -> bool:
-        """Compute the last position again, beside the one that came, and compare all bits (clause ST-10)."""
-        model, spare, last = self.model, self._slots.take(), len(cache.tokens) - 1
+    def _same_seam(self, cache: SessionCache, position: int, tail: Sequence[int] = ()) -> bool:
+        """Compute a position again, beside the one that came, and compare all bits (clause ST-10). Append `tail`."""
+        model, spare = self.model, self._slots.take()
         assert isinstance(model, MovesState)
         try:
-            path = np.array([[*cache.chain[:last], spare]], np.int32)
+            plan = _Plan()
+            plan.add(cache.tokens[position], spare, cache.chain[:position], [spare], cache)
+            self._extend(cache, tail, plan)
+            self._compute(plan, wanted=True)
             here = np.array([spare], np.int32)
-            hidden = model.forward(np.array([cache.tokens[last]]), np.array([last], np.int32), here, path)
-            there = cache.chain[last:]
+            there = cache.chain[position : position + 1]
             same = model.state(here).tobytes() == model.state(there).tobytes()
-            return same and hidden.tobytes() == self._hidden[there].tobytes()
+            return same and self._hidden[here].tobytes() == self._hidden[there].tobytes()
         finally:
             self._slots.give(spare)
 

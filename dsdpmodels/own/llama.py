@@ -174,9 +174,9 @@ class Llama:
 
     @property
     def layout(self) -> tuple[str, int]:
-        """Of its state, and the bytes of a block (clause ST-15); empty where that is not keys and values in float32."""
+        """Of its state, and the bytes of a block (clause ST-15); empty where that is not keys and values alone."""
         c = self.config
-        return ("", 0) if self.short or self.recurs else kv_layout(c.layers, c.kv_heads, c.head_dim, c.hidden)
+        return ("", 0) if self.recurs else kv_layout(c.layers, c.kv_heads, c.head_dim, c.hidden, self.short)
 
     def state(self, slots: np.ndarray) -> np.ndarray:
         """Keys and values in some slots: float32 [layers, 2, heads, len(slots), dim], a copy."""
@@ -200,13 +200,19 @@ class Llama:
         return self.through(floats(self.embedding[tokens]), positions, slots, paths)
 
     def through(
-        self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, layers: int | None = None
+        self,
+        given: np.ndarray,
+        positions: np.ndarray,
+        slots: np.ndarray,
+        paths: np.ndarray,
+        layers: int | None = None,
+        skipped: int = 0,
     ) -> np.ndarray:
         """The residual stream behind this one's layers from that before them: float32 [rows, hidden], both.
 
-        `layers`: only so many of them.
+        `layers`: only so many of them. `skipped`: leading layers that `given` has been through already.
         """
-        self._compute(given, positions, slots, paths, layers)
+        self._compute(given, positions, slots, paths, layers, skipped)
         assert self._buffers is not None
         return self._buffers[0][: len(given), : self.config.hidden].copy()
 
@@ -219,7 +225,13 @@ class Llama:
         return out
 
     def _compute(
-        self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, layers: int | None = None
+        self,
+        given: np.ndarray,
+        positions: np.ndarray,
+        slots: np.ndarray,
+        paths: np.ndarray,
+        layers: int | None = None,
+        skipped: int = 0,
     ) -> np.ndarray:
         rows, width = len(given), padded(self.config.hidden)
         if self._buffers is None or self._buffers[0].shape[0] < rows:
@@ -238,9 +250,9 @@ class Llama:
         slots, paths = self.pool.places[slots], self.pool.places[paths]
         self._team.run(
             self._forward, rows, positions.ctypes.data, slots.ctypes.data, paths.ctypes.data, paths.shape[1],
-            self._table.ctypes.data, self.pool.block, self._final.ctypes.data, self._cos.ctypes.data,
+            self._table[skipped:].ctypes.data, self.pool.block, self._final.ctypes.data, self._cos.ctypes.data,
             self._sin.ctypes.data, x.ctypes.data, normed.ctypes.data, wide.ctypes.data, self._scores.ctypes.data,
             self._scores.shape[1], out.ctypes.data, self.scratch.ctypes.data,
-            len(self.part) if layers is None else layers,
+            (len(self.part) if layers is None else layers) - skipped,
         )  # fmt: skip
         return out

@@ -44,9 +44,9 @@ class Pool:
         keys, values = self._cells[0, layer]
         return keys.ctypes.data, values.ctypes.data
 
-    def state(self, slots: np.ndarray) -> np.ndarray:
-        """Return a copy of the keys and values in `slots`: [layers, 2, heads, len(slots), dim]."""
-        found = self._cells[slots // self.block, :, :, :, slots % self.block]
+    def state(self, slots: np.ndarray, first: int = 0) -> np.ndarray:
+        """Copy the keys and values in `slots` from layer `first` on: [layers, 2, heads, len(slots), dim]."""
+        found = self._cells[slots // self.block, first:, :, :, slots % self.block]
         return np.ascontiguousarray(np.moveaxis(found, 0, 3))
 
     def put_state(self, slots: np.ndarray, state: np.ndarray) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
+from math import prod
 
 import numpy as np
 from llvmlite import ir
@@ -82,3 +83,15 @@ class LlamaStage:
             raise BadRequest("these layers have recurrent states, which cannot be exported")
         pool = self._model.pool
         return pool.state(np.array(slots)).astype(pool.cell, copy=False).tobytes()
+
+    def restore(self, slots: Sequence[int], parents: Sequence[int], state: bytes) -> None:
+        """Import keys and values, the reverse of `state`. Raises BadRequest or ContextFull."""
+        model = self._model
+        if model.recurs:
+            raise BadRequest("these layers have recurrent states, which cannot be imported")
+        shape = len(model.part), 2, model.config.kv_heads, len(slots), model.config.head_dim
+        size = prod(shape) * model.pool.cell.itemsize
+        if len(state) != size:
+            raise BadRequest(f"got {len(state)} bytes of KV cache for {len(slots)} positions, which take {size} bytes")
+        self._places.put(slots, parents)
+        model.put_state(np.array(slots), np.frombuffer(state, model.pool.cell).reshape(shape))

@@ -67,7 +67,8 @@ class LlamaTarget(TreeTarget):
         slots, hidden = self._engine.export(key, prefix[: start + STATE_BLOCK])
         model = self._engine.model
         assert isinstance(model, Llama)
-        return model.state(slots).astype("<f4", copy=False).tobytes() + hidden.astype("<f4", copy=False).tobytes()
+        state = model.state(slots).astype(model.pool.cell, copy=False)
+        return state.tobytes() + hidden.astype("<f4", copy=False).tobytes()
 
     def adopt(self, key: Hashable, prefix: Sequence[int], start: int, blocks: Sequence[bytes]) -> int:
         """Go on from blocks that were computed elsewhere (see `StateBackend`)."""
@@ -75,10 +76,11 @@ class LlamaTarget(TreeTarget):
             raise BadRequest(
                 f"KV cache blocks must have {self.block_bytes} bytes each, got {[len(block) for block in blocks]}"
             )
-        values = [np.frombuffer(block, "<f4") for block in blocks]
         size = math.prod(self._shape)
-        states = [each[:size].reshape(self._shape) for each in values]
-        return self._engine.adopt(key, prefix, start, states, np.stack([each[size:] for each in values]))
+        cell = self._model.pool.cell
+        states = [np.frombuffer(block, cell, size).reshape(self._shape) for block in blocks]
+        hidden = [np.frombuffer(block, "<f4", offset=size * cell.itemsize) for block in blocks]
+        return self._engine.adopt(key, prefix, start, states, np.stack(hidden))
 
     def all_layers(self) -> tuple[Held, int, int] | None:
         """See `TakesHelp`."""
@@ -108,10 +110,38 @@ class LlamaTarget(TreeTarget):
         slots = self._engine.close_rows(key, start, model.end(np.frombuffer(rows, "<f4").reshape(-1, c.hidden)))
         model.put_state(slots, np.frombuffer(state, model.pool.cell).reshape(-1, 2, c.kv_heads, len(slots), c.head_dim))
 
-    def hand_over(self, key: Hashable, session: Hashable, length: int) -> None:
+    def fork(self, key: Hashable, session: Hashable, prefix: Sequence[int]) -> None:
+        """See `TakesHelp`."""
+        self._engine.prefill(session, prefix, 0)  # Accepted drafts join the chain, which is all that a fork gets.
+        self._engine.share(key, session, len(prefix))
+
+    def later_state(self, key: Hashable, prefix: Sequence[int], start: int, layers: int) -> bytes:
+        """See `TakesHelp`."""
+        pool = self._model.pool
+        return pool.state(self._path(key, prefix)[start:], layers).astype(pool.cell, copy=False).tobytes()
+
+    def finish(self, key: Hashable, prefix: Sequence[int], start: int, rows: bytes, layers: int) -> bytes:
+        """See `TakesHelp`."""
+        model = self._model
+        path = self._path(key, prefix)
+        given = np.frombuffer(rows, "<f4").reshape(-1, model.config.hidden)
+        positions = np.arange(start, len(prefix), dtype=np.int32)
+        output = model.through(given, positions, path[start:], np.tile(path, (len(given), 1)), skipped=layers)
+        self._engine.close_rows(key, start, model.end(output))
+        return output.astype("<f4", copy=False).tobytes()
+
+    def _path(self, key: Hashable, prefix: Sequence[int]) -> np.ndarray:
+        path = self._engine.path(key, prefix)
+        if len(path) < len(prefix):
+            raise BadRequest(f"the KV cache has only {len(path)} of the {len(prefix)} expected positions")
+        return path
+
+    def hand_over(
+        self, key: Hashable, session: Hashable, length: int, seam: int | None = None, tail: Sequence[int] = ()
+    ) -> None:
         """See `TakesHelp`."""
         try:
-            self._engine.vouch(key, length)
+            self._engine.vouch(key, length, seam, tail)
             self._engine.rename(key, session)
         finally:
             self._engine.release(key)

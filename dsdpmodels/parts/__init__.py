@@ -83,6 +83,15 @@ class GivesState(Protocol):
 
 
 @runtime_checkable
+class RestoresState(Protocol):
+    """A stage that can import a KV cache, and so help with a prompt whose beginning is cached."""
+
+    def restore(self, slots: Sequence[int], parents: Sequence[int], state: bytes) -> None:
+        """Store `state`, in the form of `GivesState`, in these slots (clause PF-7). Raises BadRequest, ContextFull."""
+        ...
+
+
+@runtime_checkable
 class Assists(Protocol):
     """A fully loaded target that can run some of its layers for another machine's prefill."""
 
@@ -113,9 +122,26 @@ class TakesHelp(Protocol):
         """Store the other layers' KV cache and output rows for positions passed to `begin`. Raises BadRequest."""
         ...
 
-    def hand_over(self, key: Hashable, session: Hashable, length: int) -> None:
+    def fork(self, key: Hashable, session: Hashable, prefix: Sequence[int]) -> None:
+        """Begin `key` with what the session has cached of `prefix`."""
+        ...
+
+    def later_state(self, key: Hashable, prefix: Sequence[int], start: int, layers: int) -> bytes:
+        """Return the KV cache of `prefix` from `start` on, without the first `layers`. Raises BadRequest."""
+        ...
+
+    def finish(self, key: Hashable, prefix: Sequence[int], start: int, rows: bytes, layers: int) -> bytes:
+        """Run the other layers on `rows` from `begin`, in place of `complete`. Return the rows. Raises BadRequest."""
+        ...
+
+    def hand_over(
+        self, key: Hashable, session: Hashable, length: int, seam: int | None = None, tail: Sequence[int] = ()
+    ) -> None:
         """Replace a session's KV cache with the first `length` completed positions of `key`, and release `key`.
 
-        Raises StateDiffers if recomputing the last position here gives a different result; the session is then intact.
+        :param seam: the end of the positions that came from stages; 0 if none did; None for `length`.
+        :param tail: further tokens to compute.
+
+        Raises StateDiffers if the position before `seam` has a different result here; the session is then intact.
         """
         ...

@@ -163,6 +163,9 @@ class Stage(Speaker):
             raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "LY-5", text, scope=Scope.SESSION)
         if rows.job != tenant.job + 1:
             raise _invalid(f"job {rows.job} after {tenant.job}")
+        if rows.restore and (rows.state or not rows.quiet):
+            text = "ROWS with `restore` must have `quiet` 1, and must not request `state`"
+            raise PeerError(ErrorCode.MESSAGE_INVALID, "PF-7", text, scope=Scope.SESSION)
         positions, seat = tenant.positions, tenant.work
         for slot, parent in zip(rows.slots, rows.parents, strict=True):
             if slot >= seat.slots:
@@ -200,7 +203,7 @@ class Stage(Speaker):
         elif tenant is not None and tenant.waiting:
             rows = tenant.waiting[0]
             state = bool(rows.state) and tenant.key[0] in self._parts
-            work = LayersWork(rows.slots, rows.parents, rows.rows, not rows.quiet, state)
+            work = LayersWork(rows.slots, rows.parents, rows.rows, not rows.quiet, state, bool(rows.restore))
         else:
             return
         self._jobs += 1

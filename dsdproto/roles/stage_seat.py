@@ -69,6 +69,8 @@ class StageSeat:
     """decaying maximum of the seconds per row; 0 if unknown"""
     last_s: float = 0.0
     """seconds that the last response took, including the network but not the wait for earlier responses"""
+    latency_s: float = 0.0
+    """the same, including that wait"""
 
     def next(self, now: float, back: bool) -> Rows | None:
         """Return the next ROWS to send, or None if the queue is empty or too many are in flight.
@@ -81,7 +83,9 @@ class StageSeat:
         self.job += 1
         work, back = piece.work, back or piece.work.wanted
         self._unanswered.append((piece, back, now))
-        return Rows(job=self.job, slots=work.slots, parents=work.parents, rows=work.rows, quiet=None if back else 1)
+        quiet = None if back else 1
+        restore = 1 if work.restore else None
+        return Rows(job=self.job, slots=work.slots, parents=work.parents, rows=work.rows, quiet=quiet, restore=restore)
 
     def passed(self, passed: Passed, now: float) -> Piece:
         """Return the chunk that a PASSED belongs to. Raises PeerError if it is out of order or has the wrong size."""
@@ -98,6 +102,7 @@ class StageSeat:
         seconds = now - max(sent, self._answered)
         self._pace = max(seconds / (len(piece.work.slots) + FIXED), 0.9 * self._pace)
         self._answered, self.last_s = now, seconds
+        self.latency_s = now - sent
         took = seconds if passed.compute_us is None else min(passed.compute_us / 1e6, seconds)
         self.cost.observe(len(piece.work.slots), took)
         self.away += GAIN * (seconds - took - self.away)
@@ -107,6 +112,13 @@ class StageSeat:
     def busy(self) -> bool:
         """Whether the stage's window of outstanding chunks is full."""
         return len(self.queue) + len(self._unanswered) >= UNANSWERED_ROWS
+
+    @property
+    def waiting_since(self) -> float | None:
+        """The time since which the stage's next response is outstanding, or None if nothing is pending."""
+        if not self.seated:
+            return self.since
+        return max(self._unanswered[0][2], self._answered) if self._unanswered else None
 
     def refuses(self, now: float) -> bool:
         """Return whether the wait for SEATED has timed out."""

@@ -80,7 +80,15 @@ class PipelineItem:
     """positions from ``start`` on that go through these layers now"""
     arrived: tuple[Arrived, ...]
     handed: int | None
-    """this is the end: the session gets so many positions, and ``key`` is forgotten"""
+    """this is the end: the session gets so many positions and ``count`` more, and ``key`` is forgotten"""
+    fork: bool = False
+    """first, begin ``key`` with the ``start`` positions that the session has cached"""
+    rows: bytes = b""
+    """output of the first layers for the ``count`` positions: compute the later layers instead"""
+    export: int = 0
+    """export the later layers' state of the ``count`` positions instead, in blocks of this many"""
+    seam: int | None = None
+    """with ``handed``: the end of the positions that came from stages; 0: none did; None: ``handed``"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +194,7 @@ class VerifyDone:
     was handed. Where a session is missing, the verifier goes by its own count
     """
     begun: bytes = b""
-    """the rows behind the first layers of the prefill item's ``pipeline``; empty also where that has failed"""
+    """the rows or the state that the prefill item's ``pipeline`` produced; empty also where that has failed"""
     batched_prefill: int = 0
     """rows of the prefill item that were computed in the scoring pass; ``rows`` and ``seconds`` include them"""
 
@@ -225,6 +233,8 @@ class LayersWork:
     """False: only what these layers keep is missing, since they lay elsewhere before; no rows come back"""
     state: bool = False
     """what these layers keep of the rows is wanted too"""
+    restore: bool = False
+    """``rows`` holds the KV state of the positions, which is stored instead of computed (clause PF-7)"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,7 +50,11 @@ def block_names(form: Form, scope: bytes, tokens: Sequence[int]) -> tuple[bytes,
     return tuple(names_from(root_name(form, scope), tokens))
 
 
-def kv_layout(layers: int, heads: int, dim: int, hidden: int) -> tuple[str, int]:
-    """Return the float32 `kv-1` layout and its bytes per block: each layer's keys and values, then one hidden state."""
-    text = f"layout=kv-1\nelement=f32le\nlayers={layers}\nheads={heads}\ndim={dim}\nhidden={hidden}\n"
-    return text, 4 * (STATE_BLOCK * layers * 2 * heads * dim + hidden)
+def kv_layout(layers: int, heads: int, dim: int, hidden: int, bfloat16: bool = False) -> tuple[str, int]:
+    """Return the `kv-1` layout and its bytes per block: each layer's keys and values, then one hidden state.
+
+    With ``bfloat16`` it is `kv-2`, whose keys and values have that type. The hidden state is float32 in both.
+    """
+    name, element, size = ("kv-2", "bf16le", 2) if bfloat16 else ("kv-1", "f32le", 4)
+    text = f"layout={name}\nelement={element}\nlayers={layers}\nheads={heads}\ndim={dim}\nhidden={hidden}\n"
+    return text, size * STATE_BLOCK * layers * 2 * heads * dim + 4 * hidden

@@ -854,6 +854,8 @@ class Rows:
     """1: no rows are to come back"""
     state: int | None = uint(7, max=1, default=None)
     """1: what the layers keep of these positions is to come back too (clause PF-1)"""
+    restore: int | None = uint(9, max=1, default=None)
+    """1: ``rows`` holds the KV state of these positions, to be stored instead of computed (clause PF-7)"""
 
 
 @message(MessageType.PASSED, plane="layers", senders=(Role.STAGE,))

@@ -10,7 +10,7 @@ import time
 from typing import overload
 
 from dsdpmodels.base import BackendError, ModelError
-from dsdpmodels.parts import ComputesPart, GivesState
+from dsdpmodels.parts import ComputesPart, GivesState, RestoresState
 from dsdproto.roles.work import LayersDone, LayersWork, SeatWork, VacateWork
 
 FORGOTTEN = 256
@@ -37,6 +37,11 @@ class StageExecutor:
                 self.backend.make_room(FORGOTTEN, FORGOTTEN)
                 return None
             begin = time.perf_counter()
+            if work.restore:
+                if not isinstance(self.backend, RestoresState):
+                    return "its engine cannot import a KV cache"
+                self.backend.restore(work.slots, work.parents, work.rows)
+                return LayersDone(b"", time.perf_counter() - begin)
             rows = self.backend.compute(work.slots, work.parents, work.rows)
             state = b""
             if work.state:

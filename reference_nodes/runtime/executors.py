@@ -234,10 +234,10 @@ class VerifyExecutor:
             for each in item.arrived:
                 backend.complete(item.key, each.start, each.state, each.rows)
             if item.handed is None:
-                due = (item.key, item.tokens, item.start, item.count, item.layers)
-                return backend.begin(*due) if item.count else b"", False
+                return _pipeline_step(backend, session, item), False
             if item.handed > had:
-                backend.hand_over(item.key, session, item.handed)
+                tail = item.tokens[item.handed : item.handed + item.count]
+                backend.hand_over(item.key, session, item.handed, item.seam, tail)
         except BackendError as error:
             log.warning("distributed prefill failed, so this machine prefills alone: %s", error)
             self.backend.release(item.key)
@@ -388,6 +388,18 @@ def choices_at(
     if isinstance(children, str):
         raise BackendError(children)
     return children[0]
+
+
+def _pipeline_step(backend: TakesHelp, session: Hashable, item: PipelineItem) -> bytes:
+    if item.fork and item.start:
+        backend.fork(item.key, session, item.tokens[: item.start])
+    end = item.start + item.count
+    if item.rows:
+        return backend.finish(item.key, item.tokens[:end], item.start, item.rows, item.layers)
+    if item.export:
+        blocks = [(at, min(at + item.export, end)) for at in range(item.start, end, item.export)]
+        return b"".join([backend.later_state(item.key, item.tokens[:to], at, item.layers) for at, to in blocks])
+    return backend.begin(item.key, item.tokens, item.start, item.count, item.layers) if item.count else b""
 
 
 def _tree(item: ScoreItem) -> TreeRequest:

@@ -19,13 +19,13 @@ B = 64
 Make = Callable[[], StateBackend]
 
 
-@pytest.fixture(scope="module", params=["tm-1", "small", "odd"])
+@pytest.fixture(scope="module", params=["tm-1", "small", "odd", "q4"])
 def make(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Make:
-    """Makes equal targets: the test model, and two of the own engine, with and without shared keys."""
+    """Makes equal targets: the test model, and the built-in engine with and without shared keys, and in four bits."""
     if request.param == "tm-1":
         return lambda: tm1_target("v=256,s=3")
-    path = write_model(tmp_path_factory.mktemp("model"), {"small": SMALL, "odd": ODD}[request.param])
-    files = ModelFiles("llama", "model", path)
+    path = write_model(tmp_path_factory.mktemp("model"), ODD if request.param == "odd" else SMALL)
+    files = ModelFiles("llama", "model", path, options="q4" if request.param == "q4" else "")
     return lambda: load_target(files, cache_tokens=1024)  # type: ignore[return-value]
 
 
@@ -137,9 +137,11 @@ def test_slots_come_back(tmp_path: Path) -> None:
     assert target.free_slots == 1024  # type: ignore[attr-defined]
 
 
-def test_a_cache_of_other_elements_stays_at_home(tmp_path: Path) -> None:
+def test_the_layout_names_the_element_type(tmp_path: Path) -> None:
     files = ModelFiles("llama", "model", write_model(tmp_path, SMALL))
     layout, size = state_form(load_target(files, cache_tokens=256)) or ("", 0)
     assert layout == "layout=kv-1\nelement=f32le\nlayers=4\nheads=2\ndim=32\nhidden=128\n"
     assert size == 4 * (64 * 4 * 2 * 2 * 32 + 128)
-    assert state_form(load_target(replace(files, options="q4"), cache_tokens=256)) is None
+    layout, size = state_form(load_target(replace(files, options="q4"), cache_tokens=256))
+    assert layout == "layout=kv-2\nelement=bf16le\nlayers=4\nheads=2\ndim=32\nhidden=128\n"
+    assert size == 2 * 64 * 4 * 2 * 2 * 32 + 4 * 128

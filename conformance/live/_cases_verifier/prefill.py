@@ -53,6 +53,32 @@ async def hands_over(t: LiveTestee) -> None:
         await _state(t, head, places)
 
 
+@case("stage/restores-state", "A stage continues from KV state that it was sent",
+      clauses=("PF-7",), rung=Rung.LIVE, role=Role.STAGE, serial="seat", since="draft-6",
+      needs=("RESTORE", "PREFILL", "LAYERS"))  # fmt: skip
+async def restores(t: LiveTestee) -> None:
+    peer = await t.connect(Role.VERIFIER, features=(*FEATURES, int(Feature.PREFILL), int(Feature.RESTORE)))
+    head = await seat(t, peer)
+    await head.compute(chain([11, 22, 33]))
+    state = b"".join([head.contexts[slot].to_bytes(8, "big") for slot in range(3)]) * (head.last - head.first)
+    # The same text in other slots, which the stage has never computed.
+    copy = [(7, 7, 11), (5, 7, 22), (6, 5, 33)]
+    await head.ask(copy, rows=state, restore=1, quiet=1)
+    arrival = await peer.anything(head.channel, "PF-7", "PASSED")
+    if isinstance(arrival.message, Error) and arrival.message.code == ErrorCode.COMPUTE_FAILED:
+        raise Unsupported("the stage's model cannot import KV state")
+    peer.put_back(arrival)
+    await head.answered()
+    await head.ask([(8, 6, 44), (9, 5, 55)])
+    expected = b"".join([row.to_bytes(8, "big") for row in head.due.pop()[1]])
+    passed = await peer.expect(Passed, head.channel, "PF-7")
+    t.trial.expect("PF-7", "the rows that follow restored positions are wrong", expected, passed.rows)
+    await head.ask(copy, rows=state, restore=1)
+    answer = (await peer.anything(head.channel, "PF-7", "ERROR")).message
+    if not isinstance(answer, Error) or answer.code != ErrorCode.MESSAGE_INVALID:
+        raise Failed("PF-7", "ROWS with `restore` but no `quiet` is accepted", "MESSAGE_INVALID", described(answer))
+
+
 @case("leader/assist", "No other machine may help with the prefill of a session that allows no followers",
       clauses=("PF-5",), rung=Rung.LIVE, role=Role.LEADER, needs=("ASSIST",))  # fmt: skip
 async def consent(t: LiveTestee) -> None:

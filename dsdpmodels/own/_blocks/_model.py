@@ -84,25 +84,38 @@ class StackModel(Llama):
         return rows if self.trail is None else Advice.behind(rows, advice)
 
     def through(
-        self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, layers: int | None = None
+        self,
+        given: np.ndarray,
+        positions: np.ndarray,
+        slots: np.ndarray,
+        paths: np.ndarray,
+        layers: int | None = None,
+        skipped: int = 0,
     ) -> np.ndarray:
-        """Run this stage's layers, or the first `layers` of them, on an earlier stage's rows of `width` floats."""
+        """Run this stage's layers, or those from `skipped` to `layers`, on rows of `width` floats."""
         rows, told = np.split(given, [self.config.hidden], axis=1)
         if self.trail is not None:
             self.trail.advice = Advice.told(told, self.slots)
-        return np.column_stack([self._along(rows, positions, slots, paths, layers), told])
+        return np.column_stack([self._along(rows, positions, slots, paths, layers, skipped), told])
 
     def end(self, given: np.ndarray) -> np.ndarray:
         """Return what `forward` would, given the rows that the last stage returned."""
         return super().end(given[:, : self.config.hidden])
 
     def _along(
-        self, given: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, layers: int | None = None
+        self,
+        given: np.ndarray,
+        positions: np.ndarray,
+        slots: np.ndarray,
+        paths: np.ndarray,
+        layers: int | None = None,
+        skipped: int = 0,
     ) -> np.ndarray:
         """Return the residual stream after the blocks. `given` is token ids, or the residual stream before them."""
-        compute, rows = partial(self._through_blocks, layers and 2 * layers), (given, positions, slots, paths)
+        compute = partial(self._through_blocks, slice(2 * skipped, layers and 2 * layers))
+        rows = given, positions, slots, paths
         return compute(Route(), *rows) if self.trail is None else self.trail.forward(compute, *rows)
 
-    def _through_blocks(self, blocks: int | None, route: Route, given: np.ndarray, *places: np.ndarray) -> np.ndarray:
+    def _through_blocks(self, blocks: slice, route: Route, given: np.ndarray, *places: np.ndarray) -> np.ndarray:
         rows = floats(self.embedding[given]) if given.ndim == 1 else given
         return self._blocks_forward(self.team, rows, Rows(route, *map(np.ascontiguousarray, places)), blocks)

@@ -141,10 +141,10 @@ class Forward:
         """The KV cache pool, or None if there is no attention block."""
         return next((each.pool for each in self._memories.values() if isinstance(each, KeysAndValues)), None)
 
-    def __call__(self, team: Team, given: np.ndarray, rows: Rows, blocks: int | None = None) -> np.ndarray:
+    def __call__(self, team: Team, given: np.ndarray, rows: Rows, blocks: slice = slice(None)) -> np.ndarray:
         """Run the blocks on the residual stream. Input and output are float32 [rows, hidden].
 
-        `blocks` limits the pass to that many leading blocks.
+        `blocks` limits the pass to that range of blocks.
         """
         count = len(given)
         for array in (rows.positions, rows.slots, rows.paths):
@@ -161,7 +161,7 @@ class Forward:
         words = {kind: {**always, **memory.of_forward(rows)} for kind, memory in self._memories.items()}
         for kind, common in self._common.items():
             common[:] = record(self._compiled[kind].common, words[kind])
-        team.run(_block_runner(), self._table.ctypes.data, len(self._blocks[:blocks]))
+        team.run(_block_runner(), self._table[blocks].ctypes.data, len(self._blocks[blocks]))
         return self._x[:count, : self._hidden].copy()
 
 

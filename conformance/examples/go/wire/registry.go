@@ -42,6 +42,7 @@ const (
 	FeaturePlacement   uint64 = 35
 	FeatureAssist      uint64 = 37
 	FeatureRetention   uint64 = 39
+	FeatureRestore     uint64 = 41
 )
 
 // Verification methods (20.6).
@@ -717,6 +718,7 @@ type Rows struct {
 	Rows    []byte  `dsdp:"4,1..16777215"`
 	Quiet   *uint64 `dsdp:"5,0..1,optional"`
 	State   *uint64 `dsdp:"7,0..1,optional"`
+	Restore *uint64 `dsdp:"9,0..1,optional"`
 }
 
 // Passed is the message PASSED.
