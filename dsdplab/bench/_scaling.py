@@ -77,12 +77,25 @@ class Cluster:
         return sum(map(len, answers.values())) / seconds, [answers[index] for index in sorted(answers)]
 
 
-async def bench_scaling(model: str, asked: Sequence[Contract], long: Contract, folder: Path) -> dict[str, Any]:
-    """Compare two machines with one, each on half of the cores. Raises UsageError, ChildFailed."""
-    every, joined = cores(), list[int]()
+def halves() -> tuple[list[int], list[int]]:
+    """Return the CPUs of the two machines. Raises UsageError."""
+    every = cores()
     if not (half := len(every) // 2):
         raise UsageError("--scaling needs at least two cores, one for each machine")
-    first, second, options = every[:half], every[half : 2 * half], ["--model", model]
+    return every[:half], every[half : 2 * half]
+
+
+def describe(model: str) -> dict[str, Any]:
+    """Return the fields of a report that say what was measured, and where."""
+    return {"model": model, "version": agent(), "machine": machine(len(cores())), "cores": len(halves()[0])}
+
+
+async def bench_scaling(model: str, asked: Sequence[Contract], long: Contract, folder: Path) -> dict[str, Any]:
+    """Compare two machines with one, each on half of the cores. Raises UsageError, ChildFailed."""
+    first, second = halves()
+    half = len(first)
+    joined: list[int] = []
+    options = ["--model", model]
     # A simulated device (tm-1@...) is not part of the name that the cluster passes on to the second machine.
     join_options = options if locate_text(model).device else []
     say(f"starting a one-machine and a two-machine cluster to compare, with {half} core(s) per machine")
@@ -107,11 +120,7 @@ async def bench_scaling(model: str, asked: Sequence[Contract], long: Contract, f
 
         prefills.append(await two.first_token(long, kill_halfway))
     texts = [answers for pair in runs for _, answers in pair]
-    return {
-        "model": model,
-        "version": agent(),
-        "machine": machine(len(every)),
-        "cores": half,
+    return describe(model) | {
         "prompt_tokens": len(long.prompt),
         "first_token_s": [round(answer.first, 3) for answer, _ in prefills],
         "positions_together": [positions for _, positions in prefills],

@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +29,9 @@ from reference_nodes.trust import load_identity
 DSDP = (sys.executable, "-m", "reference_nodes.cli.main")
 START_TIMEOUT_S = 1800.0
 POLL_S = 0.1
+
+Started = tuple[trio.Process, Path]
+"""A node's process and its log."""
 
 
 def cores() -> list[int]:
@@ -57,11 +60,11 @@ async def open_up_cluster(
     """
     async with AsyncExitStack() as stack:
         first = await stack.enter_async_context(_up(folder / "first", machines[0], [*program, "up", *options]))
-        ready = await _event(*first, "ready")
+        ready = await wait_for_event(*first, "ready")
         for processors in machines[1:]:
-            command = [*program, "up", (await _event(*first, "token"))["token"], *join_options]
+            command = [*program, "up", (await wait_for_event(*first, "token"))["token"], *join_options]
             process, log = await stack.enter_async_context(_up(folder / "second", processors, command))
-            await _event(process, log, "ready")
+            await wait_for_event(process, log, "ready")
             if joined is not None:
                 joined.append(process.pid)
         identity, address = load_identity(folder / "first", CLIENT_NAME), f"{LOOPBACK}:{ready['port']}"
@@ -69,12 +72,17 @@ async def open_up_cluster(
         yield await stack.enter_async_context(open_node(config)), parse_node_id(ready["node"])
 
 
+def _up(folder: Path, processors: Sequence[int], command: list[str]) -> AbstractAsyncContextManager[Started]:
+    options = "--interface", LOOPBACK, "--port", str(_free_ports()), "--no-mdns", "--no-http", "--json"
+    return start_machine(folder, processors, [*command, *options])
+
+
 @asynccontextmanager
-async def _up(folder: Path, processors: Sequence[int], command: list[str]) -> AsyncIterator[tuple[trio.Process, Path]]:
+async def start_machine(folder: Path, processors: Sequence[int], command: list[str]) -> AsyncIterator[Started]:
+    """Run a command on some CPUs, with the new data directory ``folder``, which shares this user's models."""
     folder.mkdir(parents=True)
     models_dir(home()).mkdir(parents=True, exist_ok=True)
     models_dir(folder).symlink_to(models_dir(home()), target_is_directory=True)
-    command = [*command, "--interface", LOOPBACK, "--port", str(_free_ports()), "--no-mdns", "--no-http", "--json"]
     environment = os.environ | {"DSDP_HOME": str(folder), "OMP_NUM_THREADS": str(len(processors))}
     environment.pop("DSDP_TOKEN", None)  # It would make the node join the user's real cluster.
     log = folder.with_suffix(".log")
@@ -92,7 +100,8 @@ async def _up(folder: Path, processors: Sequence[int], command: list[str]) -> As
             await process.wait()
 
 
-async def _event(process: trio.Process, log: Path, name: str) -> dict[str, Any]:
+async def wait_for_event(process: trio.Process, log: Path, name: str) -> dict[str, Any]:
+    """Return the first JSON event of a kind in a node's log. Raises ChildFailed."""
     with trio.move_on_after(START_TIMEOUT_S):
         while process.poll() is None:
             for line in log.read_bytes().split(b"\n")[:-1]:

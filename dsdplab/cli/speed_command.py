@@ -33,6 +33,7 @@ DRAFTERS = "2"
 TOKENS_APART = 96
 LEADER_TIMEOUT_S = 10.0
 LONG_PROMPT_TOKENS, LONG_ANSWER_TOKENS = 2048, 16
+_CONDITIONS = ("loopback", "ethernet", "wifi", "narrow", "distant", "busy", "faster")
 APART_ONLY = ("rtt", "layers_times", "measure_nodes", "temperature", "remember")
 
 
@@ -71,7 +72,14 @@ def add(kinds: Any) -> None:
     live.add_argument(
         "--scaling",
         action="store_true",
-        help="with --live: compare two machines with one, for a long prompt and for four users at once",
+        help="with --live: compare two machines with one, on loopback and on emulated home networks",
+    )
+    live.add_argument(
+        "--conditions",
+        nargs="+",
+        choices=_CONDITIONS,
+        metavar="NAME",
+        help=f"with --scaling: measure only these of {', '.join(_CONDITIONS)}; all but the first need Linux and root",
     )
     live.add_argument(
         "--cluster", action="store_true", help="measure your running cluster, in about three minutes, and print a table"
@@ -215,8 +223,10 @@ def _check_mode(args: argparse.Namespace) -> None:
         raise UsageError("--live and --cluster use the nodes' settings; omit --drafters and --transformers-threads")
     if not args.cluster and (args.peer or args.interface or args.home or args.name or args.no_mdns):
         raise UsageError("--peer, --interface, --no-mdns, --home and --name select a running cluster; add --cluster")
-    if args.scaling and (args.against or not args.live):
-        raise UsageError("--scaling needs --live, and cannot be combined with --against")
+    if args.scaling and not args.live:
+        raise UsageError("--scaling needs --live")
+    if args.conditions and not args.scaling:
+        raise UsageError("--conditions needs --live --scaling")
     if args.against and not (args.live and shutil.which(args.against)):
         raise UsageError("--against needs --live, and the path of another version's `dsdp` program")
 
@@ -235,17 +245,40 @@ def _live(args: argparse.Namespace, prompts: list[Prompt]) -> int:
 
 
 def _scaling(args: argparse.Namespace, prompts: list[Prompt]) -> int:
+    from dsdplab.bench._emulated_hosts import can_emulate
     from dsdplab.bench._prefill import long_prompt
-    from dsdplab.bench._scaling import bench_scaling, scaling_text
+    from dsdplab.bench._scaling import bench_scaling, describe, scaling_text
+    from dsdplab.bench._scaling_conditions import bench_condition, conditions_text, prepare
     from dsdplab.bench.cluster import contracts
     from reference_nodes.cli.demo_command import log_directory
+    from reference_nodes.cli.output import say
     from reference_nodes.text.vocabulary import Vocabulary
 
-    asked = contracts(Vocabulary(args.model), prompts, args.max_tokens or TOKENS, 0.0, 0)
-    long = replace(asked[0], prompt=long_prompt(args.model, LONG_PROMPT_TOKENS), max_tokens=LONG_ANSWER_TOKENS)
+    names = list(dict.fromkeys(args.conditions or _CONDITIONS))
+    emulated = [name for name in names if name != "loopback"]
+    if emulated and not can_emulate():
+        needs = "emulated links need Linux, root, `ip` and `nsenter`"
+        if args.conditions or args.against:
+            raise UsageError(f"{needs}; without them, only `--conditions loopback` can run")
+        say(f"note: {needs}, so only loopback is measured")
+        emulated = []
+    if args.against and not emulated:
+        raise UsageError("--against is measured only on emulated links; add one to --conditions")
+    tokens = args.max_tokens or TOKENS
+    report = describe(args.model) | {"identical": True, "conditions": []}
+    texts = []
     with log_directory(None) as folder:
-        report = run_trio(bench_scaling, args.model, asked, long, folder)
-    print_report(args, report, scaling_text)
+        if "loopback" in names:
+            asked = contracts(Vocabulary(args.model), prompts, tokens, 0.0, 0)
+            long = replace(asked[0], prompt=long_prompt(args.model, LONG_PROMPT_TOKENS), max_tokens=LONG_ANSWER_TOKENS)
+            report |= run_trio(bench_scaling, args.model, asked, long, folder)
+            texts.append(scaling_text(report))
+        if emulated:
+            work = prepare(args.model, prompts, tokens)
+            report["conditions"] = [run_trio(bench_condition, name, work, folder, args.against) for name in emulated]
+            report["identical"] &= all(each["identical"] for each in report["conditions"])
+            texts.append(conditions_text(report["conditions"]))
+    print_report(args, report, lambda _: "\n\n".join(texts))
     return 0 if report["identical"] else 1
 
 
