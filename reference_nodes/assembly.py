@@ -32,7 +32,7 @@ from dsdproto.effects import Effect
 from dsdproto.node import NodeMachine, RoleMachine
 from dsdproto.registry import MAX_PAYLOAD, VERSION, Feature, Role
 from dsdproto.roles.client import Clients, SessionItem
-from dsdproto.roles.drafter import Drafter, DrafterConfig
+from dsdproto.roles.drafter import LOOKAHEAD, Drafter, DrafterConfig
 from dsdproto.roles.engine_seat import EngineSeats
 from dsdproto.roles.group import Group, GroupConfig
 from dsdproto.roles.head import Head
@@ -207,7 +207,12 @@ def role_machine(
             sessions = sessions_of(loaded.backend, config.max_drafted)
             positions, cache = capacity_of(loaded.backend), prefix_cache_of(loaded.backend)
             drafting = DrafterConfig(
-                loaded.offer, sessions, positions, prefix_cache=cache, max_retention_s=config.max_retention_s
+                loaded.offer,
+                sessions,
+                positions,
+                prefix_cache=cache,
+                max_retention_s=config.max_retention_s,
+                lookahead=LOOKAHEAD,
             )
             return Drafter(drafting)
         case Role.STAGE:

@@ -20,7 +20,7 @@ from dsdproto.roles.group import Group
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.leader._autoscaling import drafters_needed, verifiers_needed
-from dsdproto.roles.leader._drafting import speedups_by_node
+from dsdproto.roles.leader._gains import contributions, planner_for, speedups_by_node
 from dsdproto.roles.leader._unused_drafters import REASONS, unused_drafters
 from dsdproto.roles.leader.audit_book import Contradiction
 from dsdproto.roles.leader.opening import sessions_of
@@ -103,6 +103,7 @@ def status_document(node: Node) -> dict[str, Any]:
             "verifiers_needed": round(verifiers_needed(leader, now), 3),
             "drafters_needed": round(drafters_needed(leader), 3),
             "paces": paces(leader),
+            "verifiers": _verifiers(leader),
             "drafters": _drafters(leader),
             "unused_drafters": [
                 {"node": node_id_text(drafter), "code": code, "reason": REASONS[code]}
@@ -142,6 +143,8 @@ def status_document(node: Node) -> dict[str, Any]:
             "state": dataclasses.asdict(verifier.exchange.counters),
             "prefilled_with_others": sum(each.pipeline.positions for each in verifiers),
             "prefilled_for_others": sum(each.assistant.stage.counters.rows for each in verifiers),
+            "prefill_speedup": round(verifier.pipeline.speedup.estimate(0.0), 2) or None,
+            "slow_links": {node_id_text(peer): round(rate) for peer, rate in verifier.pipeline.slow_links.items()},
         }
     for verifier in verifiers:
         if isinstance(verifier, Head):
@@ -209,11 +212,12 @@ def _hide_other_sessions(document: dict[str, Any], node: Node, viewer: bytes) ->
 
 
 def paces(leader: Leader) -> list[dict[str, Any]]:
-    """What drafts bring at each verifier: ``speedup`` is over the target alone, estimated; None: not known yet.
+    """What drafts bring at each verifier: ``speedup`` is over the target alone, measured; None: not known yet.
 
     The two rates are tokens per second of one session, as measured lately with drafts and without. ``forwards_ms`` are
     means by number of rows, as far as there were such forwards; ``crowd`` is the share of the verifier that a session
     leaves to others. ``by_drafter`` has, by node id, the speedup that the cost model expects from that drafter alone.
+    ``finding`` says whether the speedup is beyond noise, and ``added`` the same of each other node's contribution.
     """
     return [
         {
@@ -223,10 +227,33 @@ def paces(leader: Leader) -> list[dict[str, Any]]:
             "tokens_per_s": _rate(pace.drafted),
             "alone_tokens_per_s": _rate(pace.alone),
             "by_drafter": {node_id_text(node): round(gain, 2) for node, gain in speedups_by_node(leader, each).items()},
+            "finding": planner_for(leader, each).gain.finding.value,
+            "added": {
+                node_id_text(node): {"finding": added.finding.value, "speedup": round(added.speedup, 2)}
+                for node, added in contributions(leader, each).items()
+            },
             **_load(each.cost),
         }
         for each in leader.links.values()
         if (pace := each.pace) is not None
+    ]
+
+
+def _verifiers(leader: Leader) -> list[dict[str, Any]]:
+    """Return the scheduler's latest measurements of each verifier. Pass times are for one row without context."""
+    planners = [(each, planner_for(leader, each)) for each in leader.links.values() if each.offers(Role.VERIFIER)]
+    return [
+        {
+            "node": node_id_text(each.node_id),
+            "forward_ms": round(1000 * planner.forward.without_context, 1),
+            "best_forward_ms": round(1000 * min(planner.times.best_pass, planner.forward.without_context), 1),
+            "rtt_ms": round(1000 * planner.times.rtt.seconds, 1),
+            "age_s": round(leader.now - planner.times.measured_at),
+            "busy": planner.times.busy,
+            "slow_link": planner.times.slow_link,
+        }
+        for each, planner in planners
+        if planner.times.rtt.samples
     ]
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from math import sqrt
+from enum import Enum
+from math import inf, sqrt
 
 from dsdproto.policy.lag import LagEstimator
 
@@ -25,6 +26,18 @@ EXPLORATION_SHARE = 0.01
 """Fraction of the generation time that is credited to the exploration budget."""
 INITIAL_BUDGET, MAX_BUDGET = 2.0, 8.0
 """Initial and maximum exploration budget, in forward passes of the target."""
+CHANGE_FACTOR, CHANGE_SAMPLES = 2.5, 3
+"""A duration starts over after this many samples in a row that differ from it by this factor."""
+MIN_GAIN = 1.05
+"""The smallest speedup that is reported as one."""
+MIN_GAIN_ROUNDS = 24
+"""Rounds before a speedup is reported."""
+BUSY_FACTORS = 2.5, 1.5
+"""Multiples of its best pass time above which a machine counts as busy, and below which it no longer does."""
+SLOW_LINK_FACTORS = 1.0, 0.5
+"""The same for a link's round trip, in forward passes."""
+MIN_BUSY_PASS_S, MIN_SLOW_RTT_S = 0.02, 0.05
+"""Lower bounds of the times that these factors apply to. Nobody notices shorter delays."""
 
 
 @dataclass(slots=True)
@@ -54,15 +67,130 @@ class Duration:
 
     seconds: float = 0.0
     samples: int = 0
+    best: float = inf
+    """the lowest value that the average has settled at"""
+    _deviating: int = 0
+    """consecutive samples far above the average; negative if far below"""
 
     def observe(self, seconds: float) -> None:
+        if seconds > CHANGE_FACTOR * self.seconds + 0.005:
+            self._deviating = max(self._deviating, 0) + 1
+        elif CHANGE_FACTOR * seconds + 0.005 < self.seconds:
+            self._deviating = min(self._deviating, 0) - 1
+        else:
+            self._deviating = 0
+        if abs(self._deviating) >= CHANGE_SAMPLES:
+            self.samples = self._deviating = 0
         if self.samples:
             seconds = min(seconds, 3.0 * self.seconds + 0.005)
         self.samples += 1
         self.seconds += max(0.025, 1.0 / self.samples) * (seconds - self.seconds)
+        if self.samples > CHANGE_SAMPLES:
+            self.best = min(self.best, self.seconds)
+
+    def age(self, prior: float) -> None:
+        """Drift back toward the best value while no samples arrive, so that a machine that was busy is tried again."""
+        floor = prior if self.best == inf else self.best
+        if self.seconds > floor:
+            self.seconds *= 0.995
+            self.samples = min(self.samples, CHANGE_SAMPLES - 1)
 
     def estimate(self, prior: float) -> float:
         return self.seconds if self.samples else prior
+
+
+@dataclass(slots=True)
+class Ratio:
+    """The quotient of two decaying sums. Unlike :class:`Duration` it includes stalls, and large samples weigh more."""
+
+    numerator: float = 0.0
+    denominator: float = 0.0
+
+    def observe(self, numerator: float, denominator: float = 1.0, decay: float = 0.9) -> None:
+        self.numerator = decay * self.numerator + numerator
+        self.denominator = decay * self.denominator + denominator
+
+    def estimate(self, prior: float) -> float:
+        return self.numerator / self.denominator if self.denominator else prior
+
+
+class Finding(Enum):
+    """What the measurements say about a speedup."""
+
+    UNKNOWN = "unknown"
+    FASTER = "faster"
+    NO_GAIN = "no_gain"
+
+    def updated(self, speedup: float, error: float) -> Finding:
+        """Return the finding after a new estimate. It changes only if two standard errors could not explain that."""
+        if speedup - 2.0 * error > MIN_GAIN:
+            return Finding.FASTER
+        return Finding.NO_GAIN if speedup + 2.0 * error < MIN_GAIN else self
+
+
+@dataclass(slots=True)
+class MeasuredGain:
+    """The speedup of roughly the last 300 rounds: the time that their tokens take without drafts, over their own."""
+
+    tokens: float = 0.0
+    alone_s: float = 0.0
+    seconds: float = 0.0
+    rounds: float = 0.0
+    finding: Finding = Finding.UNKNOWN
+    _squares: float = 0.0
+
+    def observe(self, tokens: int, token_s: float, seconds: float) -> None:
+        """Record a round. ``token_s`` is the target's current time per token without drafts."""
+        decay = 0.997
+        self.tokens = decay * self.tokens + tokens
+        self.alone_s = decay * self.alone_s + tokens * token_s
+        self.seconds = decay * self.seconds + max(seconds, 1e-9)
+        self.rounds = decay * self.rounds + 1.0
+        self._squares = decay**2 * self._squares + (tokens * token_s - self.speedup * seconds) ** 2
+        self.finding = self.finding.updated(self.speedup, self.error)
+
+    @property
+    def speedup(self) -> float:
+        return self.alone_s / self.seconds if self.seconds else 1.0
+
+    @property
+    def error(self) -> float:
+        """The standard error of :attr:`speedup`; infinite until there are enough rounds."""
+        return sqrt(self._squares) / self.seconds if self.rounds >= MIN_GAIN_ROUNDS else inf
+
+
+@dataclass(slots=True)
+class RoundTimes:
+    """What a verifier's rounds take besides its usual forward pass, as its leader sees them. Times are in seconds."""
+
+    delay: Ratio = field(default_factory=Ratio)
+    """mean time of the network and of stalls"""
+    rtt: Duration = field(default_factory=Duration)
+    lateness: float = 1.0
+    """how many times slower than expected the verifier is, as far as a response that is still missing shows"""
+    measured_at: float = -inf
+    prefill: Ratio = field(default_factory=Ratio)
+    """time of one position in a pass as large as a prefill chunk, as a fraction of a pass with one row"""
+    best_pass: float = inf
+    busy: bool = False
+    """whether other programs seem to take most of the machine"""
+    slow_link: bool = False
+
+    @property
+    def knows_prefill(self) -> bool:
+        return self.prefill.denominator > 0.0
+
+    def observe(self, delay: float, rtt: float, single_row: float, now: float) -> None:
+        """Record a round. ``single_row`` is the current time of a pass with one row and no context."""
+        self.delay.observe(delay)
+        self.rtt.observe(rtt)
+        self.lateness = 1.0
+        self.measured_at = now
+        if self.rtt.samples >= CHANGE_SAMPLES:
+            # The best time fades, because a machine can also become slower for good.
+            self.best_pass = min(1.0002 * self.best_pass, single_row)
+            self.busy = single_row > BUSY_FACTORS[self.busy] * max(self.best_pass, MIN_BUSY_PASS_S)
+            self.slow_link = self.rtt.seconds > SLOW_LINK_FACTORS[self.slow_link] * max(single_row, MIN_SLOW_RTT_S)
 
 
 @dataclass(slots=True)
@@ -100,6 +228,12 @@ class DrafterCosts:
     unique: UniqueTokens = field(default_factory=UniqueTokens)
     redundant: bool = False
     """paused, because other drafters propose the same tokens (clause L-21)"""
+    behind: bool = False
+    """it has missed several rounds, and has not proposed in time since. That leaves no step to time"""
+    gain: MeasuredGain = field(default_factory=MeasuredGain)
+    """of the rounds in which it drafted"""
+    added: Finding = Finding.UNKNOWN
+    """whether these were faster than the rounds of the verifier's own drafter"""
 
     def observe_rtt(self, seconds: float) -> None:
         """Record a round-trip time. Low samples dominate, because the others include time spent on prefill."""

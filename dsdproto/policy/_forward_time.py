@@ -4,6 +4,8 @@ A leader never sees a controlled experiment: rows, context length and machine lo
 per row count would compare old passes with new ones. So a Kalman filter splits the logarithm of each time into::
 
     level (drifts quickly) + growth up to this row count (drifts slowly) + slowdown by the drafters that were running
+
+The level refers to the current context length. One more variable says how it grows with the context.
 """
 
 from __future__ import annotations
@@ -13,7 +15,9 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import lru_cache
 from itertools import pairwise
-from math import exp, log, sqrt
+from math import exp, hypot, log, log1p, sqrt
+
+from dsdproto.policy._estimates import Ratio
 
 KNOTS = (1, 2, 3, 4, 6, 8, 12, 16, 32, 256)
 """Row counts that have a state variable. Others are interpolated."""
@@ -24,6 +28,10 @@ NOISE = 0.07**2
 OUTLIER_SIGMAS = 2.5
 OPTIMISM_SIGMAS = 0.3
 """Standard deviations by which row costs are underestimated, so that one unlucky measurement gets a retry."""
+PRIOR_PASS_S, PRIOR_FREE_ROWS = 0.1, 4
+"""Assumed time of a pass until one is measured, and the rows that it computes while it waits for the weights."""
+CONTEXT_SCALE = 2048
+"""A pass takes ``(1 + context / CONTEXT_SCALE) ** exponent`` times as long as without context."""
 
 
 class Contender(IntEnum):
@@ -36,16 +44,18 @@ class Contender(IntEnum):
 
 _SPANS = [log(high / low) for low, high in pairwise(KNOTS)]
 _PRIOR_GROWTH = [log((1 + PRIOR_ROW_COST * (b - 1)) / (1 + PRIOR_ROW_COST * (a - 1))) for a, b in pairwise(KNOTS)]
-_PRIOR_MEAN = [0.0, *_PRIOR_GROWTH, log(1.5), 0.0]
-_PRIOR_VARIANCE = [100.0, *[(0.25 * span) ** 2 for span in _SPANS], 0.4**2, 0.4**2]
-_DRIFT = [0.02**2, *[(0.004 * span) ** 2 for span in _SPANS], 0.004**2, 0.004**2]
+_PRIOR_MEAN = [0.0, *_PRIOR_GROWTH, log(1.5), 0.0, 0.3]
+_PRIOR_VARIANCE = [100.0, *[(0.25 * span) ** 2 for span in _SPANS], 0.4**2, 0.4**2, 0.25**2]
+_DRIFT = [0.02**2, *[(0.004 * span) ** 2 for span in _SPANS], 0.004**2, 0.004**2, 0.002**2]
 """Variance that each variable gains per forward pass."""
 SIZE = len(_PRIOR_MEAN)
+CONTEXT = SIZE - 1
+"""State variable of the context exponent. Those before it are stored across restarts."""
 
 
 def _prior_covariance() -> list[list[float]]:
     # Where the first rows are expensive, later ones probably are too.
-    common = [0.0, *[0.3 * span for span in _SPANS], 0.0, 0.0]
+    common = [0.0, *[0.3 * span for span in _SPANS], 0.0, 0.0, 0.0]
     return [[common[i] * common[j] + (i == j) * _PRIOR_VARIANCE[i] for j in range(SIZE)] for i in range(SIZE)]
 
 
@@ -67,6 +77,8 @@ class ForwardTime:
     baselines: int = 0
     """number of single-row passes during which no drafter ran"""
     since_baseline: int = 0
+    context: int = 0
+    """context length, in tokens, to which the level refers"""
 
     def observe(self, rows: int, seconds: float, running: tuple[Contender, ...] = ()) -> None:
         """Record a pass of at least one row, during which the ``running`` drafters had credit."""
@@ -95,9 +107,35 @@ class ForwardTime:
         if rows == 1 and not running:
             self.baselines, self.since_baseline = self.baselines + 1, 0
 
-    def expect_new_level(self) -> None:
-        """Allow for a jump of all times, as with another context length."""
-        self.covariance[0][0] += 0.15**2
+    def expect_new_level(self, sigma: float = 0.15) -> None:
+        """Allow for a jump of all times, as after a pause. ``sigma`` is that of their logarithm."""
+        self.covariance[0][0] += sigma**2
+
+    def set_context(self, context: int) -> None:
+        """Move the level to another context length. The next passes then correct the exponent too."""
+        step = log1p(context / CONTEXT_SCALE) - log1p(self.context / CONTEXT_SCALE)
+        self.context = context
+        # A change of load at the same moment can push the exponent out of the physically possible range.
+        self.mean[CONTEXT] = self._exponent
+        self.mean[0] += step * self.mean[CONTEXT]
+        covariance = self.covariance
+        covariance[0] = [level + step * other for level, other in zip(covariance[0], covariance[CONTEXT])]
+        for row in covariance:
+            row[0] += step * row[CONTEXT]
+
+    @property
+    def _exponent(self) -> float:
+        return min(max(self.mean[CONTEXT], 0.0), 1.0)
+
+    def context_factor(self, context: int) -> float:
+        """Return how many times as long a pass takes after ``context`` tokens as after none."""
+        return exp(self._exponent * log1p(context / CONTEXT_SCALE))
+
+    def seconds(self, rows: int) -> float:
+        """Return the expected time of a pass with at least one row, while no drafter runs."""
+        last, share = _segment(rows)
+        growth = sum(self.mean[1:last]) + share * self.mean[last]
+        return exp(self.mean[0] + max(growth, 0.0)) * max(rows / KNOTS[-1], 1.0)
 
     def forget(self, contender: Contender) -> None:
         """Reset a slowdown, because other drafters are involved now."""
@@ -109,12 +147,19 @@ class ForwardTime:
     @classmethod
     def restored(cls, mean: list[float]) -> ForwardTime:
         """Resume from stored estimates, with enough variance to track a change of thread count or device."""
-        return cls(mean, [[0.1 * value for value in row] for row in _prior_covariance()], passes=1)
+        covariance = [[0.1 * value for value in row] for row in _prior_covariance()]
+        covariance[CONTEXT][CONTEXT] = _PRIOR_VARIANCE[CONTEXT]
+        return cls([*mean, _PRIOR_MEAN[CONTEXT]], covariance, passes=1)
 
     @property
     def single_row(self) -> float:
         """Time of one row while no drafter runs; 0 before the first measurement."""
         return exp(self.mean[0]) if self.passes else 0.0
+
+    @property
+    def without_context(self) -> float:
+        """:attr:`single_row` at the start of a text, which is comparable between machines."""
+        return self.single_row / self.context_factor(self.context)
 
     def slowdown(self, contender: Contender, sigmas: float = 0.0) -> float:
         """Return the factor (at least 1) by which a contender slows a pass, plus ``sigmas`` standard deviations."""
@@ -129,3 +174,29 @@ class ForwardTime:
             totals.append(max(level - OPTIMISM_SIGMAS * sqrt(abs(variance)), totals[-1]))
         segments = map(_segment, range(sessions, sessions * max_rows + 1, sessions))
         return [exp(totals[last - 1] + share * (totals[last] - totals[last - 1])) for last, share in segments]
+
+
+@dataclass(slots=True)
+class ChunkTime:
+    """Times of prefill chunks, in seconds: a pass is bound either by streaming the weights or by computing its rows.
+
+    :class:`ForwardTime` learns each row count from its neighbors in time, which suits the mixed passes of decoding. A
+    prefill is a long run of one size, in which it cannot tell a change of load from the cost of that size.
+    """
+
+    weights: Ratio = field(default_factory=Ratio)
+    row: Ratio = field(default_factory=Ratio)
+
+    def observe(self, rows: int, seconds: float) -> None:
+        """Record a pass of at least one row."""
+        if rows < PRIOR_FREE_ROWS:
+            self.weights.observe(seconds)
+        elif rows >= 2 * PRIOR_FREE_ROWS:
+            hidden = min(self.weights.estimate(0.0) / seconds, 0.99)
+            self.row.observe(seconds * (1.0 - hidden**4) ** 0.25, rows, decay=0.8)
+
+    def seconds(self, rows: int) -> float:
+        """Return the expected time of a pass: a smooth maximum of the two bounds."""
+        row_s = self.row.estimate(self.weights.estimate(PRIOR_PASS_S) / PRIOR_FREE_ROWS)
+        weights_s = self.weights.estimate(PRIOR_FREE_ROWS * row_s)
+        return sqrt(hypot(weights_s**2, (rows * row_s) ** 2))

@@ -1,24 +1,132 @@
-"""Assign layers to machines for the pipelined prefill of a long prompt.
+"""Plan a pipelined prefill: which machine computes which layers, in chunks of what size, and how long that takes.
 
-Chunks pass through the machines in sequence, so the slowest machine determines the throughput. *Helpers* are other
-machines that assist the session's verifier. A ``Holding`` is one machine's layer range, with its time per layer.
+Chunks pass through the machines in sequence, so the slowest machine or link determines the throughput. *Helpers* are
+other machines that assist the session's verifier. A ``Holding`` is one machine's layer range, with its time per layer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
+from math import inf
 
+from dsdproto.policy._estimates import Ratio
+from dsdproto.policy._forward_time import ChunkTime
 from dsdproto.policy.splitting import Holding
+from dsdproto.registry import UNANSWERED_ROWS
 
-MIN_POSITIONS = 256
-"""Below this, filling the pipeline costs as much as it saves."""
-MIN_PREFILL_S = 2.0
-"""A shorter prefill does not involve other verifiers: it would save too little to show them the prompt."""
+CHUNK_SIZES = (4, 8, 16, 32)
+"""Rows per chunk. Small chunks fill the pipeline sooner, but each of them streams all weights."""
+TAIL_ROWS = 3
+"""Last positions of a prompt, which the verifier computes in the pass that checks the helpers' state (clause PF-4)."""
+CHUNK_OVERHEAD_S = 0.003
+"""Processor time to schedule a chunk, and to send and receive it."""
+MIN_BYTE_S = 8e-9
+"""Time per byte on a gigabit link. Copying and encrypting a KV cache takes about as long, even on a faster one."""
+MAX_TIME_RATIO = 0.9
+"""Maximum expected time of a pipelined prefill, as a fraction of the time without help."""
 
 
-def worth_assisting(positions: int, position_s: float | None) -> bool:
-    """Return whether a prefill is long enough to ask other verifiers. ``position_s``: None if not measured yet."""
-    return positions >= MIN_POSITIONS and (position_s is None or positions * position_s >= MIN_PREFILL_S)
+@dataclass(slots=True)
+class HelperCosts:
+    """Measurements of one helper and its link. Without any, it counts as equally fast, and its link as perfect."""
+
+    compute: Ratio = field(default_factory=Ratio)
+    """its time for a layer over the verifier's"""
+    transfer: Ratio = field(default_factory=Ratio)
+    """seconds per byte"""
+    rtt: float = 0.0
+    measured_at: float = -inf
+
+    def observe_rtt(self, seconds: float, now: float) -> None:
+        """Record a round trip. Low samples dominate, because the others include waiting for the helper's cores."""
+        self.rtt = min(seconds, 2.0 * self.rtt + 0.001) if self.rtt else seconds
+        self.measured_at = now
+
+    def transfer_seconds(self, size: int) -> float:
+        """Return the time for which ``size`` bytes occupy the link."""
+        return size * max(self.transfer.estimate(0.0), MIN_BYTE_S)
+
+
+@dataclass(frozen=True, slots=True)
+class Helper:
+    """A machine that can compute layers ``first`` to ``last`` - 1."""
+
+    machine: int
+    first: int
+    last: int
+    costs: HelperCosts
+
+
+@dataclass(frozen=True, slots=True)
+class PrefillPlan:
+    seconds: float
+    chunk: int
+    holdings: Sequence[Holding]
+    """the helpers' assignments, in layer order"""
+
+
+@dataclass(frozen=True, slots=True)
+class PrefillCosts:
+    """Prefill times of one target, in seconds, from its verifier's forward pass times."""
+
+    forward: ChunkTime
+    layers: int
+    state_bytes: int
+    """KV cache bytes per layer and position"""
+
+    def alone(self, positions: int) -> float:
+        """Return the verifier's time for all layers of at least one position."""
+        rows = min(positions, CHUNK_SIZES[-1])
+        return self.forward.seconds(rows) * positions / rows
+
+    def layer(self, rows: int) -> float:
+        """Return the verifier's time for one layer of a chunk."""
+        return self.forward.seconds(rows) / self.layers
+
+    def link_pace(self, costs: HelperCosts) -> float:
+        """Return the time to transfer a KV cache over the time to compute it."""
+        return costs.transfer_seconds(CHUNK_SIZES[-1] * self.state_bytes) / self.layer(CHUNK_SIZES[-1])
+
+    def latency(self, costs: HelperCosts, rows: int, layers: int) -> float:
+        """Return the time from sending a chunk to an idle helper until its response has arrived."""
+        compute = costs.compute.estimate(1.0) * self.layer(rows)
+        return costs.rtt + layers * (compute + costs.transfer_seconds(rows * self.state_bytes))
+
+    def interval(self, costs: HelperCosts, rows: int, layers: int) -> float:
+        """Return the time between two responses of a helper that is kept busy."""
+        compute = costs.compute.estimate(1.0) * self.layer(rows)
+        transfer = costs.transfer_seconds(rows * self.state_bytes)
+        return max(layers * compute, layers * transfer, self.latency(costs, rows, layers) / UNANSWERED_ROWS)
+
+    def plan(self, helpers: Sequence[Helper], positions: int, cached: int) -> PrefillPlan | None:
+        """Return the fastest way to prefill ``positions`` after ``cached`` ones, or None if helpers save too little."""
+        plans = []
+        # A distant helper adds its latency to every chunk, so the nearest few may be faster than all.
+        nearest = sorted(helpers, key=lambda each: self.latency(each.costs, CHUNK_SIZES[0], self.layers))
+        for count in range(1, len(nearest) + 1):
+            for chunk in CHUNK_SIZES:
+                if 2 * chunk <= positions - TAIL_ROWS:
+                    plans.append(self._with_chunk(nearest[:count], positions, cached, chunk))
+        best = min([plan for plan in plans if plan.holdings], key=lambda plan: plan.seconds, default=None)
+        return best if best is not None and best.seconds <= MAX_TIME_RATIO * self.alone(positions) else None
+
+    def _with_chunk(self, helpers: Sequence[Helper], positions: int, cached: int, chunk: int) -> PrefillPlan:
+        layer_s = self.layer(chunk)
+        share = max(self.layers // (1 + len(helpers)), 1)
+        chunks = (positions - TAIL_ROWS) / chunk
+        offered = []
+        for each in helpers:
+            upload_s = each.costs.transfer_seconds(cached * self.state_bytes)
+            seconds = self.interval(each.costs, chunk, share) / share + upload_s / chunks
+            offered.append(Holding(each.machine, each.first, each.last, seconds / layer_s))
+        slowest, holdings = balance_layers(self.layers, offered)
+        seconds = chunks * (slowest * layer_s + CHUNK_OVERHEAD_S) + self.forward.seconds(1 + TAIL_ROWS)
+        costs = {each.machine: each.costs for each in helpers}
+        for holding in holdings:
+            link = costs[holding.machine]
+            seconds += link.rtt + self.latency(link, chunk, holding.last - holding.first)
+        return PrefillPlan(seconds, chunk, holdings)
 
 
 def balance_layers(layers: int, holdings: Sequence[Holding]) -> tuple[float, list[Holding]]:

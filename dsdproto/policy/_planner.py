@@ -10,8 +10,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from math import prod
 
-from dsdproto.policy._estimates import PRIOR_SECOND, DrafterCosts, ExplorationBudget, UniqueTokens
+from dsdproto.policy._estimates import (
+    PRIOR_SECOND,
+    DrafterCosts,
+    ExplorationBudget,
+    MeasuredGain,
+    RoundTimes,
+    UniqueTokens,
+)
 from dsdproto.policy._forward_time import Contender, ForwardTime
 from dsdproto.policy._speedup import MAX_DEPTH, plan_concurrent, plan_sequential
 
@@ -33,6 +41,8 @@ MIN_TRIAL_COST = 0.5
 MAX_BASELINE_AGE = 48
 """Forward passes after which the target alone is timed again, unless drafts gain at least CLEAR_SPEEDUP."""
 CLEAR_SPEEDUP = 1.5
+PREFILL_ROWS = 12
+"""Rows from which a pass's time per row stands for that of a prefill."""
 
 DrafterId = tuple[bytes, str]
 """Node id and draft model."""
@@ -85,6 +95,9 @@ class DraftPlanner:
     """seconds of a round besides the forward pass"""
     mode: Mode = Mode.NONE
     """the best mode at the last decision"""
+    times: RoundTimes = field(default_factory=RoundTimes)
+    gain: MeasuredGain = field(default_factory=MeasuredGain)
+    """of all rounds of sessions that had drafters, and the verifier to themselves"""
 
     def costs_of(self, drafter: DrafterId) -> DrafterCosts:
         """Return a drafter's measurements, evicting those of the least recently used one if necessary."""
@@ -93,6 +106,17 @@ class DraftPlanner:
         if len(self.drafters) > MAX_DRAFTERS:
             del self.drafters[next(iter(self.drafters))]
         return costs
+
+    def observe_round(
+        self, rows: int, compute_s: float, seconds: float, now: float, running: tuple[Contender, ...] = ()
+    ) -> None:
+        """Record a forward pass of ``compute_s`` whose verdict came after ``seconds``, not counting queueing."""
+        forward = self.forward
+        if rows >= PREFILL_ROWS and forward.passes:
+            self.times.prefill.observe(min(compute_s / rows / forward.single_row, 1.0))
+        forward.observe(rows, compute_s, running)
+        usual_s = forward.seconds(rows) * prod([forward.slowdown(each) for each in running])
+        self.times.observe(seconds - usual_s, max(seconds - compute_s, 0.0), forward.without_context, now)
 
     def rounds(self, max_drafts: int = MAX_DEPTH, sessions: int = 1) -> list[float]:
         """Return the durations of rounds with 0 to ``max_drafts`` drafts for each of ``sessions``, in seconds."""

@@ -38,6 +38,7 @@ from dsdproto.effects import (
     TimerFired,
 )
 from dsdproto.errors import LocalError, PeerError
+from dsdproto.policy._estimates import DrafterCosts, Duration
 from dsdproto.policy._response_history import Owner, OwnerHistory, ResponseHistory
 from dsdproto.policy.acceptance import AcceptanceEstimator, probability_of
 from dsdproto.policy.admission import Admission
@@ -73,6 +74,10 @@ FORGET = "forget"
 """Timer: a remembered answer is too old."""
 CACHE_EXPIRY = "cache expiry"
 """Timer: a cached prefix is too old."""
+LOOKAHEAD = 32
+"""``DrafterConfig.lookahead`` of live nodes: outcomes that are a quarter as likely are prepared too."""
+_IDLE_STEPS, _IDLE_ROUND_S = 5, 0.05
+"""A verification leaves time to prepare its outcomes if it lasts this many draft steps, and this long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +101,9 @@ class DrafterConfig:
     """of a model that can rename and fork its KV caches; None: no prefix outlives its session"""
     max_retention_s: float = MAX_RETENTION_S
     """upper limit on the seconds for which a prefix stays cached, whatever its client asked for (clause RT-2)"""
+    lookahead: int = 0
+    """added to both floors while the drafter would otherwise idle during another node's verification. Drafts are then
+    ready for more of its outcomes"""
 
 
 @dataclass(slots=True)
@@ -179,6 +187,10 @@ class Drafter(Speaker):
     remembered: ResponseHistory = field(default_factory=ResponseHistory)
     _leaders: dict[int, bytes] = field(default_factory=dict)
     """node ids by link"""
+    remote_costs: DrafterCosts = field(default_factory=DrafterCosts)
+    """acceptance and step time of the current model in the sessions of other nodes"""
+    remote_round: Duration = field(default_factory=Duration)
+    """time between two ADVANCE messages of those sessions"""
 
     def __post_init__(self) -> None:
         self.admission = Admission(self.config.max_sessions, self.config.positions)
@@ -240,6 +252,7 @@ class Drafter(Speaker):
         self.cache.clear()
         self.admission, self.acceptance = Admission(self.config.max_sessions, positions), AcceptanceEstimator()
         self.remembered = ResponseHistory()
+        self.remote_costs = DrafterCosts()
         return self.taken()
 
     # ------------------------------------------------------------ messages
@@ -337,6 +350,8 @@ class Drafter(Speaker):
             )
         if path:
             self._learn(session.acceptance, tree.root, path)
+            if self._is_only_remote(session):
+                self._measure(session, path)
             for token in advance.tokens:
                 node = node.child(token)
             session.tokens += tuple(path)
@@ -358,6 +373,29 @@ class Drafter(Speaker):
             for rank, child in enumerate(node.children.values()):
                 acceptance.observe(child.raw, child.token == token, rank == 0)
             node = node.children.get(token)
+
+    def _is_only_remote(self, session: _Session) -> bool:
+        return len(self.sessions) == 1 and not _is_own(session)
+
+    def _measure(self, session: _Session, path: list[int]) -> None:
+        """Record what a comparison with other draft models needs."""
+        node = session.tree.root
+        if session.flush.round is None or not node.children:
+            return
+        self.remote_round.observe(session.flush.round)
+        self.remote_costs.step.observe(session.flush.step)
+        for token in path:
+            if node.children:
+                self.remote_costs.acceptance.observe(token == next(iter(node.children)))
+            if token not in node.children:
+                break
+            node = node.children[token]
+
+    def _lookahead(self, session: _Session) -> int:
+        if not self.config.lookahead or not self._is_only_remote(session):
+            return 0
+        idle = (session.flush.round or 0.0) >= max(_IDLE_STEPS * session.flush.step, _IDLE_ROUND_S)
+        return self.config.lookahead if idle else 0
 
     def _reroot(self, session: _Session, root: DraftNode) -> None:
         session.tree.reroot(root)
@@ -455,7 +493,8 @@ class Drafter(Speaker):
         if session.turn == 0:
             return []
         tree, count = session.tree, min(count, session.turn or count)
-        return [] if len(tree.nodes) >= session.credit else tree.frontier(count, self.config.floor)
+        floor = self.config.floor + self._lookahead(session)
+        return [] if len(tree.nodes) >= session.credit else tree.frontier(count, floor)
 
     def _take_turn(self, session: _Session, nodes: int | None) -> None:
         session.turn = nodes
@@ -477,7 +516,7 @@ class Drafter(Speaker):
             self._turn %= len(order)
             order = order[self._turn :] + order[: self._turn]
         for session in order:
-            nodes = self._frontier(session, self.config.expansions)
+            nodes = self._frontier(session, self.config.expansions + bool(self._lookahead(session)))
             if nodes:
                 chosen.append((session, nodes))
             if len(chosen) == self.config.sessions_per_job:
@@ -547,8 +586,9 @@ class Drafter(Speaker):
 
     def _grow(self, session: _Session, node: DraftNode, children: tuple[Child, ...]) -> None:
         """Add what is likely enough and within credit; the best guess below the root always is likely enough."""
-        tree, sibling_floor = session.tree, self.config.sibling_floor
-        limit = tree.root.cost + self.config.floor
+        lookahead = self._lookahead(session)
+        tree, sibling_floor = session.tree, self.config.sibling_floor + lookahead
+        limit = tree.root.cost + self.config.floor + lookahead
         spare: list[Child] = []
         for child in children:
             first = not node.children and not spare

@@ -20,6 +20,8 @@ RECOVERING = "A machine with enough free memory will load it automatically. Try 
 EMPTY_VIEW = StatusView(None)
 MIN_REPORTED_SPEEDUP = 1.05
 """The smallest speedup that is reported as one."""
+MAX_MEASUREMENT_AGE_S = 600
+"""Older measurements of a machine or link are not reported as problems."""
 QUORUM = 3
 """Number of voters that a commit group needs to survive the loss of one."""
 
@@ -118,9 +120,29 @@ class Overview:
                 if peer["error"].text:
                     yield f"{machine.name} cannot reach {peer['peer'].text}: {peer['error'].text}"
         yield from self._lost_models()
+        yield from self._slow_machines()
         for model in self.answering:
             if not self._has_tokenizer(model):
                 yield f"This machine has no tokenizer for {model}. {tokenizer_advice(model)}"
+
+    def _slow_machines(self) -> Iterator[str]:
+        """Name the machines and links that the scheduler has recently found slow."""
+        names = {each.node: each.name for each in self._machines}
+        for machine in self._machines:
+            for entry in machine.document["leader"]["verifiers"]:
+                name = names.get(entry["node"].text)
+                if name is None or entry["age_s"].number > MAX_MEASUREMENT_AGE_S:
+                    continue
+                if entry["busy"]:
+                    times = f"{entry['forward_ms'].number:.0f} ms instead of {entry['best_forward_ms'].number:.0f} ms"
+                    yield f"{name} is busy with other work: a forward pass takes {times}."
+                elif entry["slow_link"] and name != machine.name:
+                    rtt = f"{entry['rtt_ms'].number:.0f} ms"
+                    yield f"The link from {machine.name} to {name} is slow: a round trip takes {rtt}."
+            for node, name in names.items():
+                if rate := machine.document["verifier"]["slow_links"][node].number:
+                    speed = f"{rate / 1e6:.1f} Mbit/s"
+                    yield f"The link from {machine.name} to {name} is too slow to share prefills: {speed}."
 
     def _lost_models(self) -> Iterator[str]:
         """Report models whose last verifier left, unless a ``dsdp up`` machine is taking over or can load them."""
@@ -207,24 +229,46 @@ class Overview:
         return told + (", and is paused because it would add no speed" if rests and all(rests) else "")
 
     def speed(self) -> list[str]:
-        """Return lines with the measured speedup from drafting at each verifier."""
+        """Return lines with the measured speedup from drafts and shared prefills at each verifier."""
         measured = [pace for each in self._documents for pace in each["leader"]["paces"] if pace["speedup"].number]
         paces = {pace["verifier"].text: pace for pace in measured}
         lines = []
         for machine in self._serving:
             pace = paces.get(machine.node, EMPTY_VIEW)
             speedup, rate = pace["speedup"].number, pace["tokens_per_s"].number
-            if speedup >= MIN_REPORTED_SPEEDUP:
+            # Nodes up to 0.5.0 report no finding.
+            finding = pace["finding"].text or ("faster" if speedup >= MIN_REPORTED_SPEEDUP else "no_gain")
+            if finding == "unknown":
+                lines.append(f"It is not known yet whether drafts make {machine.name} faster.")
+            elif finding == "faster":
                 lines.append(f"Drafts make {machine.name} {speedup:.1f} times as fast: {rate:.1f} tokens/s.")
             elif speedup:
                 paused = ", so its draft models are paused" if pace["resting"] else ""
                 lines.append(f"Drafts do not make {machine.name} faster{paused}.")
-            if speedup and pace["by_drafter"].value is not None:
+            if pace["added"].value is not None:
+                lines += self._measured_contributions(machine, pace["added"])
+            elif speedup and pace["by_drafter"].value is not None:
                 lines += self._contributions(machine, pace["by_drafter"])
+            if prefill := machine.document["verifier"]["prefill_speedup"].number:
+                lines.append(f"Shared prefills on {machine.name} are {prefill:.1f} times as fast.")
         return lines
 
+    def _measured_contributions(self, verifier: _Machine, added: StatusView) -> Iterator[str]:
+        """Report what each other machine's drafts add to the speed that the verifier reaches by itself."""
+        for other in self._machines:
+            if other is verifier or "drafter" not in other.roles:
+                continue
+            entry = added[other.node]
+            if entry["finding"].text == "faster":
+                percent = 100 * (entry["speedup"].number - 1)
+                yield f"Drafts from {other.name} make decoding on {verifier.name} {percent:.0f} % faster."
+            elif entry["finding"].text == "no_gain":
+                yield f"Drafts from {other.name} do not make decoding on {verifier.name} faster."
+            else:
+                yield f"It is not known yet what drafts from {other.name} add on {verifier.name}."
+
     def _contributions(self, verifier: _Machine, speedups: StatusView) -> Iterator[str]:
-        """Report how much each other machine adds to the best speed that the cluster could reach without it."""
+        """Report the same from the estimates of a 0.5.0 leader."""
         for other in self._machines:
             gain = speedups[other.node].number
             if other is verifier or "stage" in other.roles or ("drafter" in other.roles and not gain):

@@ -1,4 +1,4 @@
-"""Compare draft models for the target's own machine, using its measured costs and without loading any of them."""
+"""Compare draft models by one model's measured costs, without loading any of them."""
 
 from __future__ import annotations
 
@@ -12,9 +12,26 @@ from reference_nodes.draft_models.estimates import WRITING
 
 MIN_TRIALS = 100.0
 """Scored drafts before a model is compared with others."""
+TYPICAL_ROWS = 4
 
 
-def speedups(planner: DraftPlanner, costs: DrafterCosts, current: str, known: Sequence[Candidate]) -> dict[str, float]:
+def remote_planner(forward_us: Sequence[int], round_s: float) -> DraftPlanner:
+    """Model another node's verifier from the time between its verdicts.
+
+    :param forward_us: its pass times for 1, 2, ... rows, as its leader reported them on connecting; 0 where unknown.
+    """
+    planner = DraftPlanner()
+    for rows, microseconds in enumerate(forward_us, start=1):
+        if microseconds:
+            planner.forward.observe(rows, microseconds / 1e6)
+    planner.forward.expect_new_level(10.0)
+    planner.forward.observe(TYPICAL_ROWS, round_s)
+    return planner
+
+
+def speedups(
+    planner: DraftPlanner, costs: DrafterCosts, current: str, known: Sequence[Candidate], mode: Mode = Mode.TURNS
+) -> dict[str, float]:
     """Return the speedup of the ``current`` model, which has these ``costs``, and estimates for the other candidates.
 
     Step time is scaled by the bytes that a model reads, and the miss rate by its expected one. The result is empty
@@ -30,8 +47,7 @@ def speedups(planner: DraftPlanner, costs: DrafterCosts, current: str, known: Se
             acceptance = HitRate(max(1.0 - misses, 0.0) * MIN_TRIALS, MIN_TRIALS)
             step = Duration(costs.step.seconds * _work(other) / _work(own), 1)
             found[other.name] = replace(costs, acceptance=acceptance, step=step)
-    # The models would share the target's cores, so each is rated as taking turns with it.
-    return {name: planner.speedup(Option(Mode.TURNS, each), planner.rounds()) for name, each in found.items()}
+    return {name: planner.speedup(Option(mode, each), planner.rounds()) for name, each in found.items()}
 
 
 def _work(candidate: Candidate) -> float:

@@ -16,7 +16,7 @@ import trio
 
 from dsdproto.node import NodeMachine
 from dsdproto.policy._estimates import DrafterCosts, Duration, HitRate
-from dsdproto.policy._forward_time import SIZE, ForwardTime
+from dsdproto.policy._forward_time import CONTEXT, ForwardTime
 from dsdproto.policy._planner import DraftPlanner
 from dsdproto.policy.pace import QUICK
 from dsdproto.registry import Role
@@ -73,7 +73,7 @@ def encode(planners: Planners) -> bytes:
         {
             "verifier": verifier.hex(),
             "model": model,
-            "log_seconds": planner.forward.mean,
+            "log_seconds": planner.forward.mean[:CONTEXT],
             "drafters": [
                 {
                     "node": node.hex(),
@@ -106,7 +106,7 @@ def load(path: Path) -> Planners:
 
 
 def _planner(stored: dict[str, Any]) -> DraftPlanner:
-    planner = DraftPlanner(ForwardTime.restored(_numbers(stored["log_seconds"], SIZE, -20.0, 20.0)))
+    planner = DraftPlanner(ForwardTime.restored(_numbers(stored["log_seconds"], CONTEXT, -20.0, 20.0)))
     for each in stored["drafters"]:
         acceptance, second = (HitRate(*_numbers(each[name], 2)) for name in ("acceptance", "second"))
         times = _numbers([each["step_s"], each["prefill_s"]], 2)

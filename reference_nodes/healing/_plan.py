@@ -74,19 +74,18 @@ def plan(machines: Iterable[Machine], layers: int) -> Plan:
 
 
 def preferred(machines: Iterable[Machine]) -> list[str]:
-    """Return the IDs of the machines whose verifiers a leader should use, best first.
+    """Return the IDs of the machines whose verifiers a leader schedules, best first.
 
-    A machine that is much slower than the best is omitted, and gets sessions only when no other can take them.
+    The leader chooses among them by its own measurements. The order decides whose weights count, and the default.
     """
     holders = [each for each in machines if each.holds is not None and not each.holds[0]]
-    best = min((each.seconds for each in holders if each.seconds), default=inf)
 
     def order(each: Machine) -> tuple[float, bool, str]:
         # A drafter is needed for drafting, so it must be clearly faster to be preferred as the verifier.
         own = each.keeps or each.fixed
         return (each.seconds or (0.0 if own else inf)) * (1.0 if own else KEEP_SPEEDUP), not own, each.id
 
-    return [each.id for each in sorted(holders, key=order) if (each.seconds or 0.0) <= SLOWEST * best]
+    return [each.id for each in sorted(holders, key=order)]
 
 
 def survival(machines: Sequence[Machine], layers: int) -> list[str]:

@@ -1,7 +1,6 @@
-"""Replace the draft model on the target's machine when the cost model expects another one to be clearly faster.
+"""Replace a machine's draft model when the cost model expects another one to be clearly faster.
 
-No model is loaded just to try it, and none during a response. A drafter on another machine keeps the model that
-benchmarked best when it joined.
+No model is loaded just to try it, and none during a response. Only models on this machine's disk are considered.
 
 `Found` lists the candidate draft models, each with its expected speedup and the one measured in use (``brought``).
 An `Account` is one leader's statistics on this machine's drafts. It is *resting* if that leader has paused them.
@@ -11,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 import trio
@@ -19,17 +19,19 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from dsdproto.effects import LOCAL_NEAR
 from dsdproto.identity import node_id_text
+from dsdproto.policy._planner import Mode
 from dsdproto.registry import Role
+from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader
 from reference_nodes.draft_models import Candidate, candidates
-from reference_nodes.draft_models._comparing import speedups
+from reference_nodes.draft_models._comparing import remote_planner, speedups
 from reference_nodes.redrafting import draft_with
 from reference_nodes.running import Node
 from reference_nodes.runtime.offers import Say, load_drafter
 from reference_nodes.status import status_document
 from reference_nodes.textfiles import from_json
 from reference_nodes.up.cluster import Account, account_of
-from reference_nodes.up.found import Found
+from reference_nodes.up.found import Draft, Found
 
 log = logging.getLogger("dsdp.up")
 
@@ -69,8 +71,12 @@ async def _better_drafter(node: Node, found: Found, drafts: str) -> tuple[Found,
     """Return the updated results, a model that should be clearly faster if any, and a message for after the swap."""
     if computes(node) or not _speedups(node, drafts, ()):
         return found, None, ""
-    if not (expected := _speedups(node, drafts, await trio.to_thread.run_sync(candidates, found.target))):
+    known = await trio.to_thread.run_sync(candidates, found.target)
+    if not (expected := _speedups(node, drafts, known)):
         return found, None, ""
+    listed = {each.name for each in found.drafts}
+    pulled = [each.name for each in known if each.fetched and each.name in expected.keys() - listed]
+    found = replace(found, drafts=(*found.drafts, *[Draft(name, round(expected[name], 2)) for name in pulled]))
     found = found.noted(drafts, expected[drafts])
     # A model that has drafted here is judged by its measured speedup, so a wrong estimate is acted on only once.
     gains = {each.name: expected.get(each.name, 0.0) if each.brought is None else each.brought for each in found.drafts}
@@ -81,12 +87,23 @@ async def _better_drafter(node: Node, found: Found, drafts: str) -> tuple[Found,
 
 
 def _speedups(node: Node, drafts: str, known: Sequence[Candidate]) -> dict[str, float]:
-    leader, loaded = node.host.machine.roles.get(Role.LEADER), node.loaded.get(Role.DRAFTER)
-    if not isinstance(leader, Leader) or loaded is None:
+    """Rate the models for this machine's own verifier, or for other machines if it drafts more for those."""
+    roles = node.host.machine.roles
+    drafter = roles.get(Role.DRAFTER)
+    if not isinstance(drafter, Drafter) or drafter.sessions:
         return {}
-    planner = leader.planners.get((node.node_id, leader.links[LOCAL_NEAR].default_target))
-    costs = planner and planner.drafters.get((node.node_id, loaded.offer.name))
-    return speedups(planner, costs, drafts, known) if planner and costs else {}
+    if isinstance(leader := roles.get(Role.LEADER), Leader):
+        planner = leader.planners.get((node.node_id, leader.links[LOCAL_NEAR].default_target))
+        costs = planner and planner.drafters.get((node.node_id, drafter.config.offer.name))
+        if planner and costs and costs.acceptance.trials >= drafter.remote_costs.acceptance.trials:
+            return speedups(planner, costs, drafts, known)
+    links = node.links_to(Role.LEADER)
+    if not links or not drafter.remote_round.seconds:
+        return {}
+    loads = [report.load.forward_us for link in links if (report := node.reports.of(link)) and report.load]
+    planner = remote_planner(max(loads, key=sum, default=()), drafter.remote_round.seconds)
+    costs = replace(drafter.remote_costs, rtt=min([link.distance for link in links]))
+    return speedups(planner, costs, drafts, known, Mode.REMOTE)
 
 
 async def _change(node: Node, name: str, target: str, compute: Compute) -> bool:

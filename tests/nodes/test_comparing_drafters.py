@@ -1,15 +1,22 @@
 """Other draft models are judged from the current one's measurements, and status says what each machine adds."""
 
+import json
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+from dsdplab.simulator._home_network import HomeNetwork, Machine, Request
 from dsdproto import madeup
 from dsdproto.identity import node_id_text
+from dsdproto.policy._planner import Mode
+from dsdproto.registry import Role
+from dsdproto.roles.drafter import LOOKAHEAD
 from reference_nodes._display.overview import Overview
 from reference_nodes.draft_models import Candidate, Size
-from reference_nodes.draft_models._comparing import speedups
-from reference_nodes.status import paces
+from reference_nodes.draft_models._comparing import remote_planner, speedups
+from reference_nodes.draft_models._store import encode, load
+from reference_nodes.status import _verifiers, paces
 from tests.core.phones import LARGE, NATIVE, SERVER, Home
 
 SMALL = Candidate("draft", Size(135_000_000, 135_000_000, 4.5), acceptance=0.74)
@@ -33,8 +40,8 @@ def test_nothing_is_compared_after_a_short_answer():
     assert compared(NATIVE, tokens=20) == {}
 
 
-def speed_lines(home):
-    home.ask(150)
+def speed_lines(home, tokens=150):
+    home.ask(tokens)
     one, two = (node_id_text(madeup.node_id(name)) for name in (SERVER, "two"))
     document = {
         "node": one,
@@ -50,12 +57,73 @@ def speed_lines(home):
 @pytest.mark.parametrize(
     ("own", "rates", "drafts", "second"),
     [
-        (None, NATIVE.rates, "Drafts make one 2.", "two makes responses on one an estimated 1"),
-        (None, (0.0,), "Drafts do not make one faster, so its draft", "two does not make responses on one faster."),
-        (NATIVE, (0.4,), "Drafts make one 2.", "two does not make responses on one faster."),
+        (None, NATIVE.rates, "Drafts make one 2.", "Drafts from two make decoding on one 1"),
+        (None, (0.0,), "Drafts do not make one faster, so its draft", "Drafts from two do not make"),
+        (NATIVE, (0.0,), "Drafts make one 2.", "Drafts from two do not make"),
+        (NATIVE, NATIVE.rates, "Drafts make one 2.", "It is not known yet what drafts from two add"),
     ],
 )
 def test_status_says_what_a_second_machine_adds(own, rates, drafts, second):
     home = Home(LARGE, own, one_core=True).join("two", replace(NATIVE, rates=rates), guest=False)
     first_line, second_line = speed_lines(home)
     assert first_line.startswith(drafts) and second_line.startswith(second)
+
+
+def test_status_says_when_it_does_not_know_yet():
+    assert (
+        speed_lines(Home(LARGE, NATIVE, one_core=True), 20)[0] == "It is not known yet whether drafts make one faster."
+    )
+
+
+def test_the_reported_speedup_is_the_measured_one():
+    alone, drafted = HomeNetwork([Machine()]), HomeNetwork([Machine(drafts=True)])
+    request = Request(prompt=4, tokens=600)
+    speedup = alone.ask(request) / drafted.ask(request)
+    assert paces(drafted.leader)[0]["speedup"] == pytest.approx(speedup, rel=0.06)
+
+
+@pytest.mark.parametrize(
+    ("second", "line"),
+    [
+        (Machine(), "All is well"),
+        (Machine(rtt=0.25), "The link from 0 to 1 is slow: a round trip takes 2"),
+        (Machine(loads=((0, 0.0, 0.1),)), "1 is busy with other work: a forward pass takes"),
+    ],
+)
+def test_status_names_a_slow_link_or_a_busy_machine(second, line):
+    network = HomeNetwork([Machine(), second])
+    network.ask(Request(tokens=200))
+    models = [{"role": "verifier", "name": "target"}]
+    documents = [
+        {"node": node_id_text(madeup.node_id(name)), "name": name, "roles": ["leader", "verifier"], "models": models}
+        for name in "01"
+    ]
+    documents[0]["leader"] = {"verifiers": _verifiers(network.leader)}
+    assert Overview(documents).lines()[-1].startswith(line)
+
+
+@pytest.mark.parametrize(("step", "best"), [(0.001, "big"), (0.04, "draft")])
+def test_a_remote_drafter_rates_other_models_by_its_own_rounds(step, best):
+    home = Home(LARGE, None).join("two", replace(NATIVE, step=step, row=0.0), guest=False)
+    home.ask(400)
+    drafter = home.world.nodes["two"].machine.roles[Role.DRAFTER]
+    planner = remote_planner((), drafter.remote_round.seconds)
+    rated = speedups(planner, drafter.remote_costs, SMALL.name, [SMALL, BIG], Mode.REMOTE)
+    assert max(rated, key=rated.get) == best
+
+
+def test_an_idle_remote_drafter_has_drafts_ready_after_more_verdicts():
+    def ready(lookahead):
+        home = Home(LARGE, None).join("two", replace(NATIVE, rates=(0.5, 0.2, 0.15)), guest=False)
+        drafter = home.world.nodes["two"].machine.roles[Role.DRAFTER]
+        drafter.config = replace(drafter.config, lookahead=lookahead)
+        home.ask(400)
+        (planner,) = home.leader.planners.values()
+        return planner.gain.speedup
+
+    assert ready(LOOKAHEAD) > 1.01 * ready(0)
+
+
+def test_drafting_costs_of_0_5_0_are_read_whole():
+    path = Path(__file__).parents[1] / "released" / "drafting-0.5.0.json"
+    assert json.loads(encode(load(path))) == json.loads(path.read_bytes())

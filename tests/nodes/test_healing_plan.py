@@ -192,7 +192,7 @@ def test_any_machines(seeds: int) -> None:
 
 def test_preferred() -> None:
     others = [machine("b", ALL, seconds=0.95), machine("c", ALL, seconds=0.5), machine("d", ALL, seconds=2.5)]
-    assert preferred([*others, FIRST, machine("e", seconds=0.1), replace(STAGE, id="f")]) == ["c", "a", "b"]
+    assert preferred([*others, FIRST, machine("e", seconds=0.1), replace(STAGE, id="f")]) == ["c", "a", "b", "d"]
     assert preferred([machine("b", ALL, seconds=None), replace(FIRST, seconds=None)]) == ["a", "b"]
 
 

@@ -12,13 +12,14 @@ from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.own.kernels import compile_forward
 from dsdpmodels.tm1 import tm1_draft
 from dsdproto.node import NodeMachine
+from dsdproto.policy._pipelining import TAIL_ROWS
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.roles.verifier._assistant import IDLE_TIMEOUT_S
-from dsdproto.roles.verifier._pipeline import CHUNK_ROWS, MAX_RUNS
 from dsdproto.roles.work import LayersWork, SeatWork, VerifyWork
+from dsdproto.wire.messages import Assign
 from reference_nodes.node import open_node
 from reference_nodes.runtime import executors
 from reference_nodes.runtime.executors import DraftExecutor
@@ -28,8 +29,9 @@ from reference_nodes.text.generation import generate
 from tests.backend_models import SMALL, write_model
 from tests.cluster import TARGET, Cluster, contract, hello, offer
 from tests.live import Town, in_trio
+from tests.support.prefill import layer_rows, wait_for_helpers
 
-SEED, LAYERS = 5, 4
+SEED, LAYERS, CHUNK_ROWS = 5, 4, 32
 PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=20 * CHUNK_ROWS + 1))
 POSITIONS = len(PROMPT) - 1
 LAYER_S, FORWARD_S = 0.005, 0.04
@@ -71,23 +73,24 @@ class Machines(Cluster):
         draft = offer(Role.DRAFTER, f"tm-1:{TARGET}", self.digest)
         roles = [Role.VERIFIER] * verifies + [Role.LEADER] * (name == "target") + [Role.DRAFTER] * drafts
         machine = NodeMachine(hello(name, roles, [own] + [draft] * drafts))
+        config = VerifierConfig(own, keeps=True, shares=True, remembers=True)
         parts = {"pipeline": pipeline_of(loaded, machine.channel), "assistant": assistant_of(loaded)}
-        machine.roles[Role.VERIFIER] = self.verifiers[name] = Verifier(VerifierConfig(own), **parts)
+        machine.roles[Role.VERIFIER] = self.verifiers[name] = Verifier(config, **parts)
         node, seated = SimNode(name, machine), []
 
         def seconds(work):
             if isinstance(work, SeatWork):
                 seated.append(work.last - work.first)
             if isinstance(work, LayersWork):
-                return slowdown * self.layer_s * len(work.slots) * seated[-1]
+                return slowdown * self.layer_s * len(work.slots) * seated[-1] * (not work.restore)
             if not isinstance(work, VerifyWork):
                 return 0.0
             layers = LAYERS * sum(1 + len(item.tokens) for item in work.score)
             if (read := work.prefill) is not None and read.pipeline is not None:
-                layers += read.pipeline.count * read.pipeline.layers
+                layers += layer_rows(read.pipeline, LAYERS)
             elif read is not None:
                 layers += LAYERS * min(read.budget, len(read.prefix) - loaded.backend.cached(read.session, read.prefix))
-            return slowdown * (self.layer_s * layers + FORWARD_S * bool(work.score))
+            return slowdown * (self.layer_s * layers + FORWARD_S * self.layer_s / LAYER_S * bool(work.score))
 
         node.run[Role.VERIFIER] = loaded.executor.run, one_by_one(self.world, seconds)
         if drafts:
@@ -126,6 +129,13 @@ class Machines(Cluster):
         self.world.at(self.world.now + seconds, done.append, True)
         self.finish(until=lambda: bool(done))
 
+    def measured(self):
+        """Let the leader probe its verifiers."""
+        node = self.world.nodes["target"]
+        node.perform(node.machine.perform(Role.LEADER, self.leader.prefer(self.leader.preferred, node.now), node.now))
+        self.wait(5.0)
+        return self
+
     def stage_of(self, name="second"):
         return self.verifiers[name].assistant.stage
 
@@ -139,7 +149,7 @@ def test_idle_verifiers_share_a_long_prefill(model, expected, others, most):
     tokens, share = machines.answer()
     assert tokens == expected and share < most
     for name in "abc"[:others]:
-        assert (machines.stage_of(name).counters.rows, machines.stage_of(name).tenant) == (POSITIONS, None)
+        assert (machines.stage_of(name).counters.rows > 0.9 * POSITIONS) and machines.stage_of(name).tenant is None
 
 
 @pytest.mark.parametrize("reason", ["no followers", "other weights", "older node", "short context"])
@@ -151,13 +161,14 @@ def test_the_prompt_stays_on_one_machine(model, expected, reason):
     }
     machines = Machines(model).add("second", **second.get(reason, {}))
     assert machines.answer(followers=int(reason != "no followers"))[0] == expected
-    assert not {"Seat", "Assign"} & {kind for _, _, kind, _ in machines.world.log}
+    sent = [message for _, _, kind, message in machines.world.log if kind in ("Seat", "Assign")]
+    assert all(isinstance(each, Assign) and len(each.contract.prompt) == 1 for each in sent), "only probes"
 
 
-@pytest.mark.parametrize(("layer_s", "seats"), [(LAYER_S, 1), (LAYER_S / 10, 0)])
-def test_a_quick_prefill_is_not_shared(model, layer_s, seats):
+@pytest.mark.parametrize(("layer_s", "seats"), [(LAYER_S, 1), (LAYER_S / 1000, 0)])
+def test_a_prefill_is_not_shared_if_the_overhead_outweighs_it(model, layer_s, seats):
     machines = Machines(model, layer_s).add("second")
-    machines.answer(prompt=PROMPT[:20])
+    machines.answer(prompt=PROMPT[:200], max_tokens=1, followers=0)
     machines.answer()
     assert machines.stage_of().counters.heads == seats
 
@@ -187,41 +198,70 @@ def test_the_answer_survives_the_second_machine(model, expected):
 def test_a_slow_machine_is_dropped_and_not_asked_again(model, expected):
     machines = Machines(model).add("second", slowdown=6.0)
     (tokens, first), (_, again) = machines.answer(), machines.answer()
-    assert tokens == expected and first < 1.3 and again < 1.02 and machines.stage_of().counters.heads == 1
+    assert tokens == expected and first < 1.0 and again < 1.02 and machines.stage_of().counters.heads == 1
 
 
 def test_a_slower_machine_gets_fewer_layers(model, expected):
     machines = Machines(model).add("second", slowdown=2.5)
     (tokens, first), (_, again) = machines.answer(), machines.answer()
-    assert tokens == expected and first < 1.1 and again < 0.82
+    assert tokens == expected and first < 0.85 and again < 0.82
 
 
 def test_a_machine_leaves_for_its_own_user_and_comes_back(model, expected):
-    machines = Machines(model).add("second")
+    machines = Machines(model).add("second").measured()
+    probed = machines.verifiers["second"].counters.verdicts
     session = machines.ask()
     machines.until_together(CHUNK_ROWS)
     short = machines.ask(PROMPT[:8])
-    assert machines.answer(short)[1] < 0.05 and machines.verifiers["second"].counters.verdicts == 4
+    assert machines.answer(short)[1] < 0.05 and machines.verifiers["second"].counters.verdicts == probed + 4
     tokens, share = machines.answer(session)
     assert tokens == expected and share < 0.75 and machines.stage_of().counters.heads == 2
 
 
 def test_a_machine_that_keeps_leaving_cannot_hold_a_prefill_back(model, expected, monkeypatch):
     monkeypatch.setattr("dsdproto.roles.verifier._pipeline.BUSY_RETRY_S", 0.5)
-    machines = Machines(model).add("second")
-    session = machines.ask()
-    for _ in range(MAX_RUNS):
-        machines.until_together(CHUNK_ROWS)
+    machines = Machines(model).add("second").measured()
+    begin, session = machines.world.now, machines.ask()
+    for number in range(1, 5):
+        machines.until_together(3 * number * CHUNK_ROWS)
         machines.answer(machines.ask(PROMPT[:8], max_tokens=1))
-    assert machines.answer(session)[0] == expected and machines.stage_of().counters.heads == MAX_RUNS
+    assert machines.answer(session)[0] == expected and machines.stage_of().counters.heads == 5
+    assert machines.world.now - begin < 0.9 * ALONE_S
 
 
-def test_asking_a_busy_machine_costs_one_piece(model, expected):
+def test_asking_a_busy_machine_costs_nothing(model, expected):
     machines = Machines(model).add("second")
-    machines.leader.preferred = machines.leader.preferred[::-1]
+    first, second = machines.leader.preferred
+    machines.leader.preferred = (second,)
     machines.ask(PROMPT[:8], max_tokens=300, followers=0)
+    machines.wait(0.1)
+    machines.leader.preferred = (first,)
     tokens, share = machines.answer()
-    assert tokens == expected and share < 1.05 and machines.stage_of().counters.heads == 0
+    assert tokens == expected and share < 1.02 and machines.stage_of().counters.heads == 0
+
+
+def test_a_short_prefill_is_shared(model):
+    alone, together = Machines(model), Machines(model).add("second")
+    (expected, before), (tokens, after) = [each.measured().answer(prompt=PROMPT[:60]) for each in (alone, together)]
+    assert tokens == expected and after < 0.75 * before
+
+
+@pytest.mark.parametrize(("features", "shared"), [(ALL_FEATURES, True), (ALL_FEATURES - {Feature.RESTORE}, False)])
+def test_the_new_part_of_a_cached_prompt_is_shared(model, expected, features, shared):
+    machines = Machines(model).add("second", features=features)
+    machines.answer(prompt=PROMPT[:500], followers=0, domain=b"d" * 32)
+    tokens, share = machines.answer(domain=b"d" * 32)
+    assert tokens == expected and (share < 0.7 * (POSITIONS - 500) / POSITIONS) == shared
+    assert (machines.verifiers["target"].pipeline.positions > 100) == shared
+    assert [*machines.ends.values()][-1].stats.cached == 500
+
+
+def test_the_verifier_does_not_wait_for_a_silent_helper(model, expected):
+    machines = Machines(model).add("second")
+    begin, session = machines.world.now, machines.ask()
+    machines.until_together(2 * CHUNK_ROWS)
+    machines.world.nodes["second"].alive = False
+    assert machines.answer(session)[0] == expected and machines.world.now - begin < ALONE_S
 
 
 def test_a_seat_is_refused_without_memory_for_it(model, expected, monkeypatch):
@@ -262,16 +302,14 @@ def served(machines):
     return [verifier.served for verifier in machines.verifiers.values()]
 
 
-@pytest.mark.parametrize(("slowdown", "followers", "sessions"), [(1, 1, [2, 2]), (3.5, 1, [4, 0]), (1, 0, [4, 0])])
+@pytest.mark.parametrize(("slowdown", "followers", "sessions"), [(1, 1, [2, 2]), (4.5, 1, [4, 0]), (1, 0, [4, 0])])
 def test_users_are_spread_by_the_speed_of_the_machines(model, slowdown, followers, sessions):
-    machines = Machines(model).add("second", slowdown=slowdown)
-    for _ in range(2):  # The first four measure both machines.
-        opened = [machines.ask(PROMPT[:8], max_tokens=20, followers=followers) for _ in range(4)]
-        machines.wait(0.1)
-        found = served(machines)
-        machines.finish(*opened)
-        machines.wait(5.0)
-    assert found == sessions
+    machines = Machines(model).add("second", slowdown=slowdown).measured()
+    opened = [machines.ask(PROMPT[:8], max_tokens=20, followers=followers) for _ in range(4)]
+    machines.wait(0.1)
+    assert served(machines) == sessions
+    machines.finish(*opened)
+    machines.wait(10.0)
     machines.ask(PROMPT[:8])
     machines.wait(0.1)
     assert served(machines) == [1, 0]
@@ -281,6 +319,7 @@ def test_users_are_spread_by_the_speed_of_the_machines(model, slowdown, follower
 def test_a_machine_stops_drafting_while_it_verifies_for_others(model, sessions):
     machines = Machines(model).add("second", drafts=True)
     machines.leader.preferred = machines.leader.preferred[not sessions[0] :]
+    machines.measured()
     machines.leader.config = replace(machines.leader.config, never_slower=False, hopeless_after=1000)
     first = machines.ask(PROMPT[:8], max_tokens=100)
     machines.wait(0.5)
@@ -295,7 +334,8 @@ def test_a_machine_stops_drafting_while_it_verifies_for_others(model, sessions):
 
 
 @in_trio
-async def test_real_nodes_give_the_text_of_one(model, expected, tmp_path):
+async def test_real_nodes_give_the_text_of_one(model, expected, tmp_path, monkeypatch):
+    wait_for_helpers(monkeypatch)
     town = Town.found(tmp_path)
     async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=model)) as node:
         node.host.machine.roles[Role.LEADER].preferred = (node.node_id,)
@@ -305,4 +345,4 @@ async def test_real_nodes_give_the_text_of_one(model, expected, tmp_path):
             digest = node.hello.models[0].vocabulary_digest
             asked = contract(PROMPT, max_tokens=4, digest=digest, temperature=0.8, seed=SEED)
             assert (await generate(node, asked, followers=1)).tokens == expected
-            assert second.verifiers[0].assistant.stage.counters.rows == POSITIONS
+            assert second.verifiers[0].assistant.stage.counters.rows == len(PROMPT) - TAIL_ROWS

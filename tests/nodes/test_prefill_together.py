@@ -13,14 +13,14 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsdplab.bench._prefill import VERIFIER, Machines, bench_prefill, prefill_text
+from dsdplab.bench._prefill import VERIFIER, Machines, _Timed, bench_prefill, prefill_text
 from dsdpmodels.compute import ONE_THREAD
 from dsdproto import madeup
 from dsdproto.effects import Received
-from dsdproto.policy._pipelining import MIN_POSITIONS, balance_layers
+from dsdproto.policy._pipelining import TAIL_ROWS, balance_layers
 from dsdproto.policy.splitting import Holding
 from dsdproto.registry import Role
-from dsdproto.roles.verifier._pipeline import CHUNK_ROWS
+from dsdproto.roles.work import LayersWork
 from dsdproto.wire.messages import Kept, Release
 from reference_nodes.node import open_node
 from reference_nodes.runtime.holding import LoadedStage, load_some
@@ -31,10 +31,11 @@ from reference_nodes.up._prefill_assist import share
 from reference_nodes.up.part import Part
 from tests.backend_models import SMALL, write_model
 from tests.live import Town, in_trio
+from tests.support.prefill import layer_rows, wait_for_helpers
 
-SEED = 11
+SEED, CHUNK_ROWS = 11, 32
 SHAPE = SMALL | {"layers": 3}
-PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=MIN_POSITIONS + 3 * CHUNK_ROWS + 5))
+PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=11 * CHUNK_ROWS + 5))
 
 
 @dataclass
@@ -65,6 +66,23 @@ def loaded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         yield found
 
 
+@pytest.fixture(autouse=True)
+def simulated_times(monkeypatch):
+    """Give each row 10 ms in each layer. The tiny model's own times are noise, and too short to share."""
+
+    def took(self, work):
+        self.results.append(self.loaded.executor.run(work))
+        read, rows = getattr(work, "prefill", None), 1
+        if isinstance(work, LayersWork):
+            rows = len(work.slots) * len(self.loaded.executor.backend._model.part) * (not work.restore)
+        elif read is not None:
+            rows = layer_rows(read.pipeline, SHAPE["layers"]) if read.pipeline else read.budget * SHAPE["layers"]
+        self.spent += 0.01 * rows
+        return 0.01 * rows
+
+    monkeypatch.setattr(_Timed, "took", took)
+
+
 def helped(machines: Machines) -> list[int]:
     """Rows that each stage has computed."""
     return [machines.world.nodes[name].machine.roles[Role.STAGE].counters.rows for name in machines.stages]  # type: ignore[attr-defined]
@@ -82,13 +100,14 @@ def is_clean(loaded: Loaded, machines: Machines) -> bool:
 def test_three_machines_compute_a_layer_each_with_the_bits_of_one(loaded: Loaded) -> None:
     machines, before = loaded.machines(), loaded.target.backend.counters.rows
     assert machines.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
-    assert helped(machines) == [len(PROMPT) - 1] * 2 and machines.verifier.pipeline.positions == len(PROMPT) - 1
+    shared = helped(machines)
+    assert min(shared) >= machines.verifier.pipeline.positions > len(PROMPT) - CHUNK_ROWS
     assert loaded.target.backend.counters.rows - before < CHUNK_ROWS, (
         "nothing of the prompt went through all layers here"
     )
     assert is_clean(loaded, machines)
-    machines.ask(PROMPT[:MIN_POSITIONS])
-    assert helped(machines) == [len(PROMPT) - 1] * 2
+    machines.ask(PROMPT[:9])
+    assert helped(machines) == shared
 
 
 @pytest.mark.parametrize("which", [0, 1])
@@ -101,7 +120,7 @@ def test_a_stage_that_is_lost_costs_the_pieces_under_way(loaded: Loaded, fate: s
         machines.world.crash(node.name) if fate == "killed" else setattr(node, "alive", False)
 
     assert machines.ask(PROMPT, befall)[1] == loaded.logits, f"seed {SEED}"
-    assert len(PROMPT) // 2 < machines.verifier.pipeline.positions < len(PROMPT) - 1 and is_clean(loaded, machines)
+    assert len(PROMPT) // 3 < machines.verifier.pipeline.positions < len(PROMPT) - 1 and is_clean(loaded, machines)
 
 
 @pytest.mark.parametrize("fault", ["other bits", "too short", "too long", "fails"])
@@ -161,17 +180,18 @@ def test_state_waits_for_the_link_message_by_message(loaded: Loaded, monkeypatch
 
 
 @in_trio
-async def test_real_nodes_give_the_text_of_one(loaded: Loaded, tmp_path: Path) -> None:
+async def test_real_nodes_give_the_text_of_one(loaded: Loaded, tmp_path: Path, monkeypatch) -> None:
+    wait_for_helpers(monkeypatch)
     town, offer = Town.found(tmp_path), loaded.target.offer
     contract = madeup.contract(PROMPT, 8, (offer.vocabulary_size, offer.vocabulary_digest), temperature=0.8, seed=SEED)
     async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=loaded.name)) as node:
-        alone = await generate(node, contract, domain=bytes(32))
         config = town.config(Role.STAGE, target=loaded.name, layers="1:3", peers=(str(node.address),))
         async with open_node(config) as stage:
             while not any(Role.STAGE in link.peer.roles for link in node.host.machine.links.values()):
                 await trio.lowlevel.checkpoint()
             together = await generate(node, contract, domain=bytes(32), followers=1)
-            assert stage.host.machine.roles[Role.STAGE].counters.rows == len(PROMPT) - 1  # type: ignore[attr-defined]
+            assert stage.host.machine.roles[Role.STAGE].counters.rows == len(PROMPT) - TAIL_ROWS
+        alone = await generate(node, contract, domain=bytes(32))
     assert together.tokens == alone.tokens
 
 
@@ -206,7 +226,7 @@ def test_the_benchmark_reads_alone_together_and_with_a_loss(loaded: Loaded) -> N
     report = bench_prefill(loaded.name, len(PROMPT), 3, 1.0, print)
     assert [(run["machines"], run["killed"]) for run in report["runs"]] == [(1, 0), (2, 0), (3, 0), (3, 1)]
     alone, two, three, killed = (run["together"] for run in report["runs"])
-    assert report["identical"] and alone == 0 < killed and min(two, three) >= MIN_POSITIONS
+    assert report["identical"] and alone == 0 < killed and min(two, three) >= 8 * CHUNK_ROWS
     assert all(0 < run["at_work"] <= run["machines"] for run in report["runs"])
     assert "3, one killed halfway" in prefill_text(report)
     for soon, noted in ((0.0, False), (3.2, True)):

@@ -257,7 +257,11 @@ class Fleet:
             case Role.VOTER:
                 return Voter(VoterConfig(retention=60.0), node_id(name))
             case Role.LEADER:
-                return Leader(self._leader_config(), machine.channel)
+                leader = Leader(self._leader_config(), machine.channel)
+                if self.scenario.drafting.scheduler:
+                    groups = [each.name for each in self.scenario.group if "verifier" in each.roles]
+                    leader.preferred = tuple([node_id(node) for each in groups for node in self._names(each)])
+                return leader
 
     def _leader_config(self) -> LeaderConfig:
         return leader_config(self.scenario)

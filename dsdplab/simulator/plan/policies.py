@@ -106,7 +106,7 @@ def leader_config(scenario: Scenario) -> LeaderConfig:
         width=drafting.width,
         max_ahead=drafting.max_ahead,
         window_policy=window_policy(scenario.window),
-        never_slower=False,  # nodes have machines of their own: a drafter takes nothing from its target
+        never_slower=drafting.scheduler,
         group_size=max(1, min(3, voters - 1 + voters % 2)),
         max_followers=scenario.following.count,
         following=following(scenario.following),

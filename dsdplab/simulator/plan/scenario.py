@@ -207,6 +207,9 @@ class Drafting:
     limit for the others, since they wait until they are full"""
     sibling_floor: Count = 32
     """the same limit for choices after a node's first; 32 is a probability of 1/4, 255 leaves only ``width``"""
+    scheduler: bool = False
+    """plan drafts, routing and migration by the estimates of ``dsdp up``; false: drafters always run, and a line fitted
+    to the pass times sizes the window"""
 
 
 KV_TOKENS = 1 << 16

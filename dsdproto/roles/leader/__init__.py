@@ -9,10 +9,12 @@ and mark a session that can continue with ``leader.mark_due``.
 ``session``        the state of one session and of its workers
 ``opening``        opening a session, or taking one over from a failed leader
 ``choosing``       selecting a session's verifier and drafters
+``_scheduling``    when a session would finish on each verifier; ``_probing`` times the idle ones
 ``workers``        attaching, releasing and replacing the verifier and drafters
 ``_drafting``      the cost model decides which drafters get credit
 ``_local_drafts``  the node's own drafter takes turns with the target, or n-gram lookup replaces it
 ``_idle_scoring``  measuring that drafter on the last response while the leader is idle
+``_gains``         the measured speedups that status reports
 ``rounds``         one round: proposals, selecting drafts, the verdict, ADVANCE
 ``commit``         voting on blocks under the `quorum` profile
 ``following``      followers: hot standby verifiers that keep a session's KV cache

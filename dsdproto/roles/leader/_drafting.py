@@ -12,6 +12,7 @@ from collections import Counter
 from dataclasses import replace
 
 from dsdproto.effects import LOCAL_NEAR, Key
+from dsdproto.policy._estimates import PRIOR_STEP
 from dsdproto.policy._forward_time import Contender
 from dsdproto.policy._planner import (
     BASELINE,
@@ -24,18 +25,15 @@ from dsdproto.policy._planner import (
     update_redundancy,
 )
 from dsdproto.policy.lag import GIVE_UP
-from dsdproto.policy.pace import QUICK, Mean, Pace
+from dsdproto.policy.pace import QUICK
 from dsdproto.policy.windows import Adaptive
 from dsdproto.policy.worth import Worth
 from dsdproto.registry import Role
-from dsdproto.roles.leader._sharing import may_assist
-from dsdproto.roles.leader.links import Neighbour
+from dsdproto.roles.leader._scheduling import may_assist, uncached
 from dsdproto.roles.leader.session import DrafterSeat, Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Verdict
 
-MAX_TARGETS = 64
-"""Pairs of verifier and target whose measurements are kept."""
 REPLAN_ROUNDS = 4
 WARM_UP_PASSES = 24
 """Until then estimates move quickly, and every round is planned."""
@@ -43,17 +41,18 @@ MAX_TRIAL_ROUNDS = 16
 """Length of a trial whose remote drafters are still prefilling."""
 MAX_SHARED_SLOWDOWN = 1.1
 """By how much one session's drafter may lengthen the forward passes of a verifier that has other sessions too."""
+SHORT_PREFILL = 128
+"""Tokens that a drafter can prefill while its machine waits for the first chunk of a shared prefill."""
+CONTEXT_ROUNDS = 16
+"""Rounds between two updates of the context length that pass times refer to."""
 
 
 def planner_of(leader: LeaderState, session: Session) -> DraftPlanner:
     """Return the planner for the session's verifier and target, and attach its measurements to the drafters."""
-    verifier = None if session.verifier is None else leader.links.get(session.verifier.key[0])
-    if verifier is None:
+    if session.verifier is None or (link := session.verifier.key[0]) not in leader.links:
         return session.drafting.planner or DraftPlanner()
-    key = verifier.node_id, session.model or session.contract.model or verifier.default_target
-    planner = leader.planners[key] = leader.planners.pop(key) if key in leader.planners else DraftPlanner()
-    if len(leader.planners) > MAX_TARGETS:
-        del leader.planners[next(iter(leader.planners))]
+    planner = leader.planner_at(link, session.model or session.contract.model or leader.links[link].default_target)
+    session.drafting.planned = leader.config.never_slower and planner.forward.passes > 0
     if planner is not session.drafting.planner:
         session.drafting.planner = planner
         for drafter in session.drafters.values():
@@ -101,7 +100,7 @@ def give_way(leader: LeaderState, session: Session) -> None:
 def _competes(leader: LeaderState, session: Session, drafter: DrafterSeat) -> bool:
     link = drafter.key[0]
     if _contender(session, drafter) is Contender.REMOTE:
-        return bool(leader.served_at(link))
+        return bool(leader.served_at(link)) or link in leader.probes
     if link == LOCAL_NEAR or len(leader.served_at(link)) < 2:
         return False
     return planner_of(leader, session).forward.slowdown(Contender.COLOCATED) > MAX_SHARED_SLOWDOWN
@@ -120,39 +119,24 @@ def _remote(session: Session) -> list[DrafterSeat]:
 # ---------------------------------------------------------------- measuring
 
 
-def time_forward(leader: LeaderState, session: Session, seat: VerifierSeat, verdict: Verdict) -> None:
-    """Record the duration of a forward pass whose rows were all computed."""
+def time_forward(leader: LeaderState, session: Session, seat: VerifierSeat, verdict: Verdict, seconds: float) -> None:
+    """Record the duration of a forward pass whose rows were all computed. ``seconds``: since its VERIFY."""
     planner, state = planner_of(leader, session), session.drafting
     drafters = [each for each in session.drafters.values() if not each.rests and not each.takes_turns]
     running = tuple(sorted({_contender(session, each) for each in drafters}))
     # A paused drafter finishes its step first, and a verifier's first pass includes the end of the prefill.
     settled, state.running = set(state.running) <= set(running), running
+    if seat.round % CONTEXT_ROUNDS == 2:
+        contexts = [each.chain.position for each in leader.served_at(seat.key[0])]
+        planner.forward.set_context(sum(contexts) // len(contexts))
     if seat.round == 1:
         planner.forward.expect_new_level()
     elif settled and verdict.rows and verdict.compute_us:
-        planner.forward.observe(verdict.rows, verdict.compute_us / 1e6, running)
+        seconds -= ((verdict.queue_us or 0) + (verdict.guess_us or 0)) / 1e6
+        planner.observe_round(verdict.rows, verdict.compute_us / 1e6, max(seconds, 0.0), leader.now, running)
         planner.overhead = session.overhead
     if planner.forward.passes and seat.round > 1:
         planner.budget.earn(session.pace / planner.forward.single_row / state.sessions)
-
-
-def compare(
-    leader: LeaderState, session: Session, seat: VerifierSeat, tokens: int, drafts: int, waited: float = 0.0
-) -> None:
-    """Update the speed that status reports with a round that yielded ``tokens`` tokens from ``drafts`` drafts.
-
-    :param waited: seconds that the request was queued, which do not count.
-    """
-    guest, verifier, planner = session.guest_seat, leader.links[seat.key[0]], session.drafting.planner
-    if guest is not None and not guest.gives_way:
-        return
-    pace = verifier.pace = verifier.pace or Pace()
-    if planner is None or planner.forward.single_row < QUICK or seat.round == 1 or session.drafting.sessions > 1:
-        return
-    pace.alone = Mean(planner.forward.single_row + planner.overhead, 1.0, planner.forward.passes)
-    if session.drafters:
-        pace.resting, pace.drafted = resting(leader, session), pace.drafted or Mean()
-        pace.drafted.add(max(session.pace - waited, 0.0), tokens)
 
 
 def weigh(leader: LeaderState, session: Session, seat: VerifierSeat, added: Counter[int]) -> None:
@@ -165,8 +149,11 @@ def weigh(leader: LeaderState, session: Session, seat: VerifierSeat, added: Coun
         [each.costs for each in remote if each.costs.redundant],
     )
     for drafter in session.drafters.values():
+        drafter.costs.behind |= len(drafter.lag.unanswered) >= REPLAN_ROUNDS
         if drafter.rests:  # Growing uncertainty is what earns it another trial.
             drafter.costs.acceptance.age(0.999)
+            if planner is not None and _contender(session, drafter) is Contender.REMOTE:
+                drafter.costs.step.age(PRIOR_STEP * planner.forward.single_row)
         if session.guest_seat is None:
             leader.links[drafter.key[0]].worth = Worth(resting=drafter.rests)
 
@@ -233,7 +220,7 @@ def _options(session: Session) -> list[Option]:
 
 def _needs_stand_in(session: Session, planner: DraftPlanner, decision: Decision, tokens: int) -> bool:
     """Return whether the node's own drafter should take turns while the remote ones are prefilling, or silent."""
-    if decision.mode is not Mode.REMOTE or any(len(each.lag.unanswered) < REPLAN_ROUNDS for each in _working(session)):
+    if decision.mode is not Mode.REMOTE or not all(each.costs.behind for each in _working(session)):
         return False
     turns = [option for option in _options(session) if option.mode is Mode.TURNS]
     return any(planner.net_speedup(option, planner.rounds(), tokens) > 1.0 for option in turns)
@@ -265,22 +252,8 @@ def limits(leader: LeaderState, session: Session, key: Key) -> tuple[int, int]:
     if _contender(session, drafter) is Contender.COLOCATED:
         return credit if mode in (None, Mode.CONCURRENT) and not drafter.gives_way else 0, window
     if may_assist(leader, session, key[0]):
-        return 0, window  # Its own prefill would take the cores that compute the target's.
+        # Drafting would take the cores that compute the target's prefill.
+        assert session.verifier is not None
+        credit = min(credit, int(uncached(leader, session, session.verifier.key[0]) <= SHORT_PREFILL))
     spare = drafter.costs.redundant and any(not each.costs.redundant and each.lag.keeps_up for each in _remote(session))
     return credit if mode in (None, Mode.REMOTE) and not drafter.gives_way and not spare else 0, window
-
-
-# ---------------------------------------------------------------- reporting
-
-
-def speedups_by_node(leader: LeaderState, verifier: Neighbour) -> dict[bytes, float]:
-    """Return, for each linked drafter that has been measured, the expected speedup if only it drafted."""
-    planner = leader.planners.get((verifier.node_id, verifier.default_target))
-    if planner is None or planner.forward.single_row < QUICK:
-        return {}
-    linked, rounds, found = {each.node_id for each in leader.links.values()}, planner.rounds(), {}
-    for (node, _), costs in planner.drafters.items():
-        if node in linked and costs.acceptance.trials >= TRIAL_ROUNDS:
-            modes = (Mode.TURNS, Mode.CONCURRENT) if node == verifier.node_id else (Mode.REMOTE,)
-            found[node] = max(1.0, *[planner.speedup(Option(mode, costs), rounds) for mode in modes])
-    return found

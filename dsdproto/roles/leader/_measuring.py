@@ -17,6 +17,8 @@ def proposal(session: Session, seat: DrafterSeat, message: Propose, parents: Seq
     """Time the draft steps of a proposal that follows an ADVANCE, and score it if the target got there first."""
     if seat.takes_turns and seat.step is None:
         seat.busy = False
+    if session.rounds and message.position >= session.chain.position:
+        seat.costs.behind = False
     if not session.chain.names(message.position, message.base):
         return
     if message.position < session.chain.position:

@@ -3,14 +3,20 @@
 The destination (``session.moves_to``) first joins as a *follower*, a standby verifier that builds the session's KV
 cache, and takes over between two rounds. A *seat* is one verifier's state in one session. ``placement`` holds the
 thresholds, and ``balance.uneven`` the first and latest time at which each link's verifier was found too slow.
+
+Scheduled verifiers are compared by their completion time estimates. Others have no probes, so an idle one is assumed
+to be as fast as the session's.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.placement import Stay
+from dsdproto.policy.transfer import Transferring
 from dsdproto.registry import Feature
-from dsdproto.roles.leader import changing_over, following
+from dsdproto.roles.leader import _scheduling, changing_over, following
 from dsdproto.roles.leader.session import Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
 
@@ -22,12 +28,17 @@ WHOLE = 1 << 16
 """The value of ``busy`` in a verifier's load report that means 100% utilization."""
 LONGEST = 30.0
 """Seconds after which a migration is canceled, so that another session can migrate."""
+_URGENT_RATIO = 2.0
+"""Expected speedup at which a session moves to an idle scheduled verifier at once."""
+_PRIOR_TRANSFER = 0.25
+"""Assumed time of a migration with a KV cache transfer, as a fraction of the prefill, until one has been timed."""
 
 
 def look(leader: LeaderState, now: float) -> None:
     """Start a migration if one is worthwhile. Checks at most once a second, and migrates one session at a time."""
     balance, placement = leader.balance, leader.config.placement
-    if placement is None or now < balance.looked + LOOK_EVERY:
+    overdue = bool(leader.preferred) and any(_is_overdue(each) for each in leader.sessions.values())
+    if placement is None or (now < balance.looked + LOOK_EVERY and not overdue):
         return
     if sum([neighbour.load is not None for neighbour in leader.links.values()]) < 2:
         return
@@ -36,8 +47,11 @@ def look(leader: LeaderState, now: float) -> None:
     for session in leader.sessions.values():
         if session.moves_to is not None:
             must = session.verifier is not None and changing_over.leaves(leader, session.verifier.key[0])
-            if now > balance.began + LONGEST and not must:
+            if now > balance.began + max(LONGEST, 2.0 * balance.prefill_s) and not must:
                 _stay(leader, session, now)
+            elif _is_overdue(session):
+                arrive(leader, session, now)
+                leader.mark_due(session)
             return
         if session.verifier is not None and session.verifier.ready and session.opened and session.finish is None:
             by_link.setdefault(session.verifier.key[0], []).append(session)
@@ -56,9 +70,12 @@ def look(leader: LeaderState, now: float) -> None:
         wait = placement.patience * (1.0 + session.id[-1] / 256)
         since, _ = balance.uneven.get(link, (now, now))
         balance.uneven[link] = since, now
-        if now < since + wait:
+        estimate = _estimate(leader, session, to)
+        urgent = estimate is not None and estimate.here > _URGENT_RATIO * estimate.there and not leader.served_at(to)
+        if now < since + wait and not urgent:
             continue
         session.moves_to, balance.began = to, now
+        balance.prefill_s = 0.0 if estimate is None else estimate.reading
         if not any(key[0] == to for key in session.followers):
             # Without PROGRESS, a verifier cannot report the end of its prefill. It follows, which is slower (V-16).
             says = leader.links[to].has(Feature.PROGRESS)
@@ -67,19 +84,35 @@ def look(leader: LeaderState, now: float) -> None:
 
 
 def arrive(leader: LeaderState, session: Session, now: float) -> None:
-    """Complete a migration between two rounds, if the destination is ready and still the better choice."""
+    """Complete a migration if the destination is ready and still the better choice.
+
+    Call it between two rounds, or in place of an overdue one.
+    """
     seat, to, placement = session.verifier, session.moves_to, leader.config.placement
     if seat is None or to is None or placement is None:
         return
     follower = next(follower for key, follower in session.followers.items() if key[0] == to)
-    if not _is_ready(session, follower):
+    # A short prefill is reported only after a second (clause V-18).
+    due = _is_overdue(session) and follower.ready and now >= leader.balance.began + leader.balance.prefill_s
+    if not due and not _is_ready(session, follower):
         return
-    if not _still_better(leader, seat.key[0], to):
+    if not _still_better(leader, session, seat.key[0], to):
         _stay(leader, session, now)
         return
+    _time_migration(leader, to, now)
     session.moves_to = None
     session.moved_at = leader.balance.looked = now  # Let the measurements reflect this migration before the next.
     changing_over.leave(leader, session, seat, now, follower)
+
+
+def _is_overdue(session: Session) -> bool:
+    return session.drafting.planner is not None and session.drafting.planner.times.lateness > 1.0
+
+
+def _time_migration(leader: LeaderState, to: int, now: float) -> None:
+    if leader.balance.prefill_s:
+        leader.links[to].migration.observe(now - leader.balance.began, leader.balance.prefill_s, decay=0.5)
+        leader.balance.prefill_s = 0.0
 
 
 def _is_ready(session: Session, follower: VerifierSeat) -> bool:
@@ -89,7 +122,7 @@ def _is_ready(session: Session, follower: VerifierSeat) -> bool:
     return changing_over.is_close(session, follower)
 
 
-def _still_better(leader: LeaderState, here: int, to: int) -> bool:
+def _still_better(leader: LeaderState, session: Session, here: int, to: int) -> bool:
     """Return whether the destination is still the better choice. The prefill temporarily lengthened its rounds, so
     having fewer sessions also qualifies it.
     """
@@ -99,6 +132,8 @@ def _still_better(leader: LeaderState, here: int, to: int) -> bool:
         return False
     if changing_over.leaves(leader, here):
         return True
+    if (estimate := _estimate(leader, session, to)) is not None:
+        return estimate.saves > estimate.reading
     fewer = there is not None and load is not None and there.sessions < load.sessions
     return fewer or placement.uneven(_round(leader, here), _round(leader, to, here))
 
@@ -106,6 +141,8 @@ def _still_better(leader: LeaderState, here: int, to: int) -> bool:
 def _stay(leader: LeaderState, session: Session, now: float) -> None:
     """Cancel a migration. The destination stays on as a follower if the client allows that many."""
     to, session.moves_to, session.moved_at = session.moves_to, None, now
+    if to is not None:
+        _time_migration(leader, to, now)
     for seat in [seat for key, seat in session.followers.items() if key[0] == to]:
         seat.reads = False
         if len(session.followers) > session.max_followers:
@@ -118,7 +155,12 @@ def _better(leader: LeaderState, session: Session, now: float) -> tuple[float, S
     """
     placement, seat = leader.config.placement, session.verifier
     assert placement is not None and seat is not None
-    if now < session.moved_at + placement.rest or not session.rounds:
+    if now < session.moved_at + placement.rest:
+        return None
+    if seat.key[0] in (scheduled := _scheduling.scheduled_links(leader)):
+        links = [link for link in following.destinations(leader, session, now) if link in scheduled]
+        return _best_scheduled(leader, session, links)
+    if not session.rounds:
         return None
     to = following.find(leader, session, now, moving=True)
     if to is None:
@@ -133,6 +175,45 @@ def _better(leader: LeaderState, session: Session, now: float) -> tuple[float, S
         reading=cost.reading(session.chain.position),
     )
     return (stay.saves / max(stay.reading, 1e-9), session, to) if placement.pays(stay) else None
+
+
+def _best_scheduled(leader: LeaderState, session: Session, links: list[int]) -> tuple[float, Session, int] | None:
+    """See :func:`_better`. Of the verifiers on ``links``, choose the one that finishes the session first."""
+    placement = leader.config.placement
+    assert placement is not None
+    if not session.max_followers or not (session.rounds or _is_overdue(session)):
+        return None
+    found = []
+    for link in links:
+        if (stay := _estimate(leader, session, link)) is None:
+            continue
+        neighbour = leader.links[link]
+        transfers = neighbour.has(Feature.STATE) and Transferring().pays(_scheduling.uncached(leader, session, link))
+        if transfers and session.rounds:
+            stay = replace(stay, reading=stay.reading * min(neighbour.migration.estimate(_PRIOR_TRANSFER), 1.0))
+        # On an idle machine the prefill delays nobody, so any saving is enough.
+        idle = not leader.served_at(link) and not neighbour.foreign_sessions
+        if placement.pays(stay) or (idle and placement.uneven(stay.here, stay.there + stay.reading / stay.left)):
+            found.append((stay.saves - stay.reading, stay.saves / max(stay.reading, 1e-9), link))
+    if not found:
+        return None
+    _, value, link = max(found)
+    return value, session, link
+
+
+def _estimate(leader: LeaderState, session: Session, to: int) -> Stay | None:
+    """Compare the session's verifier with another, in seconds per remaining token. None unless both are measured."""
+    assert session.verifier is not None
+    links = session.verifier.key[0], to
+    if not set(links) <= set(_scheduling.scheduled_links(leader)):
+        return None
+    here, there = routes = [_scheduling.route_of(leader, session, link, session.model) for link in links]
+    if not here.measured or not there.measured:
+        return None
+    response = _scheduling.response_of(session, routes)
+    prefill_s = there.prefill_seconds(response)
+    left = response.tokens
+    return Stay(here.cost(response) / left, (there.cost(response) - prefill_s) / left, 1.0, left, prefill_s)
 
 
 def _round(leader: LeaderState, link: int, known: int | None = None) -> float:

@@ -12,7 +12,7 @@ from dsdproto.errors import PeerError
 from dsdproto.policy.routing import Candidate, ShortestQueue
 from dsdproto.policy.transfer import Transferring
 from dsdproto.registry import MAX_GROUP, ErrorCode, Feature, Role
-from dsdproto.roles.leader._sharing import least_loaded
+from dsdproto.roles.leader import _scheduling
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import Answers, Session
 from dsdproto.roles.leader.state import LeaderState
@@ -80,7 +80,7 @@ def choose_verifier(
     found.sort(key=lambda each: each[:-1])
     fit = [each[-2:] for each in found if each[:3] == found[0][:3]]
     if preferred := [each for node in leader.preferred for each in fit if leader.links[each[0]].node_id == node]:
-        link = least_loaded(leader, session, [link for link, _ in preferred])
+        link = _scheduling.choose(leader, session, [(link, answers.model) for link, answers in preferred])
         return next(each for each in preferred if each[0] == link)
     served = [other.verifier.key[0] for other in leader.sessions.values() if other.verifier is not None]
     candidates = [_candidate(session, leader.links[link], served.count(link)) for link, _ in fit]

@@ -17,6 +17,7 @@ from dsdproto.effects import LOCAL_NEAR, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.policy.following import Place
 from dsdproto.registry import ErrorCode, Feature, Role
+from dsdproto.roles.leader._scheduling import starves_drafter
 from dsdproto.roles.leader.changing_over import (
     ABREAST,
     QUIET_LEAST,
@@ -116,13 +117,30 @@ def find(leader: LeaderState, session: Session, now: float, moving: bool = False
 
     :param moving: the session is migrating there, so an existing follower is preferred.
     """
-    assert session.verifier is not None and session.answers is not None
+    assert session.verifier is not None
     followers = [link for link, _ in session.followers]
-    taken = {session.verifier.key[0]} if moving else {session.verifier.key[0], *followers}
-    taken |= session.failed_verifiers | session.doubted_verifiers
-    taken |= {link for link, at in session.full_verifiers.items() if now < at + ASK_AGAIN}
+    links = destinations(leader, session, now)
+    if not moving:
+        links = [link for link in links if link not in followers]
+        if not leaves(leader, session.verifier.key[0]):
+            links = [link for link in links if not starves_drafter(leader, session, link)]
     at = leader.links[session.verifier.key[0]].up.place
-    links, places = [], []
+    others = [leader.links[link] for link in links]
+    places = [Place(_load_fraction(each.load, moving), together=each.up.place == at and not moving) for each in others]
+    heir = _next_leader(session)
+    for link in links:
+        if link in followers or (leader.links[link].node_id == heir and not moving):
+            return link
+    chosen = leader.config.following.choose(places, int.from_bytes(session.id[6:14], "big"))
+    return None if chosen is None else links[chosen]
+
+
+def destinations(leader: LeaderState, session: Session, now: float) -> list[int]:
+    """Return the links of the other verifiers that could continue the session."""
+    assert session.verifier is not None and session.answers is not None
+    taken = {session.verifier.key[0]} | session.failed_verifiers | session.doubted_verifiers
+    taken |= {link for link, at in session.full_verifiers.items() if now < at + ASK_AGAIN}
+    links = []
     for link, each in leader.links.items():
         if link in taken or not each.has(Feature.FOLLOWERS) or not each.does(Role.VERIFIER):
             continue
@@ -131,13 +149,7 @@ def find(leader: LeaderState, session: Session, now: float, moving: bool = False
         offers = [o for o in each.offers(Role.VERIFIER) if o.max_context > session.chain.position + ABREAST]
         if any(same_target(session.answers, answers_of(offer)) and _applies(session, each, offer) for offer in offers):
             links.append(link)
-            places.append(Place(_load_fraction(each.load, moving), together=each.up.place == at and not moving))
-    heir = _next_leader(session)
-    for link in links:
-        if link in followers or (leader.links[link].node_id == heir and not moving):
-            return link
-    chosen = leader.config.following.choose(places, int.from_bytes(session.id[6:14], "big"))
-    return None if chosen is None else links[chosen]
+    return links
 
 
 def _applies(session: Session, neighbour: Neighbour, offer: ModelOffer) -> bool:
@@ -194,7 +206,7 @@ def from_follower(leader: LeaderState, session: Session, seat: VerifierSeat, mes
         case Assigned() if not seat.ready:
             check_assigned(session, message)
             seat.take(message)
-            seat.computed, seat.told_at = message.computed or 0, now
+            seat.told_at = now
         case Followed() if seat.owed and message.position <= seat.told:
             seat.owed -= 1
             seat.computed = message.position
@@ -259,7 +271,10 @@ def load_told(leader: LeaderState, link: int, load: Capacity, now: float) -> Non
     neighbour = leader.links.get(link)
     if neighbour is None or load.role != Role.VERIFIER:
         return
-    neighbour.load, neighbour.foreign_sessions = load, max(load.sessions - len(leader.served_at(link)), 0)
+    arriving = sum([session.moves_to == link for session in leader.sessions.values()])
+    neighbour.load = load
+    own = len(leader.served_at(link)) + arriving + (link in leader.probes)
+    neighbour.foreign_sessions = max(load.sessions - own, 0)
     here = [(key, seat.session) for key, seat in leader.seats_at(link) if key in seat.session.followers]
     if load.leaving_ms is None:  # A migrating session expects its destination to be busy.
         here = [(key, session) for key, session in here if session.moves_to != link]

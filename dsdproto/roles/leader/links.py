@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from dataclasses import dataclass, field
+from math import inf
 
 from dsdproto.effects import LinkUp
 from dsdproto.policy._draft_head import DraftHeadStats
+from dsdproto.policy._estimates import Ratio
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.pace import Pace
 from dsdproto.policy.worth import Worth
@@ -45,6 +47,10 @@ class Neighbour:
     """sessions of other leaders at its verifier, as of its last CAPACITY"""
     draft_failed: bool = False
     """its latest draft channel ended with ERROR, from either side"""
+    probe_after: float = -inf
+    """earliest time of the next probe of its verifier"""
+    migration: Ratio = field(default_factory=Ratio)
+    """time that migrations to its verifier took, over that of a prefill; less than 1 if KV cache transfers help"""
 
     def cost_of(self, model: str) -> CostModel:
         """Switch ``cost`` and ``pace`` to the target ``model``, and return its cost model."""

@@ -50,8 +50,11 @@ from dsdproto.roles.leader import (
     _autoscaling,
     _draft_head,
     _drafting,
+    _gains,
     _idle_scoring,
     _local_drafts,
+    _probing,
+    _scheduling,
     audits,
     balance,
     changing_over,
@@ -84,6 +87,9 @@ from dsdproto.wire.messages import (
 LAST = (Role.CLIENT, Role.VOTER, Role.DRAFTER, Role.VERIFIER)
 """Order in which a session handles the roles of a lost link. Losing the client may end the session, and the choice of
 the next verifier depends on which peers remain."""
+_SCHEDULE = ("schedule", b"")
+"""Timer: look for overdue verifiers, migrations and probes."""
+_SCHEDULE_INTERVAL_S = 0.25
 
 
 @dataclass(slots=True)
@@ -110,6 +116,7 @@ class Leader(OldNames):
                 self._timer(event, now)
             case TakeOver():
                 opening.take_over(self, event, now)
+                self._wake_scheduler(now)
             case TurnDone():
                 _local_drafts.turn_done(self, event.channel, now)
         if self.due:
@@ -125,6 +132,24 @@ class Leader(OldNames):
         said = Capacity(role=int(Role.LEADER), sessions=count, room=0, leaving_ms=round(1000 * within))
         links = [link for link, each in self.links.items() if each.does(Role.CLIENT) and link != LOCAL_NEAR]
         return [Send(link, 0, said) for link in links]
+
+    def prefer(self, verifiers: tuple[bytes, ...], now: float) -> list[Effect]:
+        """Schedule sessions on the verifiers with these node ids, and start to measure them."""
+        self.preferred = verifiers
+        self._wake_scheduler(now)
+        return self.taken()
+
+    def _wake_scheduler(self, now: float) -> None:
+        if _scheduling.scheduled_links(self):
+            self.out.append(SetTimer(_SCHEDULE, now))
+
+    def _schedule(self, now: float) -> None:
+        links = _scheduling.scheduled_links(self)
+        for session in self.sessions.values() if links else ():
+            _scheduling.note_lateness(self, session, now)
+        balance.look(self, now)
+        if _probing.start_due(self, links, now) and (links or self.probes):
+            self.out.append(SetTimer(_SCHEDULE, now + _SCHEDULE_INTERVAL_S))
 
     # ------------------------------------------------------------ links
 
@@ -146,9 +171,11 @@ class Leader(OldNames):
                 workers.attach_drafters(self, session)
         waiting.spread(self, now)
         self.audits.looks = now
+        self._wake_scheduler(now)
 
     def _link_down(self, event: LinkDown, now: float) -> None:
         lost = self.links.pop(event.link, None)
+        self.probes.pop(event.link, None)
         if lost is not None and lost.node_id in self.met:
             commit.meet(self.met, self.met[lost.node_id])
         for key in [key for key in self.audits.running if key[0] == event.link]:
@@ -169,6 +196,9 @@ class Leader(OldNames):
         assert isinstance(event.key, tuple)
         if event.key == _idle_scoring.TIMER:
             _idle_scoring.timer_fired(self, now)
+            return
+        if event.key == _SCHEDULE:
+            self._schedule(now)
             return
         kind, session_id = event.key
         session = self.sessions.get(session_id)
@@ -205,7 +235,12 @@ class Leader(OldNames):
             following.load_told(self, event.link, message, now)
         elif isinstance(message, Open):
             _idle_scoring.cancel(self)
+            if not self.sessions:
+                _probing.cancel_all(self)
+            self._wake_scheduler(now)
             opening.open_session(self, key, message, now)
+        elif (probe := self.probes.get(event.link)) is not None and key == probe.key:
+            _probing.received(self, probe, message, now)
         elif self.replay is not None and key == self.replay.key:
             _idle_scoring.received(self, self.replay, message, now)
         elif key in self.audits.running:
@@ -287,6 +322,8 @@ class Leader(OldNames):
             self._gone(key, seat, error.text, now, error)
         elif key in self.audits.running:
             audits.gone(self, key, failed=True)
+        elif key[0] in self.probes and key == self.probes[key[0]].key:
+            _probing.failed(self, key[0], now)
 
     def _gone(self, key: Key, seat: Seat, text: str, now: float, error: PeerError | None = None) -> None:
         """Remove a peer from its session after an ``error`` or a lost link."""
@@ -361,10 +398,10 @@ class Leader(OldNames):
         audits.said(self, session, seat, len(outcome.block.tokens))
         if outcome.computed:
             _autoscaling.computed(self, session, seat, verdict, now)
-            _drafting.time_forward(self, session, seat, verdict)
+            _drafting.time_forward(self, session, seat, verdict, now - flight.since)
         if self.config.never_slower and outcome.computed:
             waited = (verdict.queue_us or 0) / 1e6
-            _drafting.compare(self, session, seat, len(outcome.block.tokens), len(flight.alone), waited)
+            _gains.compare(self, session, seat, len(outcome.block.tokens), len(flight.alone), waited)
         _drafting.weigh(self, session, seat, outcome.added)
         if outcome.finish is not None:
             _idle_scoring.enqueue(self, session, now)

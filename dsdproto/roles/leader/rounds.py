@@ -19,7 +19,6 @@ from dsdproto.policy._speedup import MAX_DEPTH, plan_sequential
 from dsdproto.policy.acceptance import UNSCORED, probability_of
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.lag import GIVE_UP
-from dsdproto.policy.pace import CROWD
 from dsdproto.policy.windows import Arrival, Outlook, Round
 from dsdproto.prefix import short_digest
 from dsdproto.registry import MAX_NODES, ErrorCode, Finish, Scope
@@ -111,7 +110,7 @@ def plan_round(
     :param shared: the verifier has other sessions. Waiting would delay their batch, so the session's guest drafter (a
         user's own device) is not waited for.
     """
-    planner = session.drafting.planner if session.drafting.decision and cost.crowd < CROWD else None
+    planner = session.drafting.planner if session.drafting.planned else None
     if (resting and not len(session.trie)) or session.drafting.decision is BASELINE:
         return Plan(session.trie.best_subtree(0), None)
     contract, position = session.contract, session.chain.position
@@ -274,6 +273,7 @@ def take_verdict(
     base, position, along = session.chain.digest, session.chain.position, nodes_along(session.trie, tokens)
     session.trie.commit(tokens, len(path))
     session.chain.extend(tokens)
+    seat.computed = session.chain.position
     added = Counter([flight.alone[number - 1] for number in path])
     finish = finish_of(session.contract, session.chain, seat.max_context)
     return Outcome(block, position, base, along, added, finish, computed)

@@ -124,6 +124,8 @@ class DraftingState:
     lookup: Lookup | None = None
     lookup_number: int = 0
     """drafter number of the n-gram lookup"""
+    planned: bool = False
+    """whether the planner's pass times decide how many drafts are verified (``LeaderConfig.never_slower``)"""
 
     @property
     def mode(self) -> Mode | None:
@@ -244,11 +246,14 @@ class VerifierSeat:
     """whether it is a migration destination that prefills at normal priority, and receives no FOLLOW meanwhile"""
     guesses: tuple[Guess, ...] = ()
     """draft head tokens from its last verdict"""
+    position_s: float = 0.0
+    """seconds per position of its prefill, between its last two reports; 0 if unknown"""
 
     def take(self, answer: Assigned) -> None:
         """Record the verifier's ASSIGNED and the limits in it."""
         self.ready, self.place, self.certificate = True, 0, answer.certificate
         self.max_nodes, self.max_context = answer.max_nodes, answer.max_context
+        self.computed = answer.computed or 0
 
 
 @dataclass(slots=True)

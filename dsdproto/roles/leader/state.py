@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from math import inf
 from typing import NamedTuple
 
 from dsdproto.effects import Deliver, Key, Speaker
@@ -20,8 +21,11 @@ from dsdproto.roles.leader.config import LeaderConfig
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import Note, Session
 from dsdproto.roles.leader.totals import Totals
-from dsdproto.trie import DraftTrie
-from dsdproto.wire.messages import Attach, Hello
+from dsdproto.trie import DraftTrie, Subtree
+from dsdproto.wire.messages import Assigned, Attach, Contract, Hello
+
+_MAX_PLANNERS = 256
+"""Pairs of verifier and target whose measurements are kept."""
 
 
 class Seat(NamedTuple):
@@ -42,6 +46,8 @@ class Balance:
     """by link, the first and the latest time at which its rounds were clearly slower than elsewhere"""
     began: float = 0.0
     """start time of the last migration"""
+    prefill_s: float = 0.0
+    """seconds that its destination was expected to prefill, without a KV cache transfer; 0 if unknown"""
 
 
 @dataclass(slots=True)
@@ -58,6 +64,24 @@ class Replay:
     """number of ``tokens`` that the drafter's predictions have been compared with"""
     asked: float = 0.0
     """time at which the next prediction was requested"""
+
+
+@dataclass(slots=True)
+class Probe:
+    """A made-up session that times an idle verifier."""
+
+    key: Key
+    contract: Contract
+    chain: PrefixChain
+    planner: DraftPlanner
+    rows: tuple[int, ...]
+    """rows of each round"""
+    asked: float
+    """time of the last request"""
+    limits: Assigned | None = None
+    round: int = 0
+    subtree: Subtree | None = None
+    """the drafts of the last VERIFY"""
 
 
 @dataclass(slots=True)
@@ -97,7 +121,7 @@ class LeaderState(Speaker):
     leaves: bool = False
     """whether this node is draining: running sessions finish, and new ones are refused"""
     preferred: tuple[bytes, ...] = ()
-    """node ids of preferred verifiers, best first; others get a session only if none of these can take it"""
+    """node ids of the verifiers to schedule by measurement; others get a session only if none of these can take it"""
     due: dict[bytes, Session] = field(default_factory=dict)
     """sessions whose next round may begin after the current event is handled"""
     needs: dict[str, CapacityModel] = field(default_factory=dict)
@@ -107,6 +131,20 @@ class LeaderState(Speaker):
     replay: Replay | None = None
     now: float = 0.0
     """time of the event being handled"""
+    probes: dict[int, Probe] = field(default_factory=dict)
+    """running probes by link"""
+    active_at: float = -inf
+    """latest time at which the scheduler saw a session"""
+    latest_target: str = ""
+    """model name of the latest session"""
+
+    def planner_at(self, link: int, model: str) -> DraftPlanner:
+        """Return the measurements of a target on the verifier behind ``link``."""
+        key = self.links[link].node_id, model
+        planner = self.planners[key] = self.planners.pop(key, None) or DraftPlanner()
+        if len(self.planners) > _MAX_PLANNERS:
+            del self.planners[next(iter(self.planners))]
+        return planner
 
     def seats_at(self, link: int) -> list[tuple[Key, Seat]]:
         """Return the seats on a link, in the order in which their channels were opened."""

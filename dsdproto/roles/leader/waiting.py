@@ -19,6 +19,9 @@ from dsdproto.wire.messages import Progress, Release, Wait
 
 def progress(leader: LeaderState, session: Session, seat: VerifierSeat, message: Progress, now: float) -> None:
     """Handle PROGRESS: move a queued session to a verifier with free capacity, or else send WAIT to its client."""
+    if message.computed > seat.computed and not seat.place and seat.heard > seat.since:
+        seat.position_s = (now - seat.heard) / (message.computed - seat.computed)
+    seat.computed = message.computed
     seat.heard, seat.place = now, message.place
     if message.place:
         _autoscaling.waits(leader, session, seat.key[0])

@@ -13,10 +13,10 @@ from dsdproto.errors import PeerError
 from dsdproto.policy._autoscaling import SESSIONS_PER_DRAFTER
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Feature, Role, Scope
 from dsdproto.roles.leader import _local_drafts, changing_over, ending, shared_prefixes
-from dsdproto.roles.leader._drafting import compare as compare  # Version 0.3.0 had all "as" names here.
 from dsdproto.roles.leader._drafting import give_way, limits, plan, recall_lag
 from dsdproto.roles.leader._drafting import resting as resting
 from dsdproto.roles.leader._drafting import weigh as weigh
+from dsdproto.roles.leader._gains import compare as compare  # Version 0.3.0 had all "as" names here.
 from dsdproto.roles.leader.choosing import (
     assign_of,
     check_assigned,
@@ -78,6 +78,7 @@ def assigned(leader: LeaderState, session: Session, seat: VerifierSeat, message:
     """Handle ASSIGNED. Raises PeerError if the verifier's target is not allowed for this session."""
     check_assigned(session, message)
     seat.take(message)
+    leader.latest_target = message.model
     session.verified_at = now
     session.orphan_since = None
     leader.out.append(CancelTimer(("verifier", session.id)))

@@ -1,4 +1,4 @@
-"""Pipelined prefill: a verifier offloads the last layers of a long prompt to stages (spec/prefill.md).
+"""Pipelined prefill: a verifier offloads the last layers of a prompt to stages (spec/prefill.md).
 
 An idle verifier of the same target can act as a stage. A *seat* is a reserved stage, and a *piece* is a chunk::
 
@@ -7,12 +7,11 @@ An idle verifier of the same target can act as a stage. A *seat* is a reserved s
         +------- keys and values ------+---- and rows -+
 
 One prompt at a time runs through the pipeline, in a scratch sequence of the model. The prompt's session adopts the
-completed positions at the end, or when a stage fails. A failure therefore loses only the chunks in flight.
+result. This module chooses, measures and releases the stages; ``_pipeline_run`` tracks the positions.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from math import inf
@@ -20,31 +19,29 @@ from typing import Any
 
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Key, LinkUp, Received, Refuse, Send, SetTimer, Speaker
 from dsdproto.errors import PeerError
-from dsdproto.policy._pipelining import MIN_POSITIONS, balance_layers, worth_assisting
-from dsdproto.policy.splitting import Holding
+from dsdproto.policy._estimates import Ratio
+from dsdproto.policy._forward_time import ChunkTime
+from dsdproto.policy._pipelining import CHUNK_SIZES, Helper, HelperCosts, PrefillCosts, PrefillPlan
 from dsdproto.registry import ErrorCode, Feature, Role, Scope
 from dsdproto.roles.layout import fits
 from dsdproto.roles.stage_seat import Piece, StageSeat
+from dsdproto.roles.verifier._pipeline_run import PIPELINE, Run
 from dsdproto.roles.verifier.session import Session
-from dsdproto.roles.work import Arrived, LayersWork, PipelineItem, VerifyDone
+from dsdproto.roles.work import Arrived, PipelineItem, VerifyDone
 from dsdproto.wire.messages import Error, Kept, ModelOffer, Passed, Seat, Seated, Vacate
 
-PIPELINE = "pipeline"
-"""Timer key for stage timeouts. Also the model's key for the scratch sequence."""
-CHUNK_ROWS = 32
-"""Rows per chunk: enough to amortize streaming the weights, but few compared with a prompt."""
-MAX_TIME_RATIO = 0.85
-"""Maximum expected time of a pipelined prefill, as a fraction of the time without help."""
 FAILURE_COOLDOWN_S = 60.0
-"""Cooldown in seconds for a stage that refused, failed or timed out."""
+"""Cooldown in seconds for a stage that refused, failed or stopped responding."""
 BUSY_RETRY_S = 2.0
 """Cooldown in seconds for a stage that is busy with other work."""
-MAX_RUNS = 2
-"""Maximum attempts per session. Each restarts at position 0, so a flapping stage could otherwise stall it forever."""
-MIN_SAMPLE_S = 2.0
-"""Seconds that a stage must have worked before a run is stopped for being slow."""
-PACE_TTL_S = 600.0
-"""Seconds after which a stage's measured speed expires, so that a slow stage gets another chance."""
+MEASUREMENT_TTL_S = 120.0
+"""Seconds after which a stage that was too slow to use gets another chance."""
+MAX_LINK_PACE = 8.0
+"""Transfer time over compute time at which a run stops, because it would only congest the link."""
+LATE_FACTOR, STALLED_FACTOR = 2.0, 8.0
+"""Multiples of a chunk's expected time after which a stage is not waited for, and after which it gets a cooldown."""
+MAX_RECOMPUTED = 0.1
+"""Share of a prompt that is computed again, although cached, for stages without the feature RESTORE."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,74 +60,59 @@ class PipelineConfig:
 
 
 @dataclass(slots=True)
-class _Timing:
-    """Seconds per layer on a stage and on this verifier, summed over the same chunks."""
-
-    there_s: float = 0.0
-    here_s: float = 0.0
-
-
-@dataclass(slots=True, eq=False)
-class _Run:
-    """One pipelined prefill in progress."""
-
-    session: Session
-    tokens: tuple[int, ...]
-    layers: int
-    """number of leading layers that the verifier computes itself"""
-    seats: list[StageSeat]
-    piece: int
-    await_seats: bool
-    """a stage was busy last time, so nothing is computed until all have accepted"""
-    begun: int = 0
-    """positions that have been through the first layers"""
-    complete: int = 0
-    """positions for which the model has the state of all layers"""
-    kept: dict[Key, bytearray] = field(default_factory=dict)
-    """KV state received so far for each stage's oldest unanswered ROWS"""
-    arrived: deque[Arrived] = field(default_factory=deque)
-    seconds: list[float] = field(default_factory=list)
-    """seconds that the first layers took, by chunk"""
-    timings: dict[Key, _Timing] = field(default_factory=dict)
-    """timings by stage"""
-    failed: bool = False
-
-    @property
-    def next(self) -> int:
-        """Number of rows that may start now. One chunk per stage plus one queued keeps every machine busy."""
-        if self.await_seats and not all(seat.seated for seat in self.seats):
-            return 0
-        room = self.begun - self.complete < (len(self.seats) + 2) * self.piece
-        return min(self.piece, len(self.tokens) - self.begun) if room and not self.failed else 0
-
-
-@dataclass(slots=True)
 class Pipeline(Speaker):
     """Runs pipelined prefills and appends its effects to ``out``. Without a ``config`` it does nothing."""
 
     config: PipelineConfig | None = None
-    run: _Run | None = None
+    run: Run | None = None
     abandoned: bool = False
     """whether the model still holds the scratch sequence of a canceled run"""
     positions: int = 0
     """total positions prefilled through the pipeline"""
+    speedup: Ratio = field(default_factory=Ratio)
+    """the time that recent runs would have taken alone, over the time that they took"""
+    forward: ChunkTime = field(default_factory=ChunkTime)
+    """this verifier's own pass times"""
     _links: dict[int, LinkUp] = field(default_factory=dict)
     _shunned: dict[int, float] = field(default_factory=dict)
     """end of the cooldown, by link"""
-    _busy: set[int] = field(default_factory=set)
-    """links whose stage had other work when it was last asked"""
-    _paces: dict[int, tuple[float, float]] = field(default_factory=dict)
-    """by link, the stage's time per layer relative to this verifier's, and when it was measured"""
+    _helpers: dict[int, HelperCosts] = field(default_factory=dict)
+    """measurements by link"""
+    _alone_s: float = 0.0
+    """seconds that the rows begun in this run would have taken alone"""
 
     @property
     def seats(self) -> dict[Key, StageSeat]:
-        return {} if self.run is None or self.run.failed else {seat.key: seat for seat in self.run.seats}
+        return {} if self.run is None or self.run.stopped else {seat.key: seat for seat in self.run.seats}
+
+    @property
+    def session(self) -> Session | None:
+        """The session whose prompt is in the pipeline."""
+        return None if self.run is None else self.run.session
 
     @property
     def waiting(self) -> set[Key]:
         """The key of the session that is blocked until the stages respond, if any."""
-        run = self.run
-        return set() if run is None or run.next or run.arrived or run.failed else {run.session.key}
+        return {self.run.session.key} if self.run is not None and self.run.blocked else set()
+
+    @property
+    def slow_links(self) -> dict[bytes, float]:
+        """Bits per second, by node id, of the links that are too slow to share a prefill."""
+        slow = {link: each for link, each in self._helpers.items() if link in self._links and self._is_congested(each)}
+        return {self._links[link].peer.node_id: 8 / each.transfer_seconds(1) for link, each in slow.items()}
+
+    def _is_congested(self, helper: HelperCosts) -> bool:
+        return bool(helper.transfer.denominator) and self._costs.link_pace(helper) > MAX_LINK_PACE
+
+    @property
+    def _costs(self) -> PrefillCosts:
+        assert self.config is not None and self.config.own.layers is not None
+        return PrefillCosts(self.forward, self.config.own.layers[1], self.config.state_bytes)
+
+    def observe(self, rows: int, seconds: float) -> None:
+        """Record a forward pass of this verifier through all layers."""
+        if self.config is not None and rows > 0 and seconds > 0.0:
+            self.forward.observe(rows, seconds)
 
     # ------------------------------------------------------------ choosing stages
 
@@ -143,11 +125,10 @@ class Pipeline(Speaker):
             self._links[event.link] = event
 
     def down(self, link: int) -> None:
-        for books in (self._links, self._shunned, self._paces):
-            books.pop(link, None)
-        self._busy.discard(link)
         if any(key[0] == link for key in self.seats):
-            self._fail()
+            self._stop()
+        for table in (self._links, self._shunned, self._helpers):
+            table.pop(link, None)
 
     def _offer(self, up: LinkUp) -> ModelOffer | None:
         """Return the layers that a peer can compute. For a verifier they follow from its numeric profile."""
@@ -161,55 +142,55 @@ class Pipeline(Speaker):
                     return replace(own, name=offer.name, max_context=offer.max_context, slots=None)
         return None
 
-    def look(
-        self, inside: Mapping[Any, Session], fetching: Callable[[Key], int], position_s: float | None, now: float
-    ) -> None:
+    def look(self, inside: Mapping[Any, Session], fetching: Callable[[Key], int], now: float) -> None:
         """Cancel the run if its session was evicted, and start one if worthwhile. Call it between jobs.
 
         :param fetching: returns the number of a session's KV blocks that other verifiers are sending.
-        :param position_s: seconds that the prefill of one position takes here, if known.
         """
         if self.run is not None and inside.get(self.run.session.key) is not self.run.session:
-            self._fail()
-            self.run, self.abandoned = None, True
+            self._abandon()
         for session in inside.values() if self._links and self.run is None else ():
+            decoding = session.round > 1 or session.answered is not None or session.ended
+            if session.missing <= CHUNK_SIZES[0] or session.assist == 0 or decoding:
+                continue
             # A KV cache download, or a prefix shared with a running session, is faster than the pipeline.
-            if session.missing < MIN_POSITIONS or session.shared is not None or fetching(session.key):
-                continue
-            if session.assist == 0 or session.assisted_runs >= MAX_RUNS:
-                continue
-            verifiers = session.assist == 1 and worth_assisting(session.missing, position_s)
-            if self._begin(session, verifiers, now):
+            if session.shared is None and not fetching(session.key) and self._begin(session, now):
                 return
 
-    def _begin(self, session: Session, verifiers: bool, now: float) -> bool:
-        """Start a run if that is faster, and return whether it did. Stages have no cache, so it starts at 0."""
+    def _begin(self, session: Session, now: float) -> bool:
+        """Start a run if that is faster, and return whether it did."""
         assert self.config is not None
-        positions = session.chain.position - 1
-        offers = dict(self._available(positions, verifiers, now))
-        if not offers:
-            return False
-        slowest, holdings = self._split(offers, now)
-        if slowest * positions > MAX_TIME_RATIO * self._layers * session.missing:
+        positions = session.chain.position
+        offers = dict(self._available(positions - 1, session.assist == 1, now))
+        start = session.cached
+        if start > MAX_RECOMPUTED * positions:
+            offers = {link: offer for link, offer in offers.items() if self._restores(link)}
+        elif not all(map(self._restores, offers)):
+            start = 0
+        plan = self._plan(offers, positions - start, start, now)
+        if plan is None:
             return False
         seats = []
-        for each in holdings:
-            most = self._links[each.machine].peer.limits.max_payload // 2
+        for each in plan.holdings:
             key = each.machine, self.config.open_channel(each.machine)
-            seats.append(StageSeat(key, "", each.first, each.last, most, now))
+            seats.append(StageSeat(key, "", each.first, each.last, self._max_bytes(each.machine), now))
             name = offers[each.machine].name
-            message = Seat(model=name, first=each.first, last=each.last, slots=positions, max_context=positions)
+            message = Seat(model=name, first=each.first, last=each.last, slots=positions - 1, max_context=positions - 1)
             self.out.append(Send(*key, message))
-        piece = max(1, min(CHUNK_ROWS, *[seat.most // self._sizes[0] for seat in seats]))
-        await_seats = any(each.machine in self._busy for each in holdings)
-        self.run = _Run(session, session.chain.tokens[:-1], holdings[0].first, seats, piece, await_seats)
-        self._watch(now)
+        chunk = max(1, min(plan.chunk, *[seat.most // self.config.row_bytes for seat in seats]))
+        unmeasured = {seat.key for seat in seats if not self._helpers[seat.key[0]].transfer.denominator}
+        sizes = self.config.row_bytes, self.config.state_bytes
+        self.run = Run(session, session.chain.tokens, seats, chunk, *sizes, start, unmeasured)
+        self._alone_s = 0.0
         return True
 
-    @property
-    def _layers(self) -> int:
-        assert self.config is not None and self.config.own.layers is not None
-        return self.config.own.layers[1]
+    def _max_bytes(self, link: int) -> int:
+        return self._links[link].peer.limits.max_payload // 2
+
+    def _restores(self, link: int) -> bool:
+        """Return whether a stage can be sent the state of a cached prefix (clause PF-7)."""
+        position_bytes = self._costs.layers * self._costs.state_bytes
+        return Feature.RESTORE in self._links[link].features and position_bytes <= self._max_bytes(link)
 
     def _available(self, positions: int, verifiers: bool, now: float) -> Iterable[tuple[int, ModelOffer]]:
         """Yield link and offer of the stages that may be asked, and of the verifiers too if ``verifiers``."""
@@ -219,154 +200,183 @@ class Pipeline(Speaker):
                 if offer is not None and positions <= min(offer.max_context, offer.slots or positions):
                     yield link, offer
 
-    def _split(self, offers: Mapping[int, ModelOffer], now: float) -> tuple[float, list[Holding]]:
-        """See :func:`balance_layers`. A stage that has not been measured counts as equally fast."""
-        holdings = []
+    def _plan(self, offers: Mapping[int, ModelOffer], positions: int, cached: int, now: float) -> PrefillPlan | None:
+        """Plan with the current measurements, but let a stage that has been left out for long start over."""
+        helpers = {}
         for link, offer in offers.items():
             assert offer.layers is not None
-            first, last = offer.layers
-            pace, measured = self._paces.get(link, (1.0, now))
-            holdings.append(Holding(link, first, last, pace if now < measured + PACE_TTL_S else 1.0))
-        return balance_layers(self._layers, holdings)
-
-    def _measure(self, run: _Run, seat: StageSeat, piece: Piece, now: float) -> None:
-        """Update a stage's pace. Stop the run if the rest is faster alone, or all of it with another split."""
-        if not piece.number:
-            return  # It includes warm-up on both machines.
-        timing, layers = run.timings.setdefault(seat.key, _Timing()), seat.last - seat.first
-        timing.there_s += seat.last_s / layers
-        timing.here_s += run.seconds[piece.number] / run.layers
-        if not timing.there_s or not timing.here_s:
-            return
-        pace = timing.there_s / timing.here_s
-        self._paces[seat.key[0]] = pace, now
-        if timing.there_s * layers < MIN_SAMPLE_S:
-            return
-        left, restart = len(run.tokens) - run.begun, inf
-        if run.session.assisted_runs < MAX_RUNS:
-            offers = dict(self._available(len(run.tokens), run.session.assist == 1, now))
-            restart = self._split(offers, now)[0] * len(run.tokens) / MAX_TIME_RATIO
-        if min(self._layers * left, restart) < pace * layers * left:
-            self._fail()
+            helpers[link] = Helper(link, offer.layers[0], offer.layers[1], self._helpers.get(link) or HelperCosts())
+        plan = self._costs.plan([*helpers.values()], positions, cached)
+        used = {each.machine for each in plan.holdings} if plan else set()
+        expired = [link for link in helpers if -inf < helpers[link].costs.measured_at < now - MEASUREMENT_TTL_S]
+        if retried := [link for link in expired if link not in used]:
+            helpers |= {link: replace(helpers[link], costs=HelperCosts()) for link in retried}
+            plan = self._costs.plan([*helpers.values()], positions, cached)
+        for each in plan.holdings if plan else ():
+            self._helpers[each.machine] = helpers[each.machine].costs
+        return plan
 
     # ------------------------------------------------------------ local model
 
-    def item(self, session: Session) -> PipelineItem | None:
+    def item(self, session: Session, max_rows: int) -> PipelineItem | None:
         """Return the model's pipeline work for a session's prefill, or None if the session is not pipelined."""
-        run = self.run
-        if run is None or run.session is not session:
-            return None
-        arrived = tuple(run.arrived)
-        run.arrived.clear()
-        run.complete += sum([each.count for each in arrived])
-        handed = run.complete if run.failed or run.complete == len(run.tokens) else None
-        return PipelineItem(PIPELINE, run.tokens, run.layers, run.begun, run.next, arrived, handed)
+        return self.run.next_item(max_rows) if self.run is not None and self.run.session is session else None
 
     def computed(self, item: PipelineItem, done: VerifyDone | None, seconds: float, now: float) -> None:
         """Handle the model's result for ``item``, which took ``seconds``. ``done`` is None if the job failed."""
         run = self.run
         assert run is not None
         if item.handed is not None:
-            self._end(run, done is not None and done.differs)
-        elif done is None or len(done.begun) != item.count * self._sizes[0]:
+            self._end(run, done, now)
+        elif done is None or (item.count and not done.begun):
             # The scratch sequence is now unreliable. The session continues from its own state.
             self._shun(run.seats, now + FAILURE_COOLDOWN_S)
-            self.run, self.abandoned = None, True
-        elif item.count and not run.failed:
-            places = tuple(range(run.begun, run.begun + item.count))
-            work = LayersWork(places, tuple([max(place - 1, 0) for place in places]), done.begun)
-            run.begun += item.count
-            run.seconds.append(seconds)
-            self._send(run.seats[0], Piece([], len(run.seconds) - 1, work, 0), now)
+            self._abandon()
+        else:
+            run.computed(item, done.begun)
+            if item.count and not item.rows and not item.export:
+                self.observe(item.count, seconds * self._costs.layers / item.layers)
+                self._alone_s += item.count * self._costs.alone(run.end - run.start) / (run.end - run.start)
+            self._advance(run, now)
 
-    def _end(self, run: _Run, differs: bool) -> None:
-        if differs:
+    def _end(self, run: Run, done: VerifyDone | None, now: float) -> None:
+        if done is not None and done.differs:
             self._shun(run.seats, inf)
-        self.positions += 0 if differs else run.complete
-        self._fail()
+        elif done is None or not isinstance(done.prefilled, int) or done.prefilled < run.complete:
+            self._shun(run.seats, now + FAILURE_COOLDOWN_S)
+        elif run.assisted:
+            self.positions += run.assisted
+            self.speedup.observe(self._alone_s, now - run.seats[0].since, decay=0.98)
+        self._stop()
         self.run = None
+
+    def _abandon(self) -> None:
+        self._stop()
+        self.run = None
+        self.abandoned = True
 
     # ------------------------------------------------------------ remote stages
 
     def received(self, event: Received, now: float) -> None:
         """Handle a message on one of the channels in :attr:`seats`."""
+        run = self.run
+        assert run is not None
         seat = self.seats[event.link, event.channel]
         try:
             match event.message:
                 case Seated():
                     seat.seated = True
-                    self._busy.discard(event.link)
+                    self._helpers[event.link].observe_rtt(now - seat.since, now)
                 case Kept(state=state):
-                    self._kept(seat, state)
+                    self._kept(run, seat, state)
+                    return
                 case Passed() as passed:
-                    self._passed(seat, seat.passed(passed, now), passed.rows, now)
+                    self._passed(run, seat, passed, now)
                 case Vacate() | Error(code=ErrorCode.OVERLOADED):
-                    self._busy.add(event.link)
-                    return self._shun([seat], now + BUSY_RETRY_S, closed=True)
+                    self._shun([seat], now + BUSY_RETRY_S, closed=True)
                 case Error():
-                    return self._shun([seat], now + FAILURE_COOLDOWN_S, closed=True)
+                    self._shun([seat], now + FAILURE_COOLDOWN_S, closed=True)
         except PeerError as error:
             self.out.append(Refuse(*seat.key, error))
-            return self._shun([seat], now + FAILURE_COOLDOWN_S, closed=True)
-        if seat.key in self.seats:
-            self._send(seat, None, now)
+            self._shun([seat], now + FAILURE_COOLDOWN_S, closed=True)
+        self._advance(run, now)
 
-    @property
-    def _sizes(self) -> tuple[int, int]:
-        assert self.config is not None
-        return self.config.row_bytes, self.config.state_bytes
-
-    def _kept(self, seat: StageSeat, state: bytes) -> None:
-        assert self.run is not None
-        kept = self.run.kept.setdefault(seat.key, bytearray())
+    def _kept(self, run: Run, seat: StageSeat, state: bytes) -> None:
+        kept = run.kept.setdefault(seat.key, bytearray())
         kept += state
-        if len(kept) > self.run.piece * (seat.last - seat.first) * self._sizes[1]:
+        if len(kept) > run.state_size(seat, 2 * run.chunk):
             raise _invalid(
                 f"a pipeline stage sent {len(kept)} bytes of KV cache, more than one prefill chunk (ROWS) can produce"
             )
 
-    def _passed(self, seat: StageSeat, piece: Piece, rows: bytes, now: float) -> None:
-        run, places = self.run, piece.work.slots
-        assert run is not None
-        state, due = bytes(run.kept.pop(seat.key, b"")), len(places) * (seat.last - seat.first) * self._sizes[1]
+    def _passed(self, run: Run, seat: StageSeat, passed: Passed, now: float) -> None:
+        piece = seat.passed(passed, now)
+        work = piece.work
+        state = bytes(run.kept.pop(seat.key, b""))
+        due = 0 if work.restore else run.state_size(seat, len(work.slots))
         if len(state) != due:
             raise _invalid(f"a pipeline stage sent {len(state)} bytes of KV cache for a prefill chunk, expected {due}")
-        piece.of.append(state)
-        if seat is run.seats[0] and not piece.number:
-            run.session.assisted_runs += 1
-        if seat is run.seats[-1]:
-            run.arrived.append(Arrived(places[0], len(places), b"".join(filter(None, piece.of)), rows))
+        if not work.restore:
+            piece.of.append(state)
+            if seat is run.seats[-1]:
+                run.arrive(Arrived(work.slots[0], len(work.slots), b"".join(filter(None, piece.of)), passed.rows))
+            else:
+                run.seats[run.seats.index(seat) + 1].queue.append(replace(piece, work=replace(work, rows=passed.rows)))
+        self._measure(run, seat, piece, seat.last_s if passed.compute_us is None else passed.compute_us / 1e6, now)
+
+    def _measure(self, run: Run, seat: StageSeat, piece: Piece, compute_s: float, now: float) -> None:
+        """Update the estimates of a stage and its link from a response."""
+        helper = self._helpers[seat.key[0]]
+        helper.measured_at = now
+        rows = len(piece.work.slots)
+        if not piece.work.restore and seat.key not in run.unmeasured:
+            pace = max(compute_s, 1e-6) / (seat.last - seat.first) / self._costs.layer(rows)
+            helper.compute.observe(pace * rows, rows, decay=0.8)
+        # Both are upper bounds. The first includes waiting for earlier chunks, and the second computing.
+        transfer_s = min(seat.latency_s - compute_s - helper.rtt, seat.last_s)
+        size = run.state_size(seat, rows)
+        queued = seat.latency_s > seat.last_s
+        if not queued or seat.last_s > 1.25 * compute_s or transfer_s < helper.transfer_seconds(size):
+            helper.transfer.observe(max(transfer_s, 0.0), size)
+        run.unmeasured.discard(seat.key)
+        if self._is_congested(helper):
+            self._shun([seat], now + BUSY_RETRY_S)
+
+    def _advance(self, run: Run, now: float) -> None:
+        """Send what the stages have room for. Release them when they are done, or would finish later than this node."""
+        if run.complete == run.end:
+            self._stop()
+        elif run.draining:
+            self._drain(run, now)
+        if run.stopped:
+            return
+        run.queue_rows()
+        for seat in run.seats:
+            while seat.seated and (rows := seat.next(now, back=False)) is not None:
+                self.out.append(Send(*seat.key, rows if rows.restore else replace(rows, state=1)))
+
+    def _drain(self, run: Run, now: float) -> None:
+        costs = self._costs
+        left = run.end - run.complete
+        stages = [(self._helpers[seat.key[0]], run.chunk, seat.last - seat.first) for seat in run.seats]
+        own_s = costs.alone(left) * (1.0 - run.seats[0].first / costs.layers)
+        # The oldest chunk is nearly done, unless it has only just been begun here.
+        stages_s = max(left / run.chunk - 1.0, 0.9) * max([costs.interval(*stage) for stage in stages])
+        deadline = now + own_s
+        for seat, stage in zip(run.seats, stages):
+            if seat.waiting_since is not None:
+                deadline = min(deadline, seat.waiting_since + LATE_FACTOR * costs.latency(*stage))
+        if run.unmeasured or run.restored < run.start or stages_s > own_s or deadline <= now:
+            self._take_back(run, now)
         else:
-            self._send(run.seats[run.seats.index(seat) + 1], replace(piece, work=replace(piece.work, rows=rows)), now)
-        self._measure(run, seat, piece, now)
-
-    def _send(self, seat: StageSeat, piece: Piece | None, now: float) -> None:
-        if piece is not None:
-            seat.queue.append(piece)
-        while seat.seated and (rows := seat.next(now, back=True)) is not None:
-            self.out.append(Send(*seat.key, replace(rows, state=1)))
-        self._watch(now)
-
-    def _watch(self, now: float) -> None:
-        if due := [seat.late for seat in self.seats.values() if seat.late is not None]:
-            self.out.append(SetTimer(PIPELINE, max(min(due), now)))
+            run.deadline = deadline
+            self.out.append(SetTimer(PIPELINE, deadline))
 
     def fired(self, now: float) -> None:
-        """Handle the timer: put overdue stages on cooldown."""
-        if late := [seat for seat in self.seats.values() if seat.late is not None and seat.late <= now + 1e-6]:
-            self._shun(late, now + FAILURE_COOLDOWN_S)
-        self._watch(now)
+        """Handle the timer: stop waiting for late stages."""
+        run = self.run
+        if run is not None and run.draining and run.deadline is not None and now >= run.deadline - 1e-6:
+            self._take_back(run, now)
+
+    def _take_back(self, run: Run, now: float) -> None:
+        stalled = []
+        for seat in run.seats:
+            expected_s = self._costs.latency(self._helpers[seat.key[0]], run.chunk, seat.last - seat.first)
+            factor = LATE_FACTOR if seat.key in run.unmeasured or not run.assisted else STALLED_FACTOR
+            if seat.waiting_since is not None and now - seat.waiting_since > factor * expected_s:
+                stalled.append(seat)
+        self._shun(stalled, now + FAILURE_COOLDOWN_S)
 
     def _shun(self, seats: list[StageSeat], until: float, closed: bool = False) -> None:
         """Put stages on cooldown and stop the run. ``closed``: their channels are already closed."""
         self._shunned |= {seat.key[0]: until for seat in seats if seat.key[0] in self._links}
-        self._fail(*[seat.key for seat in seats if closed])
+        self._stop(*[seat.key for seat in seats if closed])
 
-    def _fail(self, *closed: Key) -> None:
-        """Stop the run and release all stages, except on the channels that are already ``closed``."""
+    def _stop(self, *closed: Key) -> None:
+        """Release all stages, except on the channels that are already ``closed``. This verifier does the rest."""
         self.out += [Send(*key, Vacate()) for key in self.seats if key not in closed]
         if self.run is not None:
-            self.run.failed = True
+            self.run.stopped = True
 
 
 def _invalid(text: str) -> PeerError:

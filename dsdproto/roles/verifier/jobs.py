@@ -13,7 +13,7 @@ from dataclasses import replace
 from dsdproto.effects import Compute, Key, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode
-from dsdproto.roles.verifier._pipeline import PIPELINE
+from dsdproto.roles.verifier._pipeline_run import PIPELINE
 from dsdproto.roles.verifier.followers import FOLLOW, PIECE, QUIET
 from dsdproto.roles.verifier.leaving import give_up_room, refuse
 from dsdproto.roles.verifier.reading import OPENS, next_piece, wait_for_grammars
@@ -55,7 +55,7 @@ def begin(verifier: VerifierState, now: float) -> None:
             _begin_concurrent(verifier, now)
         return
     _settle(verifier, now)
-    verifier.pipeline.look(verifier.queue.admission.inside, verifier.exchange.wants, verifier.pieces.position_s, now)
+    verifier.pipeline.look(verifier.queue.admission.inside, verifier.exchange.wants, now)
     task = _export(verifier, now) or _choose(verifier, now)
     if task is not None:
         _submit(verifier, task, now)
@@ -107,7 +107,8 @@ def _choose(verifier: VerifierState, now: float) -> Task | None:
     if verifier.assistant.seats:  # A user waits for that prefill, and nobody for a followed session.
         waiting |= verifier.followers.all.keys()
     most, batching = verifier.together, verifier.batching
-    task = next_task(verifier.requests, inside, verifier.followers, waiting, batching, piece, last, now, most)
+    piped = verifier.pipeline.session
+    task = next_task(verifier.requests, inside, verifier.followers, waiting, batching, piece, last, now, most, piped)
     if task is not None:
         return task
     _, later = verifier.followers.next(now, waiting)
@@ -173,7 +174,9 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
         else:
             end = -1 if follower.check is None else follower.check - 1
             tokens, budget = prefill.chain.tokens[:end], min(verifier.piece, PIECE)
-        job.pipeline = verifier.pipeline.item(prefill)
+        job.pipeline = verifier.pipeline.item(prefill, verifier.piece)
+        if job.pipeline is not None:
+            tokens = job.pipeline.tokens
         read = PrefillItem(prefill.key, tokens, budget, start, tuple(blocks), job.pipeline)
     release, adopt, share = verifier.memory.errands()
     forgotten: tuple[Hashable, ...] = (PIPELINE,) if verifier.pipeline.abandoned else ()

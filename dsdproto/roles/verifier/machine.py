@@ -23,7 +23,7 @@ Sessions that do not fit into the KV cache are queued, before ASSIGNED or mid-st
 (:mod:`dsdproto.roles.verifier.room`). Only admitted sessions are computed.
 
 A session's KV state can be downloaded from another verifier (:mod:`dsdproto.roles.verifier.exchange`). Stages and idle
-verifiers help to prefill long prompts (:mod:`dsdproto.roles.verifier._pipeline`), and this verifier does the same for
+verifiers help to prefill prompts (:mod:`dsdproto.roles.verifier._pipeline`), and this verifier does the same for
 others (:mod:`dsdproto.roles.verifier._assistant`).
 
 Those features are components of :class:`VerifierState`: ``followers``, ``queue``, ``exchange``, ``pipeline`` and
@@ -51,7 +51,7 @@ from dsdproto.effects import (
 from dsdproto.errors import PeerError
 from dsdproto.registry import STATE_BLOCK, ErrorCode, Scope
 from dsdproto.roles.verifier import jobs, leaving, requests, results
-from dsdproto.roles.verifier._pipeline import PIPELINE
+from dsdproto.roles.verifier._pipeline_run import PIPELINE
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.exchange import LATE, SENT, Prefix
 from dsdproto.roles.verifier.grammars import GRAMMAR

@@ -61,6 +61,7 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
     if job.sessions:
         verifier.counters.forwards += 1
         verifier.forward = now - job.started
+        verifier.pipeline.observe(done.rows, done.seconds)
     verifier.counters.rows += done.rows
     for session, walk in zip(job.sessions, done.walks, strict=True):
         if verifier.sessions.get(session.key) is not session:
@@ -81,7 +82,7 @@ def _piped(verifier: VerifierState, job: Job, done: VerifyDone | None, now: floa
     assert job.pipeline is not None and job.prefill is not None
     scoring = done.seconds if done and job.sessions else 0.0
     verifier.pipeline.computed(job.pipeline, done, now - job.started - scoring, now)
-    job.prefill.piped = 0 if verifier.pipeline.run is None else verifier.pipeline.run.complete
+    job.prefill.piped = 0 if verifier.pipeline.run is None else verifier.pipeline.run.progress
 
 
 def _prefilled(verifier: VerifierState, job: Job, session: Session, done: VerifyDone, now: float) -> None:
@@ -97,6 +98,8 @@ def _prefilled(verifier: VerifierState, job: Job, session: Session, done: Verify
             # of that pass if they were batched together.
             batched_s = done.seconds * done.batched_prefill / done.rows if done.batched_prefill else 0.0
             verifier.pieces.observe(done.prefilled - before, now - job.started - done.seconds + batched_s)
+            if not job.sessions:
+                verifier.pipeline.observe(done.prefilled - done.had.get(session.key, before), now - job.started)
         # Count the positions computed here, so that the first verdict can report the rest as cached (clause V-26).
         session.prefilled += max(0, min(done.prefilled, session.chain.position) - done.had.get(session.key, before))
     # Stop a KV download that the computed prefix has made unnecessary.

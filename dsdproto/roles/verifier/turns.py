@@ -43,6 +43,7 @@ def next_task(
     last: Key | None,
     now: float,
     most: int | None = None,
+    piped: Session | None = None,
 ) -> Task | None:
     """Return the next task, or None. Followers get idle time, or a minimum share if there is none (clause V-16).
 
@@ -52,14 +53,19 @@ def next_task(
     :param piece: prefill chunk size, in positions.
     :param last: the session that was prefilled last.
     :param most: maximum sessions to score. The others go into a concurrent forward pass.
+    :param piped: the session in a pipelined prefill, which is not scored until that has ended.
     """
     if followers.overdue(now) and (task := _for_a_follower(followers, waiting, now)) is not None:
         return task
     served = {key: session for key, session in inside.items() if key not in waiting}
-    ready = [session for session in queue if session.missing < piece and session.key in served]
+    ready = [session for session in queue if session.missing < piece and session.key in served and session is not piped]
     batch = cast(list[Session], batching.form(ready[:most]))
     scored = batch if most is None else [*batch, *ready[most:]]
-    behind = {session.key: session for session in served.values() if session.is_behind(piece) and session not in scored}
+    behind = {
+        session.key: session
+        for session in served.values()
+        if session is piped or (session.is_behind(piece) and session not in scored)
+    }
     key = next_prefill(behind, last)
     if not batch and key is None:
         return _for_a_follower(followers, waiting, now)

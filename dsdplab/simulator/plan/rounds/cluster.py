@@ -39,6 +39,7 @@ def why_not(scenario: Scenario) -> str | None:
     verifiers = {group.name for group in scenario.group if "verifier" in group.roles}
     reasons = {
         "live models compute real text": is_live(scenario),
+        "the scheduler of `dsdp up` decides": drafting.scheduler,
         "faults are injected": bool(scenario.fault),
         "blocks are voted on": scenario.commit != "solo",
         "nodes join or leave": any(group.join or group.leave for group in scenario.group),

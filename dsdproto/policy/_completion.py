@@ -1,0 +1,102 @@
+"""Estimate when a response will finish on a verifier. Routing and migration compare verifiers by this.
+
+It is built from the measurements of the draft planner::
+
+    queued prefills + own prefill + tokens * (forward pass + network and stalls) / speedup from drafts
+
+All times are in seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import inf
+
+from dsdproto.policy._forward_time import PRIOR_FREE_ROWS, ForwardTime
+from dsdproto.policy._planner import DraftPlanner, Option
+
+MAX_DRAFTS = 7
+"""Drafts per round that an estimate considers."""
+ROUTING_MARGIN = 1.25
+"""Speedup over the default verifier that justifies another one. It covers the error of the estimates."""
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """The work that is left of a response."""
+
+    context: int
+    """its length so far, with the prompt"""
+    tokens: int
+    """expected number of further tokens"""
+    reference: ForwardTime
+    """says how passes grow with the context. That depends on the model, and an idle verifier has not shown it"""
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """A verifier that could compute a response."""
+
+    planner: DraftPlanner
+    uncached: int = 0
+    """positions of the response that it has to prefill"""
+    sessions: int = 0
+    """its other sessions"""
+    queued: int = 0
+    """positions that those have yet to prefill"""
+    drafts: Sequence[Option] = ()
+
+    @property
+    def measured(self) -> bool:
+        return self.planner.times.measured_at > -inf
+
+    @property
+    def delay(self) -> float:
+        return max(self.planner.times.delay.estimate(0.0), 0.0)
+
+    def _scale(self, response: Response, context: int) -> float:
+        forward = self.planner.forward
+        growth = response.reference.context_factor(context) / forward.context_factor(forward.context)
+        return growth * self.planner.times.lateness
+
+    def position_seconds(self, response: Response) -> float:
+        """Return the time to prefill one position."""
+        scale = self._scale(response, response.context - self.uncached // 2)
+        return scale * self.planner.forward.single_row * self.planner.times.prefill.estimate(1.0 / PRIOR_FREE_ROWS)
+
+    def prefill_seconds(self, response: Response) -> float:
+        """Return the time until decoding can begin. Prefills take turns, so a longer one delays it only so much."""
+        positions = self.uncached + min(self.queued, self.sessions * self.uncached)
+        return self.delay + positions * self.position_seconds(response)
+
+    def token_seconds(self, response: Response, sessions: int | None = None) -> float:
+        """Return the time per token with the best drafts, in a batch of ``sessions`` (None: the others and this)."""
+        sessions = sessions or self.sessions + 1
+        scale = self._scale(response, response.context)
+        rounds = [scale * seconds + self.delay for seconds in self.planner.forward.curve(1 + MAX_DRAFTS, sessions)]
+        return rounds[0] / max([1.0, *[self.planner.speedup(each, rounds, sessions=sessions) for each in self.drafts]])
+
+    def seconds(self, response: Response) -> float:
+        """Return the time until the response has finished."""
+        queued_s = max(self.queued - self.sessions * self.uncached, 0) * self.position_seconds(response)
+        decode_s = response.tokens * self.token_seconds(response)
+        # The rest of those prefills runs between this response's rounds, a chunk at a time.
+        return self.prefill_seconds(response) + decode_s + min(queued_s, 2.0 * decode_s)
+
+    def cost(self, response: Response) -> float:
+        """Return :meth:`seconds`, plus the time by which the response delays the verifier's other sessions."""
+        if not self.sessions:
+            return self.seconds(response)
+        slower_s = self.token_seconds(response) - self.token_seconds(response, self.sessions)
+        delay_s = self.uncached * self.position_seconds(response) + response.tokens * max(slower_s, 0.0)
+        return self.seconds(response) + self.sessions * delay_s
+
+
+def choose_route(routes: Sequence[Route], response: Response) -> int:
+    """Return the index of the best route. The first is the default, and the only one that may be unmeasured."""
+    if not routes[0].measured:
+        return 0
+    costs = [route.cost(response) if route.measured else inf for route in routes]
+    costs[0] /= ROUTING_MARGIN
+    return costs.index(min(costs))

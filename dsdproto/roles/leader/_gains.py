@@ -1,0 +1,99 @@
+"""Measure what drafts gain, for status. No decision depends on it."""
+
+from __future__ import annotations
+
+from math import hypot, inf
+from typing import NamedTuple
+
+from dsdproto.policy._estimates import DrafterCosts, Finding, MeasuredGain
+from dsdproto.policy._planner import TRIAL_ROUNDS, DraftPlanner, Mode, Option
+from dsdproto.policy.pace import QUICK, Mean, Pace
+from dsdproto.registry import Role
+from dsdproto.roles.leader.links import Neighbour
+from dsdproto.roles.leader.session import Session, VerifierSeat
+from dsdproto.roles.leader.state import LeaderState
+
+
+class Contribution(NamedTuple):
+    """What a drafter on another node adds to the speed that the verifier reaches by itself."""
+
+    finding: Finding
+    speedup: float
+
+
+def compare(
+    leader: LeaderState, session: Session, seat: VerifierSeat, tokens: int, drafts: int, waited: float = 0.0
+) -> None:
+    """Update the speed that status reports with a round that yielded ``tokens`` tokens from ``drafts`` drafts.
+
+    :param waited: seconds that the request was queued, which do not count.
+    """
+    if session.guest_seat is not None and not session.guest_seat.gives_way:
+        return
+    verifier = leader.links[seat.key[0]]
+    planner = session.drafting.planner
+    pace = verifier.pace = verifier.pace or Pace()
+    if planner is None or planner.forward.single_row < QUICK or seat.round == 1 or session.drafting.sessions > 1:
+        return
+    token_s = planner.forward.single_row + planner.overhead
+    gain = planner.gain
+    if session.drafters:
+        seconds = max(session.pace - waited, 0.0)
+        gain.observe(tokens, token_s, seconds)
+        pace.resting = session.drafting.mode is Mode.NONE
+        pace.drafted = Mean(gain.seconds / gain.rounds, gain.tokens / gain.rounds, round(gain.rounds))
+        active = [each for each in session.drafters.values() if not each.rests]
+        # While the verifier's own drafter stands in for a remote one, the round is its work.
+        for drafter in [each for each in active if each.key[0] == seat.key[0] or each.takes_turns] or active:
+            drafter.costs.gain.observe(tokens, token_s, seconds)
+        for drafter in [each for each in session.drafters.values() if each.key[0] != seat.key[0]]:
+            costs = drafter.costs
+            costs.added = costs.added.updated(*_over_own(planner, verifier, costs))
+            # A paused drafter has no rounds of its own, only a measured acceptance rate and step time.
+            if drafter.rests and costs.added is not Finding.NO_GAIN and gain.error < inf and costs.acceptance.trials:
+                at_best = planner.speedup(Option(Mode.REMOTE, costs), planner.rounds(), sigmas=2.0)
+                if at_best < gain.speedup - 2.0 * gain.error or gain.finding is Finding.NO_GAIN:
+                    costs.added = Finding.NO_GAIN
+    # Both speeds cover the same rounds, so a change of load or context length does not look like a gain.
+    pace.alone = Mean(gain.alone_s / gain.tokens if gain.tokens else token_s, 1.0, planner.forward.passes)
+
+
+def _over_own(planner: DraftPlanner, verifier: Neighbour, costs: DrafterCosts) -> tuple[float, float]:
+    """Return a drafter's measured speedup over the verifier with its own drafts, if any, and the standard error."""
+    gain = costs.gain
+    if not verifier.offers(Role.DRAFTER):
+        return gain.speedup, gain.error
+    known = [each.gain for (node, _), each in planner.drafters.items() if node == verifier.node_id]
+    own = known[-1] if known else MeasuredGain()
+    speedup = gain.speedup / max(own.speedup, 1.0)
+    return speedup, speedup * hypot(gain.error / gain.speedup, own.error / own.speedup)
+
+
+def planner_for(leader: LeaderState, verifier: Neighbour) -> DraftPlanner:
+    """Return the measurements of a verifier's current target. They are empty if there are none."""
+    return leader.planners.get((verifier.node_id, verifier.default_target)) or DraftPlanner()
+
+
+def contributions(leader: LeaderState, verifier: Neighbour) -> dict[bytes, Contribution]:
+    """Return the measured contribution of each other node to a verifier, where it is known."""
+    planner = planner_for(leader, verifier)
+    return {
+        node: Contribution(costs.added, _over_own(planner, verifier, costs)[0])
+        for (node, _), costs in planner.drafters.items()
+        if node != verifier.node_id and costs.added is not Finding.UNKNOWN
+    }
+
+
+def speedups_by_node(leader: LeaderState, verifier: Neighbour) -> dict[bytes, float]:
+    """Return, for each linked drafter that has been measured, the expected speedup if only it drafted."""
+    planner = planner_for(leader, verifier)
+    if planner.forward.single_row < QUICK:
+        return {}
+    linked = {each.node_id for each in leader.links.values()}
+    rounds = planner.rounds()
+    found = {}
+    for (node, _), costs in planner.drafters.items():
+        if node in linked and costs.acceptance.trials >= TRIAL_ROUNDS:
+            modes = (Mode.TURNS, Mode.CONCURRENT) if node == verifier.node_id else (Mode.REMOTE,)
+            found[node] = max(1.0, *[planner.speedup(Option(mode, costs), rounds) for mode in modes])
+    return found

@@ -1,0 +1,106 @@
+"""The real scheduler on simulated home networks: every added machine helps, and none hurts."""
+
+import statistics
+from dataclasses import replace
+
+import pytest
+
+from dsdplab.simulator._home_network import PASS_S, HomeNetwork, Machine, Request, draw, token_at
+from dsdproto.registry import Role
+
+FIRST = Machine()
+REQUESTS = [Request(tokens=32)] * 6
+
+
+def times(machines, requests=REQUESTS, seed=0, verifier=None):
+    network = HomeNetwork(machines, seed, verifier)
+    seconds = [network.ask(request) for request in requests]
+    for number, (request, text) in enumerate(zip(requests, network.texts)):
+        assert text == [token_at(number, request.prompt + at) for at in range(request.tokens)], f"seed {seed}"
+    return seconds
+
+
+SECOND = {
+    "equal": (Machine(rtt=0.0005), 1.05),
+    "twice as fast": (Machine(2.0, 0.0005), 1.8),
+    "faster, but distant": (Machine(1.4, 0.25), 0.97),
+    "1 Mbit/s": (Machine(bits_per_s=1e6), 0.97),
+    "a tenth of its processor": (Machine(loads=((1, 0.5, 0.1),)), 0.97),
+    "faster, then busy": (Machine(1.4, loads=((1, 1.0, 0.1),)), 0.97),
+}
+
+
+@pytest.mark.parametrize("name", SECOND)
+def test_a_second_machine(name):
+    second, least = SECOND[name]
+    assert sum(times([FIRST])) / sum(times([FIRST, second])) >= least
+
+
+@pytest.mark.parametrize(("prompt", "after"), [(40, 2.0), (1000, 1.0)], ids=["decoding", "prefilling"])
+def test_a_session_leaves_a_machine_that_becomes_slow(prompt, after):
+    requests = [Request(prompt, 200)]
+    assert times([FIRST, Machine(2.0, loads=((0, after, 0.02),))], requests)[0] < 1.15 * times([FIRST], requests)[0]
+
+
+def test_work_returns_to_a_machine_that_recovers():
+    second = Machine(2.0, loads=((1, 0.0, 0.1), (3, 0.0, 1.0)))
+    seconds = times([FIRST, second], REQUESTS * 2)
+    assert seconds[2] > 1.8 * seconds[0] and seconds[-1] < 1.2 * seconds[0]
+
+
+def test_drafting_returns_to_a_machine_that_recovers():
+    second = Machine(rtt=0.0005, drafts=True, loads=((1, 0.0, 0.05), (3, 0.0, 1.0)))
+    network = HomeNetwork([replace(FIRST, drafts=True), second])
+    request = Request(tokens=100)
+    own, steps = network.nodes["0"].machine.roles[Role.DRAFTER].counters, []
+    for _ in range(6):
+        network.wait(5.0)  # The idle leader measures its own drafter.
+        before = own.forwards
+        network.ask(request)
+        steps.append(own.forwards - before)
+    assert steps[2] > 50 and steps[-1] < 10
+
+
+def test_an_idle_cluster_is_probed_only_once():
+    network = HomeNetwork([FIRST, Machine()])
+    network.wait(10.0)
+    verdicts = [each.counters.verdicts for each in network.verifiers]
+    network.wait(86_400.0)
+    assert all(verdicts) and [each.counters.verdicts for each in network.verifiers] == verdicts
+
+
+def test_a_machine_that_never_answers_gets_no_session():
+    network = HomeNetwork([FIRST, Machine(3.0)])
+    network.nodes["1"].alive = False
+    assert sum(map(network.ask, REQUESTS)) < 1.03 * sum(times([FIRST]))
+    network.wait(200.0)
+    assert not network.leader.probes
+
+
+def best_fixed(machines, requests, seed):
+    """Return the time with the best single verifier in hindsight. It still gets drafts and help with its prefills."""
+    tokens = sum(request.tokens for request in requests)
+    rounds = {number: PASS_S / each.speed + 0.8 * each.rtt for number, each in enumerate(machines)}
+    # Skip the machines that would lose even without any prefill, and with three tokens in each round.
+    per_round = 3 if machines[0].drafts else 1
+    best = float("inf")
+    for number in sorted(rounds, key=rounds.get):
+        if tokens / per_round * rounds[number] < best:
+            best = min(best, sum(times(machines, requests, seed, number)))
+    return best
+
+
+@pytest.mark.parametrize("first", [0, *[pytest.param(seed, marks=pytest.mark.slow) for seed in range(5, 500, 5)]])
+def test_no_random_cluster_is_slower_than_its_first_machine(first):
+    for seed in range(first, first + 5):
+        machines, requests = draw(seed)
+        speedup = sum(times(machines[:1], requests, seed)) / sum(times(machines, requests, seed))
+        print(f"seed {seed}: {speedup:.3f}")
+        assert speedup >= 0.95, f"seed {seed}"
+
+
+@pytest.mark.campaign
+def test_the_scheduler_is_close_to_the_best_fixed_assignment():
+    ratios = [best_fixed(*draw(seed), seed) / sum(times(*draw(seed), seed)) for seed in range(50)]
+    print(f"median {statistics.median(ratios):.3f}, lowest {min(ratios):.3f}")
+    assert statistics.median(ratios) >= 0.9
