@@ -32,12 +32,12 @@ def ollama_file(name: str) -> Path:
         manifest = folder.joinpath("manifests", *place)
         if not manifest.is_file():
             continue
-        parts = read_json(manifest).get("layers", [])
-        if not isinstance(parts, list) or not all(isinstance(layer, dict) for layer in parts):
+        listed = read_json(manifest).get("layers", [])
+        if not isinstance(listed, list) or not all(isinstance(layer, dict) for layer in listed):
             raise ModelError(f"{manifest} is damaged: run `ollama pull {name}`")
-        if any(layer.get("mediaType") == ADAPTER for layer in parts):
+        if any(layer.get("mediaType") == ADAPTER for layer in listed):
             raise UnsupportedModel(f"Ollama's {name} has an adapter in addition to its weights, which is not supported")
-        layers = [layer for layer in parts if layer.get("mediaType") == WEIGHTS]
+        layers = [layer for layer in listed if layer.get("mediaType") == WEIGHTS]
         if len(layers) != 1 or "digest" not in layers[0]:
             raise ModelError(f"Ollama's {name} is not a single GGUF file")
         return folder / "blobs" / str(layers[0]["digest"]).replace(":", "-")

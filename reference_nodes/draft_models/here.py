@@ -98,8 +98,11 @@ def speaking(digest: bytes, name: str) -> str | None:
 
 def _models_with_vocabulary(digest: bytes) -> Iterator[str]:
     for model in stored():
+        # Draft models are sent to guests' browsers, so registering a folder must not make it one.
+        if not model.ready or (model.external and model.path.is_dir()):
+            continue
         try:
-            path = locate(model.name).path if model.ready else None
+            path = locate(model.name).path
             if path is not None and _digest(path) == digest:
                 yield model.name
         except (ModelError, BackendError, OSError):

@@ -21,6 +21,7 @@ from dsdpmodels.loading import load_target
 from dsdproto.registry import Role
 from reference_nodes.cli.leader import _served_name
 from reference_nodes.cli.main import main
+from reference_nodes.draft_models.here import relatives
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
 from reference_nodes.trust import create_identity
@@ -188,3 +189,9 @@ def test_ollama_model_keeps_its_name_and_its_file(tmp_path, monkeypatch):
     assert on_disk() == {name: name}
     assert shelf.remove(f"{name}:latest").size == model.size - blob.stat().st_size
     assert shelf.stored() == []
+
+
+def test_registered_folder_is_not_chosen_as_a_draft_model(tmp_path):
+    write_folder(in_cache(tmp_path / "cache", "acme/tiny"))
+    assert main(["pull", str(write_folder(tmp_path / "private"))]) == 0
+    assert list(relatives(locate("acme/tiny"))) == ["acme/tiny"]

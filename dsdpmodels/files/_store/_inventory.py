@@ -178,7 +178,7 @@ def _describe(entry: _Entry) -> Iterator[Stored]:
 
 def _sizes(paths: Iterable[Path]) -> dict[Path, int]:
     """Return the bytes of each file in or among `paths`, by its real path. Holes in sparse files do not count."""
-    sizes = {}
+    sizes: dict[Path, int] = {}
     for path in paths:
         files = path.rglob("*") if path.is_dir() else [path]
         sizes |= {file.resolve(): file.stat().st_size for file in files if file.is_file()}
