@@ -225,7 +225,7 @@ def test_ctrl_c_ends_quietly(monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
     monkeypatch.setattr("dsdpmodels.files.models_store.pull", interrupted)
     assert main(["pull", "smollm2"]) == 130
     assert capsys.readouterr().err.strip() == "interrupted"
-    monkeypatch.setattr("reference_nodes.cli.main.plain", interrupted)  # while it tells that there is no cluster
+    monkeypatch.setattr("reference_nodes.cli.main.indented", interrupted)  # while it tells that there is no cluster
     assert main(["token"]) == 130
     assert capsys.readouterr().err.strip() == "interrupted"
 

@@ -202,7 +202,8 @@ async def test_a_new_address_gives_a_new_token(
     async with trio.open_nursery() as nursery:
         place = Place(town.identity(), town.cluster, "known")
         node = SimpleNamespace(config=SimpleNamespace(advertised=()), presence=presence)
-        nursery.start_soon(issue_join_tokens, place, argparse.Namespace(json=False), node, "http://the-page")
+        args = argparse.Namespace(name="default", json=False)
+        nursery.start_soon(issue_join_tokens, place, args, node, "http://the-page")
         first = await token()
         presence.hosts = ("127.0.0.1",)
         await join(first, tmp_path / "two")  # a machine without an address keeps its token
