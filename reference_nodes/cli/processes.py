@@ -73,6 +73,10 @@ class Child:
             case "serves":
                 self.ready = self.ready | {"models": line["models"]}
 
+    def loads(self, before: str = "") -> bool:
+        """Return whether it is still loading. ``before`` is ignored; callers up to 0.5.0 pass it."""
+        return self.loading and not self.ended
+
     def fault(self, text: str) -> ChildFailed:
         return ChildFailed(f"{self.name} {text}. The end of its log ({self.log}):\n{tail(self.log)}")
 
@@ -131,7 +135,7 @@ class Nursery:
             try:
                 return await self._wait_until(lambda child: bool(child.ready), children, "is not ready", seconds)
             except ChildFailed:
-                if not all(child.ready or (child.loading and not child.ended) for child in children):
+                if not all(child.ready or child.loads() for child in children):
                     raise
 
     async def wait_serving(self, child: Child, seconds: float = READY_SECONDS) -> None:
