@@ -18,7 +18,9 @@ from typing import Any
 import trio
 
 from dsdpmodels.base import ModelError
+from dsdproto.effects import Effect
 from dsdproto.identity import node_id_text, parse_node_id
+from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes._display.names import machine_name
@@ -80,6 +82,7 @@ class Controller:
         self._reconciler = Reconciler(node_id_text(identity.node_id), settings, recall(identity.directory))
         self.state = self._reconciler.state
         self._scopes: dict[e.Request, trio.CancelScope] = {}
+        self._preferred: tuple[bytes, ...] = ()
         self._forwards: dict[str, int] = {}
         self._document: tuple[dict[str, Any], float] | None = None
 
@@ -154,6 +157,12 @@ class Controller:
                 await self.runner.check_up_to_date(each)
         self._dispatch(e.ModelRequested(source, time.time()))
 
+    def _schedule_verifiers(self, machine: NodeMachine, now: float) -> list[Effect]:
+        leader = machine.roles.get(Role.LEADER)
+        if not isinstance(leader, Leader) or leader.preferred == self._preferred:
+            return []
+        return machine.perform(Role.LEADER, leader.prefer(self._preferred, now), now)
+
     def _observe(self) -> e.Observed:
         node, verifiers = self._node, self.runner.models.verifiers
         before, self._forwards = self._forwards, {name: each.counters.forwards for name, each in verifiers.items()}
@@ -188,8 +197,8 @@ class Controller:
             case e.Publish(report, preferred):
                 self._node.placement = replace(report, api=self._node.api and clipped(self._node.api, 256))
                 self._node.reports.publish()
-                if isinstance(leader := self._node.host.machine.roles.get(Role.LEADER), Leader):
-                    leader.preferred = tuple(map(parse_node_id, preferred))
+                self._preferred = tuple(map(parse_node_id, preferred))
+                self._nursery.start_soon(self._node.host.call, self._schedule_verifiers)
             case e.Discard():
                 self.runner.discard()
             case e.Cancel(request):

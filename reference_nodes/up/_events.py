@@ -89,6 +89,7 @@ class MeasureSpeed:
     """Result: seconds per forward pass, or None if there is not enough free memory to measure now."""
 
     location: str
+    name: str = ""
 
 
 @dataclass(frozen=True, eq=False)

@@ -243,7 +243,7 @@ class Reconciler:
     def _may_compare(self) -> bool:
         state = self.state
         drafters = [model.source.location for model in state.having(Role.DRAFTER)]
-        return bool(state.saved.found and state.holds and not state.redraft and drafters == [state.draft_model])
+        return bool(state.saved.found and not state.redraft and drafters == [state.draft_model])
 
     def _lacks_stages(self) -> bool:
         """Return whether this is a head that is incomplete although its stages are ready and serve no other head."""
@@ -290,7 +290,7 @@ class Reconciler:
     def _measure_speed(self, name: str) -> Steps[None]:
         state = self.state
         try:
-            if (seconds := (yield e.MeasureSpeed(state.location(name)))) is None:
+            if (seconds := (yield e.MeasureSpeed(state.location(name), name))) is None:
                 state.speed.due = state.now + MEMORY_RECHECK_S
             else:
                 state.speed.measured(max(seconds, MIN_FORWARD_S), state.now)

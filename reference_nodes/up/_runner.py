@@ -6,6 +6,7 @@ import logging
 import threading
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Any, TypeVar
 
 import trio
@@ -19,6 +20,7 @@ from dsdpmodels.files.scratch import Say, silent
 from dsdpmodels.obtaining import obtain_layers
 from dsdpmodels.own.portion import left_beside
 from dsdproto.registry import Role
+from dsdproto.roles.leader import Leader
 from reference_nodes.draft_models import is_here, usual
 from reference_nodes.healing import Room
 from reference_nodes.running import Node
@@ -81,7 +83,9 @@ class Runner:
             match request:
                 case e.ProbeMemory(location, trusted):
                     return await in_thread(self._probe, location, trusted)
-                case e.MeasureSpeed(location):
+                case e.MeasureSpeed(location, name):
+                    if seconds := self._measured_forward(name):
+                        return seconds
                     enough = memory.free_bytes() >= BYTES_TO_MEASURE
                     return await in_thread(seconds_here, location, compute) if enough else None
                 case e.EstimateSize(location):
@@ -103,6 +107,15 @@ class Runner:
                     return await self._switch(request)
         finally:
             self.activities.pop(request, None)
+
+    def _measured_forward(self, name: str) -> float:
+        """Return the seconds of a forward pass of a loaded target as this node's leader has timed it, or else 0."""
+        leader = self._node.host.machine.roles.get(Role.LEADER)
+        planner = leader.planners.get((self._node.node_id, name)) if isinstance(leader, Leader) else None
+        if planner is None or name not in self.models.verifiers or planner.times.best_pass == inf:
+            return 0.0
+        # The scheduler avoids a busy machine within seconds. Placement must not also move gigabytes for that.
+        return planner.times.best_pass
 
     def describe(self, loaded: Loaded, location: str) -> e.Model:
         """Return what the Reconciler needs to know of a loaded model. Blocks."""

@@ -79,7 +79,7 @@ def test_scaling_compares_two_machines_with_one(monkeypatch, tmp_path, capsys):
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     monkeypatch.setenv("OMP_NUM_THREADS", "2")
     command = ["bench", "speed", "--live", "--scaling", "--model", "tm-1@30,2,2", "--max-prompts", "4", "--json"]
-    assert main(command) == 0
+    assert main([*command, "--conditions", "loopback"]) == 0
     report = json.loads(capsys.readouterr().out)
     assert report["identical"] and report["killed"] and len(report["first_token_s"]) == 3
     assert "second machine killed halfway" in scaling_text(report) and "4 users" in scaling_text(report)

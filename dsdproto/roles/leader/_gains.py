@@ -50,9 +50,10 @@ def compare(
             costs = drafter.costs
             costs.added = costs.added.updated(*_over_own(planner, verifier, costs))
             # A paused drafter has no rounds of its own, only a measured acceptance rate and step time.
-            if drafter.rests and costs.added is not Finding.NO_GAIN and gain.error < inf and costs.acceptance.trials:
-                at_best = planner.speedup(Option(Mode.REMOTE, costs), planner.rounds(), sigmas=2.0)
-                if at_best < gain.speedup - 2.0 * gain.error or gain.finding is Finding.NO_GAIN:
+            measured = gain.error < inf and costs.acceptance.trials >= TRIAL_ROUNDS
+            if drafter.rests and measured and costs.added is Finding.UNKNOWN:
+                expected = planner.speedup(Option(Mode.REMOTE, costs), planner.rounds())
+                if expected < gain.speedup - 2.0 * gain.error or gain.finding is Finding.NO_GAIN:
                     costs.added = Finding.NO_GAIN
     # Both speeds cover the same rounds, so a change of load or context length does not look like a gain.
     pace.alone = Mean(gain.alone_s / gain.tokens if gain.tokens else token_s, 1.0, planner.forward.passes)
