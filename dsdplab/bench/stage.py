@@ -112,9 +112,9 @@ class AsNodes(Fleet):
 
 
 class _Agreeing(Clients):
-    def open(self, client: Client, link: int, channel: int) -> list[Effect]:
+    def open(self, client: Client, link: int, channel: int, features: frozenset[int] = frozenset()) -> list[Effect]:
         client.remember = True
-        return super().open(client, link, channel)
+        return super().open(client, link, channel, features)
 
 
 class Remembering(AsNodes):

@@ -265,7 +265,7 @@ def _scaling(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     if args.against and not emulated:
         raise UsageError("--against is measured only on emulated links; add one to --conditions")
     tokens = args.max_tokens or TOKENS
-    report = describe(args.model) | {"identical": True, "conditions": []}
+    report: dict[str, Any] = describe(args.model) | {"identical": True, "conditions": []}
     texts = []
     with log_directory(None) as folder:
         if "loopback" in names:

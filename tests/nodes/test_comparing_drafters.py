@@ -60,6 +60,7 @@ def speed_lines(home, tokens=150):
         (None, NATIVE.rates, "Drafts make one 2.", "Drafts from two make decoding on one 1"),
         (None, (0.0,), "Drafts do not make one faster, so its draft", "Drafts from two do not make"),
         (NATIVE, (0.0,), "Drafts make one 2.", "Drafts from two do not make"),
+        (NATIVE, (0.4,), "Drafts make one 2.", "Drafts from two do not make"),
         (NATIVE, NATIVE.rates, "Drafts make one 2.", "It is not known yet what drafts from two add"),
     ],
 )

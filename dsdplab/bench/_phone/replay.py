@@ -87,9 +87,9 @@ class _Server(PlanNode):
 
 
 class _GuestsClients(Clients):
-    def open(self, client: Client, link: int, channel: int) -> list[Effect]:
+    def open(self, client: Client, link: int, channel: int, features: frozenset[int] = frozenset()) -> list[Effect]:
         client.guest = GUEST
-        return super().open(client, link, channel)
+        return super().open(client, link, channel, features)
 
 
 class _WithGuest(AsNodes):

@@ -50,7 +50,7 @@ def compare(
             costs = drafter.costs
             costs.added = costs.added.updated(*_over_own(planner, verifier, costs))
             # A paused drafter has no rounds of its own, only a measured acceptance rate and step time.
-            measured = gain.error < inf and costs.acceptance.trials >= TRIAL_ROUNDS
+            measured = gain.error < inf and round(costs.acceptance.trials) >= TRIAL_ROUNDS
             if drafter.rests and measured and costs.added is Finding.UNKNOWN:
                 expected = planner.speedup(Option(Mode.REMOTE, costs), planner.rounds())
                 if expected < gain.speedup - 2.0 * gain.error or gain.finding is Finding.NO_GAIN:

@@ -141,7 +141,7 @@ class LeaderState(Speaker):
     def planner_at(self, link: int, model: str) -> DraftPlanner:
         """Return the measurements of a target on the verifier behind ``link``."""
         key = self.links[link].node_id, model
-        planner = self.planners[key] = self.planners.pop(key, None) or DraftPlanner()
+        planner = self.planners[key] = self.planners.pop(key) if key in self.planners else DraftPlanner()
         if len(self.planners) > _MAX_PLANNERS:
             del self.planners[next(iter(self.planners))]
         return planner
