@@ -31,10 +31,13 @@ def one_line(text: str) -> str:
     return "".join(parts)
 
 
-def indented(text: str) -> list[str]:
-    """Split a message into escaped lines. All but the first are indented, so that none looks like a new message."""
+def indented(text: str, keep: bool = False) -> list[str]:
+    """Split a message into escaped lines. All but the first are indented, so that none looks like a new message.
+
+    :param keep: leave lines that are indented already as they are.
+    """
     first, *rest = map(one_line, re.split(r"\r?\n", text))
-    return [first, *(f"    {line}" for line in rest)]
+    return [first, *(line if keep and line.startswith("  ") else f"    {line}" for line in rest)]
 
 
 def echo(*lines: str, stream: TextIO | None = None) -> None:

@@ -169,7 +169,7 @@ MUTANTS: tuple[Mutant, ...] = (
            "        session.in_job = True\n", "        session.in_job = True\n    if task.batch:\n        verifier.requests.clear()\n", *QUEUES),
     broken("never-the-largest", "never gets to a request that fills a forward pass", "V-7", "verifier/batch-beyond-a-forward", "dsdproto.policy.batching", "if batch and rows > self.max_rows:", "if rows >= self.max_rows:"),
     # V-7.2
-    broken("reads-one-piece", "does not go on with a long prefix behind its first pieces", "V-7", "verifier/long-prompt-beside-short", TURNS, "if session.is_behind(piece) and", "if session.is_behind(piece) and not session.cached and"),
+    broken("reads-one-piece", "does not go on with a long prefix behind its first pieces", "V-7", "verifier/long-prompt-beside-short", TURNS, "(session.is_behind(piece) and", "(session.is_behind(piece) and not session.cached and"),
     # V-11.1
     broken("mixes-one-prompt", "judges sessions of one prompt with the parameters of the first", "V-11", "verifier/one-prompt-twice", ITEM, "sampling=contract.sampling,", "sampling=_FIRST.setdefault(contract.prompt, contract.sampling),", Patch(ITEM, "RETURN_GAIN = ", "_FIRST = {}\nRETURN_GAIN = ")),
     broken("mixes-one-id", "takes sessions of one id for one", "V-11", "verifier/one-id-twice", REQUESTS, "    verifier.sessions[key] = session\n", "    verifier.sessions[key] = _BY_ID.setdefault(assign.session, session)\n", Patch(REQUESTS, "def take_assign(", "_BY_ID = {}\ndef take_assign(")),

@@ -88,10 +88,9 @@ class Duration:
         if self.samples > CHANGE_SAMPLES:
             self.best = min(self.best, self.seconds)
 
-    def age(self, prior: float) -> None:
+    def age(self) -> None:
         """Drift back toward the best value while no samples arrive, so that a machine that was busy is tried again."""
-        floor = prior if self.best == inf else self.best
-        if self.seconds > floor:
+        if self.seconds > self.best:
             self.seconds *= 0.995
             self.samples = min(self.samples, CHANGE_SAMPLES - 1)
 

@@ -163,7 +163,7 @@ def show_anything(stream: TextIO) -> None:
 
 
 def _failed(args: argparse.Namespace, text: str, code: object, status: int) -> int:
-    message = "\n".join(indented(f"dsdp {args.command}: {text}"))
+    message = "\n".join(indented(f"dsdp {args.command}: {text}", keep=True))
     echo(*with_details(message).split("\n"), stream=sys.stderr)
     if getattr(args, "json", False):
         print(json.dumps({"error": {"code": str(code), "text": text}}))

@@ -174,5 +174,5 @@ def test_a_duration_follows_a_lasting_change_and_drifts_back():
         step.observe(seconds)
     assert step.seconds == pytest.approx(0.1)
     for _ in range(1000):
-        step.age(1.0)
+        step.age()
     assert step.seconds == pytest.approx(0.01, rel=0.02)

@@ -490,7 +490,7 @@ def test_fields_of_features_that_were_not_negotiated(cls: type) -> None:
     wire = Wire(node(1, features=without), node(2)).up()
     plane = SPECS[cls].plane
     number = opened(wire, plane, answered=cls is not m.Assigned)
-    from_opener = cls in (m.Verify, *OPENING)
+    from_opener = cls in (m.Verify, m.Rows, *OPENING)
     speaker = wire.dialer if from_opener else wire.acceptor
     number += 2 * (cls in OPENING)
     with pytest.raises(LocalError, match="C-10"):

@@ -12,7 +12,6 @@ from collections import Counter
 from dataclasses import replace
 
 from dsdproto.effects import LOCAL_NEAR, Key
-from dsdproto.policy._estimates import PRIOR_STEP
 from dsdproto.policy._forward_time import Contender
 from dsdproto.policy._planner import (
     BASELINE,
@@ -152,8 +151,8 @@ def weigh(leader: LeaderState, session: Session, seat: VerifierSeat, added: Coun
         drafter.costs.behind |= len(drafter.lag.unanswered) >= REPLAN_ROUNDS
         if drafter.rests:  # Growing uncertainty is what earns it another trial.
             drafter.costs.acceptance.age(0.999)
-            if planner is not None and _contender(session, drafter) is Contender.REMOTE:
-                drafter.costs.step.age(PRIOR_STEP * planner.forward.single_row)
+            if _contender(session, drafter) is Contender.REMOTE:
+                drafter.costs.step.age()
         if session.guest_seat is None:
             leader.links[drafter.key[0]].worth = Worth(resting=drafter.rests)
 
