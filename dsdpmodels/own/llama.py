@@ -174,7 +174,7 @@ class Llama:
 
     @property
     def layout(self) -> tuple[str, int]:
-        """Of its state, and the bytes of a block (clause ST-15); empty where that is not keys and values alone."""
+        """The KV cache layout and its bytes per block (clause ST-15); empty for a model with recurrent layers."""
         c = self.config
         return ("", 0) if self.recurs else kv_layout(c.layers, c.kv_heads, c.head_dim, c.hidden, self.short)
 
