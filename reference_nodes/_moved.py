@@ -34,8 +34,21 @@ RENAMED = {
     "cli.about": "reference_nodes.about",
     "cli.prompts": "reference_nodes.text.usual_prompts",
     "cli.texts": "reference_nodes.text.vocabulary",
+    "healing": "reference_nodes.control.placement",
     "http.answers": "reference_nodes.text.answer",
     "models": "dsdpmodels.shipped",
+    "up.admission": "reference_nodes.control._membership",
+    "up.advice": "reference_nodes.control._model_advice",
+    "up.cluster": "reference_nodes.control._cluster_load",
+    "up.desk": "reference_nodes.control._join_tokens",
+    "up.found": "reference_nodes.control._draft_results",
+    "up.layers": "reference_nodes.control._layer_assignment",
+    "up.memory": "reference_nodes.control._saved_state",
+    "up.moving": "reference_nodes.control._cluster_switch",
+    "up.part": "reference_nodes.control._assignment",
+    "up.trial": "reference_nodes.control._benchmark",
+    "up.trying": "reference_nodes.control._probing",
+    "up.watching": "reference_nodes.control._draft_monitor",
 }
 
 HERE = __name__.rpartition(".")[0]

@@ -70,7 +70,7 @@ dsdpmodels.files dsdpmodels.parts
 dsdpmodels.own
 dsdpmodels
 
-reference_nodes.healing reference_nodes.plain
+reference_nodes.control.placement reference_nodes.plain reference_nodes.up
 reference_nodes._moved reference_nodes.about reference_nodes.addresses reference_nodes.errors
 reference_nodes._problems reference_nodes.locks
 reference_nodes.paths reference_nodes.process_file reference_nodes.textfiles
@@ -87,7 +87,7 @@ reference_nodes.resume reference_nodes.status
 reference_nodes.client reference_nodes.node
 reference_nodes.text
 reference_nodes._display.fetching
-reference_nodes.up
+reference_nodes.control
 reference_nodes.http
 reference_nodes.door
 reference_nodes.engine
@@ -403,7 +403,7 @@ def test_no_room_knows_what_is_above_it(paths: list[Path]) -> None:
         ("reference_nodes.runtime.host", "if TYPE_CHECKING:\n    from reference_nodes import network"),
         ("reference_nodes.runtime.host", "from ..network import link"),
         ("reference_nodes.trust.identity", "from reference_nodes import votes"),
-        ("reference_nodes.up.trial", "def f():\n    from dsdplab.profile.record import record_stream"),
+        ("reference_nodes.control._benchmark", "def f():\n    from dsdplab.profile.record import record_stream"),
         ("dsdplab.bench.delay", "from dsdplab.bench import speed"),
         ("reference_nodes.cellar", "import sys"),
     ],

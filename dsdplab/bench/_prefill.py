@@ -31,10 +31,10 @@ from dsdproto.session import chain_of
 from dsdproto.wire.messages import Assign, Verify
 from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import table
+from reference_nodes.control._prefill_assist import share
 from reference_nodes.runtime.holding import LoadedStage, load_some, pipeline_of
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.text.vocabulary import Vocabulary
-from reference_nodes.up._prefill_assist import share
 
 VERIFIER, LEADER = "verifier", "leader"
 SIMULATED = "Forward passes are measured, one machine at a time. The links are simulated."

@@ -28,7 +28,7 @@ from dsdpmodels.files.models_store import locate_text
 from reference_nodes._display.fetching import ensure_model
 from reference_nodes.cli.options import Prompt
 from reference_nodes.cli.output import say, table
-from reference_nodes.up.trying import first_draft
+from reference_nodes.control._probing import first_draft
 
 Chat = list[dict[str, str]]
 URL = "http://127.0.0.1:7180"

@@ -20,11 +20,11 @@ from dsdproto.identity import JoinToken
 from dsdpsystem._processes import quoted
 from reference_nodes.cli.options import UsageError, home_of
 from reference_nodes.cli.output import say
+from reference_nodes.control._options import FILE, change_options, read_options
 from reference_nodes.paths import DEFAULT_NAME, node_dir
 from reference_nodes.plain import echo
 from reference_nodes.process_file import Elsewhere, process_of
 from reference_nodes.trust import read_identity
-from reference_nodes.up._options import FILE, change_options, read_options
 
 NEVER_SAVED = ("help", "name", "home", "json", "forget")
 """Options that are never saved, because they select the options file or apply to only one start."""

@@ -15,21 +15,21 @@ from reference_nodes._display.status_view import StatusView
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.output import say, say_in_silence
 from reference_nodes.cli.serving import json_line
+from reference_nodes.control._cluster_view import desired_of, machines_of
+from reference_nodes.control._controller import LIMITED_ROLES_ERROR
+from reference_nodes.control._events import Source
+from reference_nodes.control._local_models import identify
+from reference_nodes.control._model_request import REQUEST_FILE, take_refusal, write_request
+from reference_nodes.control._probing import asking_identity
+from reference_nodes.control._saved_state import recall
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.control.placement import Machine, answers
 from reference_nodes.errors import NodeError
-from reference_nodes.healing import Machine, answers
 from reference_nodes.node import Node, open_node
 from reference_nodes.plain import echo, plain
 from reference_nodes.runtime.patience import still
 from reference_nodes.textfiles import from_json
 from reference_nodes.trust import read_identity
-from reference_nodes.up._cluster_view import desired_of, machines_of
-from reference_nodes.up._controller import LIMITED_ROLES_ERROR
-from reference_nodes.up._desired import REQUEST_FILE, take_refusal, write_request
-from reference_nodes.up._events import Source
-from reference_nodes.up._local_models import identify
-from reference_nodes.up._settings import UpSettings
-from reference_nodes.up.memory import recall
-from reference_nodes.up.trying import asking_identity
 
 POLL_INTERVAL_S = 0.4
 ACCEPT_TIMEOUT_S = 10.0

@@ -13,15 +13,15 @@ from reference_nodes.cli._context import context_text
 from reference_nodes.cli._engine_report import determinism_warning
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line, json_ready
+from reference_nodes.control._assignment import Part
+from reference_nodes.control._membership import Place
+from reference_nodes.control._model_advice import Advice
 from reference_nodes.http import HttpSide
 from reference_nodes.network.interfaces import is_loopback
 from reference_nodes.node import Node, announced_hosts
 from reference_nodes.paths import DEFAULT_NAME
 from reference_nodes.plain import echo, one_line
 from reference_nodes.status import role_names
-from reference_nodes.up.admission import Place
-from reference_nodes.up.advice import Advice
-from reference_nodes.up.part import Part
 
 LABEL_WIDTH = 14
 

@@ -34,6 +34,16 @@ from reference_nodes.cli.options import UsageError, compute_of, home_of
 from reference_nodes.cli.output import say, say_in_silence
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.cli.serving import NodeCrashed, serve
+from reference_nodes.control._addresses import maintain_addresses
+from reference_nodes.control._controller import Controller, with_part
+from reference_nodes.control._initial_roles import Preparation, prefetch
+from reference_nodes.control._loaded_models import collect
+from reference_nodes.control._local_models import absolute_name
+from reference_nodes.control._membership import Place, enter
+from reference_nodes.control._model_advice import Advice, advise
+from reference_nodes.control._saved_state import is_damaged, keep, recall
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.control._startup import LOAD_ERRORS
 from reference_nodes.errors import first_fault
 from reference_nodes.http import HttpOptions, HttpSide
 from reference_nodes.node import Node, NodeConfig
@@ -42,16 +52,6 @@ from reference_nodes.process_file import Elsewhere, process_of
 from reference_nodes.runtime.patience import still
 from reference_nodes.trust import TrustError, read_identity
 from reference_nodes.trust._limits import check_roles
-from reference_nodes.up._addresses import maintain_addresses
-from reference_nodes.up._controller import Controller, with_part
-from reference_nodes.up._initial_roles import Preparation, prefetch
-from reference_nodes.up._local_models import absolute_name
-from reference_nodes.up._models import collect
-from reference_nodes.up._settings import UpSettings
-from reference_nodes.up._startup import LOAD_ERRORS
-from reference_nodes.up.admission import Place, enter
-from reference_nodes.up.advice import Advice, advise
-from reference_nodes.up.memory import is_damaged, keep, recall
 
 log = logging.getLogger("dsdp.up")
 

@@ -17,18 +17,18 @@ from reference_nodes.cli.serving import json_line
 from reference_nodes.plain import echo
 
 if TYPE_CHECKING:
+    from reference_nodes.control._membership import Place
     from reference_nodes.joining.join import Admitted
     from reference_nodes.node import Node
     from reference_nodes.trust import Cluster
-    from reference_nodes.up.admission import Place
 
 
 async def issue_join_tokens(place: Place, args: argparse.Namespace, node: Node, page: str | None = None) -> None:
     """Issue join tokens until cancelled. ``page`` is the web UI's URL, repeated below each later token."""
     from dsdproto.identity import node_id_text
     from dsdpsystem._install import install_elsewhere
-    from reference_nodes.up.admission import JOIN_OFFSET
-    from reference_nodes.up.desk import follow_node, keep_inviting
+    from reference_nodes.control._join_tokens import follow_node, keep_inviting
+    from reference_nodes.control._membership import JOIN_OFFSET
 
     last: JoinToken | None = None
     install = "" if args.json else await trio.to_thread.run_sync(install_elsewhere, abandon_on_cancel=True)

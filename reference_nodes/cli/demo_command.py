@@ -84,7 +84,7 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from reference_nodes.cli.local import check_models, draft_names
-    from reference_nodes.up.trying import first_draft
+    from reference_nodes.control._probing import first_draft
 
     sampling_of(args)
     compute = compute_of(args)

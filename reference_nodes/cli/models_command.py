@@ -176,9 +176,9 @@ def _output_formats(files: ModelFiles) -> dict[str, Any]:
 
 def drafts_for(target: str) -> list[dict[str, Any]]:
     """Return a target's draft models. ``speedup`` is measured on this machine, estimated, or None if unknown."""
+    from reference_nodes.control._saved_state import remembered
     from reference_nodes.draft_models import candidates
     from reference_nodes.paths import home
-    from reference_nodes.up.memory import remembered
 
     known = {draft.name: draft.brought or draft.expected for draft in remembered(home(), target)}
     rows = []

@@ -36,10 +36,10 @@ from reference_nodes.cli.serving import json_ready, serve
 from reference_nodes.plain import begin_log, echo
 
 if TYPE_CHECKING:
+    from reference_nodes.control._draft_results import Found
     from reference_nodes.http import HttpOptions, HttpSide
     from reference_nodes.node import Node
     from reference_nodes.trust import NodeIdentity
-    from reference_nodes.up.found import Found
 
 MODELS = (
     "MODEL is a name (smollm2, smollm2-1.7b:q4, tm-1:v=4096,s=7), ORG/NAME on the Hugging Face hub, a directory or a "
@@ -283,8 +283,8 @@ def _missing_layers(args: argparse.Namespace, identity: NodeIdentity) -> str | N
     """Those that no machine of the cluster has, as many as fit here; None: all of them."""
     from reference_nodes._display.fetching import ensure_layers
     from reference_nodes.cli.network import looking_places
-    from reference_nodes.up.layers import layers_here
-    from reference_nodes.up.trying import _peers_in_reach
+    from reference_nodes.control._layer_assignment import layers_here
+    from reference_nodes.control._probing import _peers_in_reach
 
     if args.model is None:
         raise UsageError("--layers requires --model, for example: --model smollm2-1.7b --layers auto")
@@ -328,7 +328,7 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
     places = None if args.no_mdns or fault else interfaces
     found = None
     if Role.DRAFTER in args.roles and args.draft_model is None:
-        from reference_nodes.up.trying import drafts_for, first_draft
+        from reference_nodes.control._probing import drafts_for, first_draft
 
         if Role.VERIFIER in args.roles:
             first = partial(first_draft, args.model, compute=compute_of(args))
@@ -378,7 +378,7 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
 
 
 async def _go_on_looking(found: Found, args: argparse.Namespace, node: Node) -> None:
-    from reference_nodes.up.watching import keep_looking
+    from reference_nodes.control._draft_monitor import keep_looking
 
     await keep_looking(node, found, args.draft_model, compute_of(args), say, lambda found, drafts: None)
 

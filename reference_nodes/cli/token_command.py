@@ -115,10 +115,10 @@ def _node_here(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str, ..
     """Addresses of the node of ``dsdp up`` on this machine: (those to advertise, its own). Either may be empty."""
     from reference_nodes.cli.up_command import PORT
     from reference_nodes.config import parse_address
+    from reference_nodes.control._options import read_options
     from reference_nodes.network._known_addresses import load_known, texts
     from reference_nodes.network.interfaces import is_loopback
     from reference_nodes.paths import node_dir
-    from reference_nodes.up._options import read_options
 
     directory = node_dir(home_of(args), default_node(home_of(args)))
     own = load_known(directory).own

@@ -27,8 +27,8 @@ from reference_nodes.cli.options import (
 )
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serve_command import add_http, http_options
+from reference_nodes.control._settings import DEFAULT_MODEL
 from reference_nodes.plain import begin_log
-from reference_nodes.up._settings import DEFAULT_MODEL
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions
@@ -174,7 +174,7 @@ def _http(args: argparse.Namespace) -> HttpOptions | None:
     from importlib.util import find_spec
 
     from reference_nodes.cli.packages import missing_text
-    from reference_nodes.up.admission import PAGE_OFFSET
+    from reference_nodes.control._membership import PAGE_OFFSET
 
     if args.no_http:
         return None

@@ -1,7 +1,7 @@
 """Persist the network addresses that a ``dsdp up`` node has learned.
 
 Many networks block multicast, so the next start and the CLI commands on this machine begin with these addresses. They
-are stored in the ``network`` section of ``up.json``. :mod:`reference_nodes.up.memory` owns the other sections.
+are stored in the ``network`` section of ``up.json``. :mod:`reference_nodes.control._saved_state` owns the rest.
 """
 
 from __future__ import annotations

@@ -31,8 +31,8 @@ from dsdpmodels.llamacpp.exported import gguf_of
 from dsdpmodels.loading import load_stage, load_target
 from dsdproto.registry import Role
 from reference_nodes.cli._engine_report import determinism_warning
+from reference_nodes.control import _benchmark
 from reference_nodes.draft_models.sizes import Size
-from reference_nodes.up import trial
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
 
@@ -190,20 +190,20 @@ def test_a_joining_machine_is_judged_by_its_gpu(far: ModelFiles, gpu: Any, monke
     """The cluster's model is a GGUF file of the hub, whose name alone tells its size."""
     forecast, timed, said = import_module("reference_nodes.draft_models.forecast"), [], list[str]()
     set_mark(far.directory, {"text_of": "acme/Big-8B-GGUF"})
-    monkeypatch.setattr(trial, "locate_text", lambda name: ModelFiles("hf", name, far.path))
-    monkeypatch.setattr(trial, "size_of", lambda name: Size(8 * GB, 8 * GB, 8.5))
-    monkeypatch.setattr(trial, "free_bytes", lambda: 2 * GB)
+    monkeypatch.setattr(_benchmark, "locate_text", lambda name: ModelFiles("hf", name, far.path))
+    monkeypatch.setattr(_benchmark, "size_of", lambda name: Size(8 * GB, 8 * GB, 8.5))
+    monkeypatch.setattr(_benchmark, "free_bytes", lambda: 2 * GB)
     monkeypatch.setattr(forecast, "write_dummy", lambda *_: 8 * GB)
     monkeypatch.setattr(forecast, "dummy_for", lambda *_: None)
     monkeypatch.setattr(forecast, "_load_dummy", lambda files, compute: timed.append(compute.engine) or compute.device)
     monkeypatch.setattr(forecast, "_seconds", lambda device, drafts: 0.1 if device == "cpu" else 0.01)
-    whole = trial.forward_here("m", AUTO, said.append).seconds
+    whole = _benchmark.forward_here("m", AUTO, said.append).seconds
     assert timed == [LLAMA_CPP] and said[-1].endswith("100% of the model on G")
     gpu.free = 8 * GB
-    assert trial.forward_here("m", AUTO, said.append).seconds == pytest.approx(whole * (0.88 + 1.2), rel=0.03)
+    assert _benchmark.forward_here("m", AUTO, said.append).seconds == pytest.approx(whole * (0.88 + 1.2), rel=0.03)
     gpu.shared = True
-    assert trial.forward_here("m", AUTO, said.append).seconds == math.inf and "2.0 GB are free" in said[-1]
-    assert trial.forward_here("m", Compute(device="cpu"), said.append).seconds == math.inf
+    assert _benchmark.forward_here("m", AUTO, said.append).seconds == math.inf and "2.0 GB are free" in said[-1]
+    assert _benchmark.forward_here("m", Compute(device="cpu"), said.append).seconds == math.inf
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from dsdpmodels.files.models_store import ModelFiles, locate, locate_some, locat
 from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.loading import load_head, load_stage
 from dsdpmodels.obtaining import obtain_layers
-from reference_nodes.up.layers import whole_or_first
+from reference_nodes.control._layer_assignment import whole_or_first
 from tests.backend_models import free_memory
 from tests.models.popular_gguf import popular_gguf
 from tests.support.hub_server import Hub, allow_only, serving

@@ -22,6 +22,9 @@ from dsdpmodels.obtaining import obtain
 from dsdpmodels.room import wanted
 from dsdproto.registry import Role
 from reference_nodes.client import open_session
+from reference_nodes.control._benchmark import weigh
+from reference_nodes.control._cluster_load import Cluster, cluster_of
+from reference_nodes.control._probing import explore, first_draft
 from reference_nodes.draft_models import candidates, forecast, size_of, size_of_files, speedup, survey, usual
 from reference_nodes.draft_models import families as table
 from reference_nodes.draft_models import trial as trials
@@ -33,9 +36,6 @@ from reference_nodes.draft_models.sizes import size_of_config
 from reference_nodes.draft_models.trial import Said, Tried
 from reference_nodes.node import open_node
 from reference_nodes.runtime.offers import load_drafter
-from reference_nodes.up.cluster import Cluster, cluster_of
-from reference_nodes.up.trial import weigh
-from reference_nodes.up.trying import explore, first_draft
 from tests.live import TARGET, Brake, Town, drafter, in_trio
 from tests.support.hub_server import allow_only, serving
 from tests.support.tiny_hf import tokenizer_json, write_folder

@@ -30,15 +30,15 @@ from reference_nodes.cli._known_nodes import probe_addresses
 from reference_nodes.cli._up_tokens import issue_join_tokens
 from reference_nodes.cli.diagnose import Severity, diagnose
 from reference_nodes.cli.network import asking_config
+from reference_nodes.control import _join_tokens
+from reference_nodes.control._addresses import MAX_ADDRESSES, MAX_NODES, _AddressBook, listens, maintain_addresses
+from reference_nodes.control._membership import Place
+from reference_nodes.control._saved_state import keep, recall
 from reference_nodes.http.inviting import reachable
 from reference_nodes.joining.join import join
 from reference_nodes.network._known_addresses import KnownAddresses, known_here, load_known, save_known
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import create_identity, init_cluster
-from reference_nodes.up import desk
-from reference_nodes.up._addresses import MAX_ADDRESSES, MAX_NODES, _AddressBook, listens, maintain_addresses
-from reference_nodes.up.admission import Place
-from reference_nodes.up.memory import keep, recall
 from tests.live import Town, in_trio
 
 RELEASED = Path(__file__).parents[1] / "released"
@@ -191,8 +191,8 @@ async def test_a_new_address_gives_a_new_token(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     town, said = Town.found(tmp_path), []
-    monkeypatch.setattr(desk, "LOOK_EVERY", 0.001)
-    monkeypatch.setattr(desk, "is_loopback", "127.0.0.1".__eq__)
+    monkeypatch.setattr(_join_tokens, "LOOK_EVERY", 0.001)
+    monkeypatch.setattr(_join_tokens, "is_loopback", "127.0.0.1".__eq__)
     presence = SimpleNamespace(hosts=("127.0.0.2", "127.0.0.1"), port=-1)  # the desk's port is then 0, a free one
 
     async def token() -> JoinToken:

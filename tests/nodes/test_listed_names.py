@@ -21,11 +21,11 @@ from dsdpmodels.loading import load_target
 from dsdproto.registry import Role
 from reference_nodes.cli.leader import _served_name
 from reference_nodes.cli.main import main
+from reference_nodes.control._local_models import on_disk
 from reference_nodes.draft_models.here import relatives
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
 from reference_nodes.trust import create_identity
-from reference_nodes.up._local_models import on_disk
 from tests.http.test_http_programs import ask
 from tests.live import Town, in_trio
 from tests.support.http_side import Kept

@@ -14,12 +14,12 @@ from dsdproto._placement import authorized
 from dsdproto.registry import Feature, ModelState, Role
 from dsdproto.wire import messages as m
 from dsdproto.wire.schema import validate
-from reference_nodes.healing import Machine, Room, plan
+from reference_nodes.control._cluster_load import cluster_of
+from reference_nodes.control._cluster_view import machines_of
+from reference_nodes.control._model_register import DesiredModel
+from reference_nodes.control.placement import Machine, Room, plan
 from reference_nodes.network._legacy_reports import from_status, to_facts
 from reference_nodes.network._peer_reports import Peer, PeerReports
-from reference_nodes.up._cluster_view import machines_of
-from reference_nodes.up._desired import DesiredModel
-from reference_nodes.up.cluster import cluster_of
 from tests.wire_samples import HELLO, sample
 
 RELEASED = json.loads((Path(__file__).parents[1] / "released" / "status-0.4.0.json").read_text())

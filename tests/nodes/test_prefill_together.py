@@ -22,13 +22,13 @@ from dsdproto.policy.splitting import Holding
 from dsdproto.registry import Role
 from dsdproto.roles.work import LayersWork
 from dsdproto.wire.messages import Kept, Release
+from reference_nodes.control import _prefill_assist
+from reference_nodes.control._assignment import Part
+from reference_nodes.control._prefill_assist import share
 from reference_nodes.node import open_node
 from reference_nodes.runtime.holding import LoadedStage, load_some
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.text.generation import generate
-from reference_nodes.up import _prefill_assist
-from reference_nodes.up._prefill_assist import share
-from reference_nodes.up.part import Part
 from tests.backend_models import SMALL, write_model
 from tests.live import Town, in_trio
 from tests.support.prefill import layer_rows, wait_for_helpers

@@ -13,15 +13,15 @@ from dsdproto.wire import messages as m
 from dsdproto.wire.codec import decode_message, encode_message
 from dsdproto.wire.frames import FrameDecoder
 from dsdproto.wire.schema import validate
+from reference_nodes.control import _events as e
+from reference_nodes.control import _status
+from reference_nodes.control._assignment import Part
+from reference_nodes.control._cluster_view import id_text
+from reference_nodes.control._model_register import DesiredModel
+from reference_nodes.control._reconciler import Reconciler
+from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._settings import UpSettings
 from reference_nodes.network._peer_reports import Peer
-from reference_nodes.up import _events as e
-from reference_nodes.up import _status
-from reference_nodes.up._cluster_view import id_text
-from reference_nodes.up._desired import DesiredModel
-from reference_nodes.up._reconciler import Reconciler
-from reference_nodes.up._settings import UpSettings
-from reference_nodes.up.memory import Memory
-from reference_nodes.up.part import Part
 from tests.wire_samples import HELLO, instances
 
 OWN = replace(HELLO, node_id=b"o" * 32, roles=(int(Role.CLIENT), int(Role.VOTER)))

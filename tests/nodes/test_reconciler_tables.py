@@ -8,18 +8,18 @@ from dsdplab.simulator.cluster import _hello, _offer
 from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from dsdproto.wire import messages as m
-from reference_nodes.healing import Room
+from reference_nodes.control import _events as e
+from reference_nodes.control import _status
+from reference_nodes.control._assignment import FOUNDER, Part
+from reference_nodes.control._cluster_view import id_text, to_wire
+from reference_nodes.control._model_register import DesiredModel, ModelRegister
+from reference_nodes.control._reconciler import Reconciler
+from reference_nodes.control._roles import assign_roles
+from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.control.placement import Room
 from reference_nodes.network._peer_reports import Peer
 from reference_nodes.sessions import NoLeader
-from reference_nodes.up import _events as e
-from reference_nodes.up import _status
-from reference_nodes.up._cluster_view import id_text, to_wire
-from reference_nodes.up._desired import DesiredModel, ModelRegister
-from reference_nodes.up._reconciler import Reconciler
-from reference_nodes.up._roles import assign_roles
-from reference_nodes.up._settings import UpSettings
-from reference_nodes.up.memory import Memory
-from reference_nodes.up.part import FOUNDER, Part
 
 NOW = 1000
 A, B, C = DesiredModel(10, "a"), DesiredModel(20, "b"), DesiredModel(30, "c")

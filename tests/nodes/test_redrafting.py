@@ -14,12 +14,12 @@ from dsdproto.node import LOCAL_NEAR
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes.client import open_session
+from reference_nodes.control import _draft_monitor
+from reference_nodes.control._cluster_load import Account
+from reference_nodes.control._draft_monitor import accounts, gain, keep_looking
+from reference_nodes.control._draft_results import Found
 from reference_nodes.node import Node, open_node
 from reference_nodes.runtime.executors import DraftExecutor
-from reference_nodes.up import watching
-from reference_nodes.up.cluster import Account
-from reference_nodes.up.found import Found
-from reference_nodes.up.watching import accounts, gain, keep_looking
 from tests.cluster import FORWARD, Cluster, offer
 from tests.live import Brake, Town, alone, contract, drafter, in_trio
 from tests.nodes.test_sessions_pace import seconds_per_token, shared_machine
@@ -65,8 +65,8 @@ async def ask(node: Node, tokens: int) -> set[str]:
 @in_trio
 async def test_who_adds_nothing_gives_way_to_the_next(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first machine, which does everything: the cost model expects more of another model."""
-    monkeypatch.setattr(watching, "LOOK_SECONDS", 0.01)
-    monkeypatch.setattr(watching, "_speedups", lambda *_: {BAD: 1.0, GOOD: 1.5})  # TM-1 is too fast to time.
+    monkeypatch.setattr(_draft_monitor, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(_draft_monitor, "_speedups", lambda *_: {BAD: 1.0, GOOD: 1.5})  # TM-1 is too fast to time.
     said: list[str] = []
     kept: list[tuple[Found, str]] = []
     changed = trio.Event()

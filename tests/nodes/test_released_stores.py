@@ -15,16 +15,16 @@ import trio
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.wire.codec import encode_payload
 from reference_nodes.cli.main import main
+from reference_nodes.control._assignment import Part
+from reference_nodes.control._draft_results import Draft, Found
+from reference_nodes.control._model_register import DesiredModel
+from reference_nodes.control._options import read_options
+from reference_nodes.control._saved_state import FILE, recall
 from reference_nodes.http.guests._registry import GuestRegistry
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.receipts import Receipt
 from reference_nodes.text.generation import generate
 from reference_nodes.trust import load_cluster, load_identity
-from reference_nodes.up._desired import DesiredModel
-from reference_nodes.up._options import read_options
-from reference_nodes.up.found import Draft, Found
-from reference_nodes.up.memory import FILE, recall
-from reference_nodes.up.part import Part
 from tests.live import HANG, TARGET, Town, alone, contract, in_trio
 from tests.support.releases import unpack
 

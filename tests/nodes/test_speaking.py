@@ -21,7 +21,7 @@ from reference_nodes.cli.answer_text import document, summary_text
 from reference_nodes.cli.main import main
 from reference_nodes.cli.output import Painter
 from reference_nodes.cli.status_command import overview_text
-from reference_nodes.healing import GRACE, Room
+from reference_nodes.control.placement import GRACE, Room
 from reference_nodes.network._known_addresses import KnownAddresses, save_known
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdproto.registry import Role
-from reference_nodes.up.found import Found
-from reference_nodes.up.memory import FILE, Memory, keep, keep_to, recall
-from reference_nodes.up.part import MOST_DRAFTS, Costs, DraftCost, Part, decide, speedup
+from reference_nodes.control._assignment import MOST_DRAFTS, Costs, DraftCost, Part, decide, speedup
+from reference_nodes.control._draft_results import Found
+from reference_nodes.control._saved_state import FILE, Memory, keep, keep_to, recall
 
 NGRAM, SMALL = DraftCost(0.1, 1e-5), DraftCost(0.84, 0.005)
 

@@ -17,15 +17,15 @@ from dsdproto.registry import Role
 from dsdproto.wire.messages import HeadReport, PeerReport
 from reference_nodes.cli.main import make_parser
 from reference_nodes.cli.options import home_of
+from reference_nodes.control import _initial_roles
+from reference_nodes.control._assignment import FOUNDER, Part
+from reference_nodes.control._events import ChoosePart
+from reference_nodes.control._initial_roles import Preparation
+from reference_nodes.control._layer_assignment import choose, layers_here, missing_part, spare_part, whole_or_first
+from reference_nodes.control._membership import enter
+from reference_nodes.control._saved_state import Memory, keep, recall
+from reference_nodes.control._settings import UpSettings
 from reference_nodes.network._peer_reports import Peer
-from reference_nodes.up import _initial_roles
-from reference_nodes.up._events import ChoosePart
-from reference_nodes.up._initial_roles import Preparation
-from reference_nodes.up._settings import UpSettings
-from reference_nodes.up.admission import enter
-from reference_nodes.up.layers import choose, layers_here, missing_part, spare_part, whole_or_first
-from reference_nodes.up.memory import Memory, keep, recall
-from reference_nodes.up.part import FOUNDER, Part
 from tests.backend_models import SMALL, free_memory, write_model
 from tests.live import TARGET, in_trio
 from tests.wire_samples import HELLO
@@ -129,8 +129,8 @@ async def test_read_prompts_overrides_a_trial_that_chose_verifying(tmp_path, mon
         return Part((Role.VERIFIER, Role.VOTER), TARGET, None, "it is as fast"), None
 
     monkeypatch.setattr(_initial_roles, "explore", explore)
-    monkeypatch.setattr("reference_nodes.up.trying._LISTEN_S", 0)
-    monkeypatch.setattr("reference_nodes.up._prefill_assist._unsupported_reason", lambda files: "")
+    monkeypatch.setattr("reference_nodes.control._probing._LISTEN_S", 0)
+    monkeypatch.setattr("reference_nodes.control._prefill_assist._unsupported_reason", lambda files: "")
     identity = (await enter(tmp_path, "default", None)).identity
     part, _ = await Preparation(UpSettings(read_prompts=True), identity, (), None).run(ChoosePart(""))
     assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "8:16")

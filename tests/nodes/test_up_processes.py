@@ -17,10 +17,10 @@ import pytest
 import trio
 
 from reference_nodes.cli.asking import ask_status
+from reference_nodes.control._model_request import write_request
+from reference_nodes.control._saved_state import recall
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
 from reference_nodes.trust import begin, create_identity, load_identity
-from reference_nodes.up._desired import write_request
-from reference_nodes.up.memory import recall
 from tests.live import TARGET
 from tests.support.parrot import write_parrot
 from tests.support.releases import RELEASES, ROOT, unpack

@@ -16,15 +16,15 @@ from dsdproto.registry import Role
 from reference_nodes.cli._up_options import Options
 from reference_nodes.cli._up_start import settings_of
 from reference_nodes.cli.main import make_parser
+from reference_nodes.control import _initial_roles
+from reference_nodes.control._assignment import FOUNDER, Part
+from reference_nodes.control._controller import Controller
+from reference_nodes.control._initial_roles import Preparation
+from reference_nodes.control._membership import enter
+from reference_nodes.control._options import change_options
+from reference_nodes.control._saved_state import FILE, Memory, keep, recall
+from reference_nodes.control._settings import UpSettings
 from reference_nodes.paths import node_dir
-from reference_nodes.up import _initial_roles
-from reference_nodes.up._controller import Controller
-from reference_nodes.up._initial_roles import Preparation
-from reference_nodes.up._options import change_options
-from reference_nodes.up._settings import UpSettings
-from reference_nodes.up.admission import enter
-from reference_nodes.up.memory import FILE, Memory, keep, recall
-from reference_nodes.up.part import FOUNDER, Part
 from tests.live import TARGET, in_trio
 
 OTHER = "tm-1:v=256,s=3"

@@ -16,8 +16,15 @@ from dsdproto.roles.leader._probing import FIRST_ROWS
 from dsdproto.wire import messages
 from reference_nodes import assembly
 from reference_nodes.client import open_session
-from reference_nodes.healing import AGREE, GRACE, SETTLE, Room, _plan
-from reference_nodes.healing._plan import MIN_SHARED_FORWARD_S
+from reference_nodes.control import _controller, _runner, _targets
+from reference_nodes.control._assignment import AS_ASKED, FOUNDER
+from reference_nodes.control._draft_results import Found
+from reference_nodes.control._local_models import identify
+from reference_nodes.control._model_request import write_request
+from reference_nodes.control._options import read_options
+from reference_nodes.control._saved_state import recall
+from reference_nodes.control.placement import AGREE, GRACE, SETTLE, Room, _plan
+from reference_nodes.control.placement._plan import MIN_SHARED_FORWARD_S
 from reference_nodes.network._legacy_reports import to_facts
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.text.catalogue import Catalogue
@@ -25,13 +32,6 @@ from reference_nodes.text.errors import RequestError
 from reference_nodes.trust import renew_identity
 from reference_nodes.trust.authority import issue
 from reference_nodes.trust.certificates import spki_of
-from reference_nodes.up import _controller, _runner, _targets
-from reference_nodes.up._desired import write_request
-from reference_nodes.up._local_models import identify
-from reference_nodes.up._options import read_options
-from reference_nodes.up.found import Found
-from reference_nodes.up.memory import recall
-from reference_nodes.up.part import AS_ASKED, FOUNDER
 from tests.live import TARGET, alone, contract
 from tests.nodes.upkeep import DRAFTER, Swarm, in_swarm
 from tests.support.parrot import write_parrot

@@ -9,10 +9,10 @@ import trio
 from dsdproto.registry import CommitProfile
 from reference_nodes import _voting, running
 from reference_nodes.client import open_session
+from reference_nodes.control._assignment import AS_ASKED
 from reference_nodes.http.metrics import Metrics
 from reference_nodes.notices import notices
 from reference_nodes.sessions import SessionFailed
-from reference_nodes.up.part import AS_ASKED
 from reference_nodes.votes.journal_file import JournalError
 from tests.live import alone, contract
 from tests.nodes.upkeep import Swarm, in_swarm

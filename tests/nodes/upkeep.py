@@ -17,16 +17,16 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from dsdpmodels.compute import Compute
 from dsdproto.registry import CommitProfile, Role
 from reference_nodes.client import make_contract, open_session
-from reference_nodes.healing import Room, _plan
+from reference_nodes.control import _runner
+from reference_nodes.control._assignment import AS_ASKED, FOUNDER, Part
+from reference_nodes.control._controller import Controller, with_part
+from reference_nodes.control._initial_roles import Preparation
+from reference_nodes.control._model_register import DesiredModel
+from reference_nodes.control._saved_state import Memory, keep
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.control.placement import Room, _plan
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import NodeIdentity
-from reference_nodes.up import _runner
-from reference_nodes.up._controller import Controller, with_part
-from reference_nodes.up._desired import DesiredModel
-from reference_nodes.up._initial_roles import Preparation
-from reference_nodes.up._settings import UpSettings
-from reference_nodes.up.memory import Memory, keep
-from reference_nodes.up.part import AS_ASKED, FOUNDER, Part
 from tests.live import PROMPT, TARGET, Town, alone, vocabulary
 
 LAYERS = 16
@@ -176,8 +176,8 @@ def in_swarm(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         clock = MockClock()
         monkeypatch.setenv("DSDP_HOME", str(tmp_path))
-        monkeypatch.setattr("reference_nodes.up._controller.on_disk", dict)
-        monkeypatch.setattr("reference_nodes.up._runner.collect", lambda: None)  # It would walk all of pytest.
+        monkeypatch.setattr("reference_nodes.control._controller.on_disk", dict)
+        monkeypatch.setattr("reference_nodes.control._runner.collect", lambda: None)  # It would walk all of pytest.
         more = {"monkeypatch": monkeypatch} if "monkeypatch" in test.__annotations__ else {}
 
         async def main() -> None:

@@ -91,6 +91,8 @@ reference_nodes.http: answers catalogue
 reference_nodes.simulator: targets violation watched
 reference_nodes.simulator.mutants: commit following planting state
 reference_nodes.simulator.plan: contracts live membership newcomers
+reference_nodes: healing
+reference_nodes.up: admission advice cluster desk found layers memory moving part trial trying watching
 dsdproto.policy: fronts
 dsdproto.roles: leader_balance leader_following leader_fronts leader_totals leader_waiting verifier_cache
     verifier_capacity verifier_checks verifier_followers verifier_grammars verifier_memory verifier_room

@@ -10,17 +10,17 @@ from dsdplab.simulator.cluster import _hello, _offer, node_id
 from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from dsdproto.wire.messages import NodeReport, PeerReport
-from reference_nodes.healing import Room
+from reference_nodes.control import _events as e
+from reference_nodes.control._assignment import FOUNDER, Part
+from reference_nodes.control._cluster_view import id_text
+from reference_nodes.control._reconciler import Reconciler
+from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.control._state import NodeState
+from reference_nodes.control._state_writer import StateWriter
+from reference_nodes.control.placement import Room
 from reference_nodes.network._peer_reports import Peer
 from reference_nodes.sessions import NoLeader
-from reference_nodes.up import _events as e
-from reference_nodes.up._cluster_view import id_text
-from reference_nodes.up._reconciler import Reconciler
-from reference_nodes.up._settings import UpSettings
-from reference_nodes.up._state import NodeState
-from reference_nodes.up._state_writer import StateWriter
-from reference_nodes.up.memory import Memory
-from reference_nodes.up.part import FOUNDER, Part
 
 BROKEN = "broken"
 """Prefix of the models that no machine can load."""

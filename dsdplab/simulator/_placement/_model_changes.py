@@ -10,10 +10,10 @@ from collections.abc import Callable
 
 from dsdplab.simulator._placement._member import BROKEN, Member
 from dsdplab.simulator.violation import Violation
-from reference_nodes.up import _status
-from reference_nodes.up._desired import RECOVERED_STAMP, DesiredModel
-from reference_nodes.up._events import ModelRequested, Source
-from reference_nodes.up._settings import DEFAULT_MODEL
+from reference_nodes.control import _status
+from reference_nodes.control._events import ModelRequested, Source
+from reference_nodes.control._model_register import RECOVERED_STAMP, DesiredModel
+from reference_nodes.control._settings import DEFAULT_MODEL
 
 START_TIME = 1.8e9
 NIGHT_S = 8 * 3600.0

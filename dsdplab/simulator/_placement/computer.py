@@ -21,18 +21,18 @@ from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from dsdproto.testmodel import LAYERS
 from dsdproto.wire.messages import NodeReport, PeerReport
-from reference_nodes.healing import Machine, Room, Span
+from reference_nodes.control import _events as e
+from reference_nodes.control._assignment import Part
+from reference_nodes.control._cluster_view import id_text
+from reference_nodes.control._draft_results import Found
+from reference_nodes.control._reconciler import Reconciler
+from reference_nodes.control._roles import HOLDING
+from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.control._state import NodeState
+from reference_nodes.control.placement import Machine, Room, Span
 from reference_nodes.network._own_report import head_report
 from reference_nodes.network._peer_reports import Peer
-from reference_nodes.up import _events as e
-from reference_nodes.up._cluster_view import id_text
-from reference_nodes.up._reconciler import Reconciler
-from reference_nodes.up._roles import HOLDING
-from reference_nodes.up._settings import UpSettings
-from reference_nodes.up._state import NodeState
-from reference_nodes.up.found import Found
-from reference_nodes.up.memory import Memory
-from reference_nodes.up.part import Part
 
 OBSERVE_S = 0.5
 """Maximum delay before a machine notices a change in its own node or a peer's report."""

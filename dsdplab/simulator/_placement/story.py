@@ -32,7 +32,7 @@ from dsdplab.simulator.violation import Violation
 from dsdproto.policy.splitting import gaps
 from dsdproto.roles.group import SHUNNED
 from dsdproto.testmodel import LAYERS
-from reference_nodes.healing import AGREE, GRACE, Machine, Room, Span, copies, survival
+from reference_nodes.control.placement import AGREE, GRACE, Machine, Room, Span, copies, survival
 
 PROPAGATION_S, RETRY_INTERVAL_S = 4 * OBSERVE_S, 1.0
 """Seconds for a report and its replies to propagate, and seconds between client retries."""

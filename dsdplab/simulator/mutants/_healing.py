@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from dsdplab.simulator.mutants.planting import mutant
-from reference_nodes.healing import Change, Machine, Room, Speed, Steward, _plan
+from reference_nodes.control.placement import Change, Machine, Room, Speed, Steward, _plan
 
 RULE = "healing"
 """Used in place of a clause id, since the protocol does not specify placement."""

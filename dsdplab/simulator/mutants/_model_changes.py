@@ -8,13 +8,13 @@ from dataclasses import replace
 from typing import Any
 
 from dsdplab.simulator.mutants.planting import mutant
-from reference_nodes.up import _events as e
-from reference_nodes.up import _startup
-from reference_nodes.up._desired import ModelRegister
-from reference_nodes.up._reconciler import Reconciler
-from reference_nodes.up._state import NodeState
-from reference_nodes.up._state_writer import StateWriter
-from reference_nodes.up.memory import Memory
+from reference_nodes.control import _events as e
+from reference_nodes.control import _startup
+from reference_nodes.control._model_register import ModelRegister
+from reference_nodes.control._reconciler import Reconciler
+from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._state import NodeState
+from reference_nodes.control._state_writer import StateWriter
 
 Function = Callable[..., Any]
 

@@ -81,7 +81,7 @@ def cuts_of(wishes: Wishes) -> tuple[tuple[str, int, int], ...]:
 
     Each machine gets the layers that ``dsdp up`` would choose if the machines were started in this order.
     """
-    from reference_nodes.up.layers import choose
+    from reference_nodes.control._layer_assignment import choose
 
     each = wishes.model.memory / wishes.model.layers
     nodes = [

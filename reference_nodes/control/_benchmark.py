@@ -1,0 +1,135 @@
+"""Benchmark this machine as a drafter and as a verifier, using a short sample response from the cluster.
+
+In names, *here* is this machine and *there* is the cluster. `Tried` is one draft model's speed and hits on the sample.
+`Forward` is the target's forward pass time, with the relative cost of extra *rows* (draft tokens) in the same pass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from math import inf
+
+from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.choice import Choice
+from dsdpmodels.compute import Compute
+from dsdpmodels.files.models_store import ModelFiles, locate_text
+from dsdpmodels.memory import free_bytes
+from dsdproto.wire.messages import Contract
+from reference_nodes.control._assignment import Costs
+from reference_nodes.control._cluster_load import Cluster
+from reference_nodes.draft_models import (
+    DraftCost,
+    Forward,
+    Said,
+    Tried,
+    forecast,
+    size_of,
+    size_of_files,
+    speedup,
+    together,
+    try_all,
+)
+from reference_nodes.draft_models.forecast import choice_for
+from reference_nodes.draft_models.sizes import Size
+from reference_nodes.runtime.offers import Say
+from reference_nodes.text.figures import Generation
+
+TOKENS = 32
+"""Length of the sample response, in tokens."""
+ROOM = 1.2
+"""Memory that a target needs, as a multiple of the size of its weights."""
+NO_ROWS = 0.05
+"""Default cost of an extra row in a forward pass, as a fraction of the first row's."""
+
+
+def seconds_per_token(done: Generation) -> float:
+    """Return the mean seconds between tokens, excluding prefill."""
+    return (done.last - done.first) / max(len(done.tokens) - 1, 1)
+
+
+def measure(
+    model: str, draft_models: Sequence[str], contract: Contract, done: Generation, compute: Compute, say: Say
+) -> Costs:
+    """Run the benchmarks. Blocks for a few seconds. Needs only the target's tokenizer and configuration.
+
+    :param contract: the sample request, which the cluster ran without drafters.
+    :param done: the cluster's response to it.
+    """
+    tried = try_all(draft_models, model, Said(contract, tuple(done.tokens)), compute, say)
+    return weigh(seconds_per_token(done), forward_here(model, compute, say), tried, Cluster())
+
+
+def forward_here(model: str, compute: Compute, say: Say) -> Forward:
+    """Estimate the target's forward pass time on this machine. It is infinite if no engine or memory is available."""
+    say(f"estimating the speed of {model} on this machine")
+    try:
+        text = locate_text(model)
+        size = _size(model, text)
+        choice = choice_for(text, size, compute)
+        card, needed = choice.card, _needed(size, choice)
+        if needed and needed > free_bytes():
+            beside = " in addition to the GPU's" if choice.on_gpu else ""
+            say(f"  the model needs {needed / 1e9:.1f} GB of memory{beside}; {free_bytes() / 1e9:.1f} GB are free here")
+            return Forward(inf, ())
+        found = forecast(text, size, compute)
+    except (ModelError, BackendError) as error:
+        say(f"  the model cannot run here: {error}")
+        return Forward(inf, ())
+    where = "" if card is None else f", with {choice.on_gpu:.0%} of the model on {card.name}"
+    say(f"  {1000 * found.seconds:.1f} ms per token{where}")
+    return found
+
+
+def memory_for(model: str, compute: Compute) -> float:
+    """Estimate the bytes that a target needs here, from its headers. Raises ModelError and BackendError."""
+    text = locate_text(model)
+    size = _size(model, text)
+    return _needed(size, choice_for(text, size, compute))
+
+
+def seconds_here(model: str, compute: Compute) -> float:
+    """Estimate the seconds per forward pass of a target here, loaded or not. Raises ModelError and BackendError."""
+    text = locate_text(model)
+    return forecast(text, _size(model, text), compute).seconds
+
+
+def _needed(size: Size | None, choice: Choice) -> float:
+    needed = 0.0 if size is None else ROOM * size.parameters * size.bits / 8
+    if choice.on_gpu == 1 or not (choice.card and choice.card.shared):  # an integrated GPU uses system memory
+        needed *= 1 - choice.on_gpu
+    return needed
+
+
+def _size(model: str, text: ModelFiles) -> Size | None:
+    """Return a model's size. For a remote GGUF file, the name gives parameters and bits, and the header the layers."""
+    size = size_of(model)
+    if size is None or size.layers or (shape := size_of_files(text)) is None:
+        return size
+    return replace(size, layers=shape.layers, hidden=shape.hidden, head=shape.head)
+
+
+def weigh(there: float, here: Forward, tried: Sequence[Tried], cluster: Cluster) -> Costs:
+    """Combine the measurements into the input for :func:`~reference_nodes.control._assignment.decide`.
+
+    :param there: seconds per token of the cluster's target.
+    """
+    rows: float | Sequence[float] = cluster.rows or here.rows or NO_ROWS
+    own = [each for each in tried if each.name not in cluster.drafting]
+    others = [each for each in tried if each.name in cluster.drafting]
+    added: Mapping[str, float] = {}
+    if cluster.drafting:
+        before = _gain(others or own[:1], there, rows)
+        added = {each.name: _gain([*others, each], there, rows) / before for each in own}
+        own = own or others
+        added = added or {each.name: 1.0 for each in own}
+    return Costs(there, here.seconds, rows, {each.name: each.cost for each in own}, added, cluster.crowd)
+
+
+def _gain(tried: Sequence[Tried], there: float, rows: float | Sequence[float]) -> float:
+    """Return the joint speedup of several drafters: a hit by any of them counts, and the slowest sets the pace."""
+    if not tried:
+        return 1.0
+    right = together(tried)
+    seconds = max(each.seconds for each in tried)
+    return speedup(DraftCost(Tried("", seconds, right).cost.acceptance, seconds), there, rows)

@@ -1,0 +1,95 @@
+"""Convert peers' reports into the placement policy's view of the cluster for the desired model. No I/O.
+
+The policy sees each peer as a `Machine`. Its ``holds`` is the half-open range of layers that it has or is loading,
+its ``room`` is how much of the model fits in its memory, and ``fixed`` means that it never takes over other layers.
+A *limited* peer has a certificate that restricts its roles, and its claims are trusted less.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import lru_cache
+
+from dsdproto.identity import node_id_text
+from dsdproto.registry import Role
+from dsdproto.wire import messages as m
+from reference_nodes.control._events import ALL
+from reference_nodes.control._model_register import UNKNOWN, DesiredModel, ModelRegister
+from reference_nodes.control.placement import Machine, Room, Span
+from reference_nodes.network._peer_reports import Peer
+
+id_text = lru_cache(maxsize=1024)(node_id_text)
+
+
+def desired_of(report: m.NodeReport) -> DesiredModel | None:
+    return _from_wire(report.desired) if report.desired else None
+
+
+def register_of(report: m.NodeReport) -> ModelRegister:
+    """Return a member's replica of the cluster's model."""
+    desired = desired_of(report)
+    if report.abandoned is None:  # Up to 0.5.0, a report does not say whether its model has been served (PL-10).
+        return ModelRegister(pending=desired)
+    if report.previous is None:
+        return ModelRegister(desired or UNKNOWN, None, report.abandoned)
+    return ModelRegister(_from_wire(report.previous), desired, report.abandoned)
+
+
+def to_wire(desired: DesiredModel) -> m.DesiredModel:
+    return m.DesiredModel(stamp=desired.stamp, name=desired.model, weights=bytes.fromhex(desired.weights) or None)
+
+
+def _from_wire(desired: m.DesiredModel) -> DesiredModel:
+    return DesiredModel(desired.stamp, desired.name, (desired.weights or b"").hex())
+
+
+def machines_of(me: Machine, layers: int, peers: Sequence[Peer], desired: DesiredModel) -> tuple[list[Machine], int]:
+    """Return the machines that vote or hold some of the model, ``me`` first, and the model's number of layers.
+
+    :param layers: the number of layers as known to this machine; 1 if unknown.
+    """
+    seen = {id_text(peer.hello.node_id): (peer, *_machine(peer, desired)) for peer in peers}
+    layers = max([layers, *(me.holds or ALL), *(count for peer, _, count in seen.values() if not peer.limited)])
+    if layers == 1:  # Only a verifier may say how many there are, and only if no unrestricted machine knows (PL-3).
+        layers = max([1, *(count for _, each, count in seen.values() if each.holds and not each.holds[0])])
+    machines = [me]
+    for peer, machine, count in seen.values():
+        if machine.holds is not None and count > layers:
+            machine = replace(machine, holds=None)
+        if machine.holds is not None or Role.VOTER in peer.hello.roles:
+            machines.append(machine)
+    return [replace(each, holds=(0, layers)) if each.holds == ALL else each for each in machines], layers
+
+
+def _machine(peer: Peer, desired: DesiredModel) -> tuple[Machine, int]:
+    """Return a peer's placement state for the desired model, and the layer count that its report implies."""
+    name, node = id_text(peer.hello.node_id), peer.report and peer.report.node
+    theirs = node and desired_of(node)
+    if node and theirs and theirs.stamp < desired.stamp <= (node.abandoned or 0):
+        return Machine(name, room=Room(), fixed=True, seconds=0.0), 1  # It has given up on this change.
+    if not node or not theirs or theirs.model != desired.model:
+        # A member that is about to adopt the model will report its capacity soon. The others wait for that.
+        unknown = not peer.limited and (peer.report is None or bool(node and node.follows and desired.stamp))
+        holds, layers = _offered(peer, desired.model)
+        return Machine(name, holds, room=None if unknown else Room(), fixed=True, seconds=0.0), layers
+    if theirs.stamp != desired.stamp and theirs.weights != desired.weights and desired.stamp:
+        return Machine(name, fixed=True, seconds=0.0), 1  # Its weights differ, and it is about to adopt ours.
+    span = node.holds or ()
+    holds = (span[0], span[1]) if len(span) == 2 and (span[0] < span[1] or span == ALL) else None
+    room = Room(bool(node.room.whole), node.room.head, node.room.stage) if node.room else None
+    flags = bool(node.keeps), bool(node.pinned), bool(node.drafts), bool(node.stored)
+    seconds = None if node.forward_us is None else node.forward_us / 1e6
+    return Machine(name, holds, bool(node.ready), room, *flags, seconds), max(node.layers, *(holds or ALL))
+
+
+def _offered(peer: Peer, model: str) -> tuple[Span | None, int]:
+    """Return the layers that a peer outside this placement offers, and the minimum layer count that they imply."""
+    if (head := peer.report and peer.report.head) and head.model == model and head.own < head.layers:
+        return (0, head.own), head.layers
+    for offer in peer.hello.models:
+        if offer.name == model and offer.role == Role.VERIFIER:
+            return ALL, 1
+        if offer.name == model and offer.role == Role.STAGE and offer.layers and 0 < offer.layers[0] < offer.layers[-1]:
+            return (offer.layers[0], offer.layers[-1]), offer.layers[-1]
+    return None, 1

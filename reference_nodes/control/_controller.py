@@ -1,0 +1,297 @@
+"""Connect the Reconciler to a real node: turn observations into events, and carry out the resulting actions.
+
+The Reconciler is the I/O-free state machine of ``dsdp up`` that decides which models and roles the node should have.
+A `Part` is such a role assignment. `Memory` is the state that survives a restart: `recall` loads it, `keep` saves it.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from dsdpmodels.base import ModelError
+from dsdproto.effects import Effect
+from dsdproto.identity import node_id_text, parse_node_id
+from dsdproto.node import NodeMachine
+from dsdproto.registry import Role
+from dsdproto.roles.leader import Leader
+from reference_nodes._display.names import machine_name
+from reference_nodes._display.overview import Overview
+from reference_nodes._problems import Problem, backoff
+from reference_nodes.config import NodeConfig
+from reference_nodes.control import _events as e
+from reference_nodes.control import _status
+from reference_nodes.control._assignment import Part
+from reference_nodes.control._loaded_models import is_needed, role_of
+from reference_nodes.control._local_models import identify, on_disk
+from reference_nodes.control._model_request import REQUEST_FILE, read_request, write_refusal
+from reference_nodes.control._options import change_options
+from reference_nodes.control._reconciler import ROLE_LINGER_S, Reconciler
+from reference_nodes.control._runner import Runner, in_thread
+from reference_nodes.control._saved_state import Memory, keep, recall
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.control._startup import CLUSTER_ERRORS, LOAD_ERRORS
+from reference_nodes.control._state_writer import StateWriter
+from reference_nodes.control.placement import SETTLE
+from reference_nodes.draft_models import is_here
+from reference_nodes.errors import UsageError
+from reference_nodes.network._legacy_reports import to_facts
+from reference_nodes.network._own_report import head_report
+from reference_nodes.plain import clipped
+from reference_nodes.running import Node
+from reference_nodes.status import status_document
+from reference_nodes.trust import NodeIdentity
+
+log = logging.getLogger("dsdp.up")
+
+OBSERVE_INTERVAL_S = 0.5
+"""Seconds between polls of the node. Polling is needed because nothing signals that a session has begun or ended."""
+SCAN_INTERVAL_S = 2.0
+DOCUMENT_TTL_S = 0.2
+"""Seconds for which the status section is cached, since every HTTP response reads it."""
+LIMITED_ROLES_ERROR = "this machine joined with limited roles; change the model on one that has all roles"
+
+Tell = Callable[[str | Part | tuple[bool, str]], None]
+"""Displays a line of text, a new role assignment, or (whether sessions survive a machine failure, an explanation)."""
+
+
+def with_part(config: NodeConfig, part: Part) -> NodeConfig:
+    """Return the configuration with the roles and models of the assignment ``part`` added."""
+    target = part.model if {Role.VERIFIER, Role.STAGE} & set(part.roles) else None
+    roles = tuple(dict.fromkeys((*config.roles, *part.roles)))
+    return replace(config, roles=roles, target=target, layers=part.layers, draft=part.draft_model, draft_for=part.model)
+
+
+class Controller:
+    """A node's :class:`~reference_nodes.running.Upkeep`. Call ``prepare``, open the node, ``attach`` it and ``run``."""
+
+    def __init__(self, identity: NodeIdentity, settings: UpSettings, tell: Tell) -> None:
+        self._directory: Path = identity.directory
+        self._settings, self._tell = settings, tell
+        self._writer = StateWriter(settings, self._write_state, self._write_option)
+        self._save_problem: Problem | None = None
+        self._running = False
+        self._reconciler = Reconciler(node_id_text(identity.node_id), settings, recall(identity.directory))
+        self.state = self._reconciler.state
+        self._scopes: dict[e.Request, trio.CancelScope] = {}
+        self._preferred: tuple[bytes, ...] = ()
+        self._forwards: dict[str, int] = {}
+        self._document: tuple[dict[str, Any], float] | None = None
+
+    async def prepare(self, run: Callable[[e.Request], Awaitable[Any]]) -> Part:
+        """Return the role assignment to open the node with. ``run`` carries out requests. Raises fatal errors."""
+        actions = self._reconciler.handle(e.Start(time.time()), trio.current_time())
+        while actions:
+            if not isinstance(action := actions.pop(0), e.Request):
+                self._perform(action)
+                continue
+            try:
+                done = e.Done(action, await run(action))
+            except (*LOAD_ERRORS, *CLUSTER_ERRORS) as error:
+                done = e.Done(action, error=error)
+            actions += self._reconciler.handle(done, trio.current_time())
+        return self.state.opening
+
+    def open_failed(self, error: Exception) -> Part:
+        """Return an assignment without models, or raise ``error`` if new options may have caused it."""
+        for action in self._reconciler.handle(e.OpenFailed(error), trio.current_time()):
+            self._perform(action)
+        return self.state.opening
+
+    async def attach(self, node: Node) -> None:
+        """Inspect the opened node's models, so that :meth:`run` can take charge without a delay."""
+        self._node, self.runner = node, Runner(node, self._settings.compute, self._tell)
+        locations = dict.fromkeys(Role, node.config.target) | {Role.DRAFTER: node.config.draft}
+        self._initial = await trio.to_thread.run_sync(
+            lambda: tuple(self.runner.describe(x, locations[role_of(x)] or "") for x in self.runner.models.all())
+        )
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        node = self._node
+        try:
+            self._running = True
+            self._save(self.state.saved)
+            async with trio.open_nursery() as self._nursery:
+                self._dispatch(replace(self._observe(), initial=self._initial))
+                node.upkeep, node.reports.polls_legacy = self, True
+                for task in (self._scan_disk, self._take_requests, self._retry_saves, self._report):
+                    self._nursery.start_soon(task)
+                while True:
+                    with trio.move_on_at(min(self._reconciler.deadline, trio.current_time() + OBSERVE_INTERVAL_S)):
+                        await node.reports.wait_for_report()
+                    self._refresh()
+        finally:
+            self.runner.models.close()
+
+    def document(self) -> dict[str, Any]:
+        """Return the ``up`` section of the node's status document."""
+        if self._document is None or trio.current_time() >= self._document[1]:
+            assert self._node.placement is not None
+            more = {"doing": next(iter(self.runner.activities.values()), None), "facts": to_facts(self._node.placement)}
+            self._document = _status.document(self.state, self._name) | more, trio.current_time() + DOCUMENT_TTL_S
+        return self._document[0]
+
+    async def wish(self, model: str) -> None:
+        """Make ``model`` the cluster's desired model, without waiting for it to load. Raises ModelError."""
+        if self._settings.limited:
+            raise ModelError(LIMITED_ROLES_ERROR)
+        state = self.state
+        location = state.location(model)
+        elsewhere = {each.name for report in state.peer_members().values() for each in report.models if not each.reason}
+        if location in elsewhere:  # Another machine has the model, perhaps as a local folder.
+            source = e.Source(location, location, available=False)
+        else:
+            source = await in_thread(identify, location, self._settings.compute if state.saved.keeps else None)
+        # The reconciler reloads a model only if its digest differs, and a hub model has none (clause PL-5).
+        for each in state.having(Role.VERIFIER, Role.STAGE):
+            if (each.source.name, each.source.weights) == (source.name, source.weights):
+                await self.runner.check_up_to_date(each)
+        self._dispatch(e.ModelRequested(source, time.time()))
+
+    def _schedule_verifiers(self, machine: NodeMachine, now: float) -> list[Effect]:
+        leader = machine.roles.get(Role.LEADER)
+        if not isinstance(leader, Leader) or leader.preferred == self._preferred:
+            return []
+        return machine.perform(Role.LEADER, leader.prefer(self._preferred, now), now)
+
+    def _observe(self) -> e.Observed:
+        node, verifiers = self._node, self.runner.models.verifiers
+        before, self._forwards = self._forwards, {name: each.counters.forwards for name, each in verifiers.items()}
+        active = {
+            name for name, each in verifiers.items() if each.sessions or each.counters.forwards != before.get(name, 0)
+        }
+        head = head_report(verifiers.values())
+        return e.Observed(node.hello, node.reports.peers(), is_needed(node), frozenset(active), tuple(node.asks), head)
+
+    def _refresh(self) -> None:
+        if (seen := self._observe()) != self._reconciler.observed or trio.current_time() >= self._reconciler.deadline:
+            self._dispatch(seen)
+
+    def _dispatch(self, event: e.Event) -> None:
+        self._document = None
+        for action in self._reconciler.handle(event, trio.current_time()):
+            self._perform(action)
+        for code, problem in (_status.problems(self.state) | {"state-not-saved": self._save_problem}).items():
+            if problem is None:
+                self._node.problems.pop(code, None)
+            else:
+                self._node.problems[code] = problem
+
+    def _perform(self, action: e.Action) -> None:
+        match action:
+            case e.Say(news):
+                if isinstance(news, Part):
+                    self._node.config = with_part(self._node.config, news)
+                self._tell(news)
+            case e.Save(memory):
+                self._save(memory)
+            case e.Publish(report, preferred):
+                self._node.placement = replace(report, api=self._node.api and clipped(self._node.api, 256))
+                self._node.reports.publish()
+                self._preferred = tuple(map(parse_node_id, preferred))
+                self._nursery.start_soon(self._node.host.call, self._schedule_verifiers)
+            case e.Discard():
+                self.runner.discard()
+            case e.Cancel(request):
+                self._scopes.pop(request).cancel()
+            case _:
+                self._scopes[action] = trio.CancelScope()
+                self._nursery.start_soon(self._carry_out, action, self._scopes[action])
+
+    async def _carry_out(self, request: e.Request, scope: trio.CancelScope) -> None:
+        with scope:
+            try:
+                done = e.Done(request, await self.runner.run(request))
+            except ModelError as error:
+                done = e.Done(request, error=ModelError(str(error)))  # A traceback would keep a model in memory.
+            self._refresh()
+            if self._scopes.pop(request, None):
+                self._dispatch(done)
+
+    def _save(self, memory: Memory) -> None:
+        try:
+            self._writer.write(memory, running=self._running)
+        except (OSError, UsageError, ValueError) as error:
+            text = f"cannot write {error.filename}: {error.strerror}" if isinstance(error, OSError) else str(error)
+            if self._save_problem is None:
+                self._tell(f"warning: {text}. The node keeps trying to save its settings.")
+            self._save_problem = Problem(text)
+        else:
+            self._save_problem = None
+
+    def _write_state(self, memory: Memory) -> None:
+        keep(self._directory, replace(memory, peers=recall(self._directory).peers))
+
+    def _write_option(self, model: str) -> None:
+        change_options(self._directory, {"model": model})
+
+    async def _retry_saves(self) -> None:
+        failures = 0
+        while True:
+            await trio.sleep(backoff(failures + 1))
+            if self._save_problem is not None:
+                self._save(self.state.saved)
+                self._dispatch(e.Tick())
+            failures = 0 if self._save_problem is None else failures + 1
+
+    async def _scan_disk(self) -> None:
+        def scan(named: dict[str, str], known: dict[str, str]) -> dict[str, str]:
+            return on_disk() | {name: path for name, path in named.items() if known.get(name) == path or is_here(path)}
+
+        while True:
+            with suppress(ModelError):  # A model is being removed, or this machine has no packages for models.
+                if (
+                    found := await in_thread(scan, dict(self.state.saved.sources), dict(self.state.disk))
+                ) != self.state.disk:
+                    self._dispatch(e.DiskScanned(found))
+            await trio.sleep(SCAN_INTERVAL_S)
+            with trio.move_on_after(SETTLE):  # Scanning a large cache would slow down active responses.
+                while self.state.seen.busy:
+                    await trio.sleep(OBSERVE_INTERVAL_S)
+
+    def _clear_request(self) -> bool:
+        """Delete the request file, and return whether it is gone."""
+        with suppress(OSError):
+            (self._directory / REQUEST_FILE).unlink()
+        return read_request(self._directory) is None
+
+    async def _take_requests(self) -> None:
+        while True:
+            # The first request was meant for an earlier process. None may be applied twice.
+            while not self._clear_request():
+                await trio.sleep(SETTLE)
+            while (model := read_request(self._directory)) is None:
+                await trio.sleep(OBSERVE_INTERVAL_S)
+            try:
+                await self.wish(model)
+            except ModelError as error:
+                self._tell(f"note: the cluster's model was not changed: {error}")
+                write_refusal(self._directory, str(error))
+
+    async def _report(self) -> None:
+        """Report to the operator when fault tolerance changes, and the speedup from drafting."""
+        told = seen = (False, "")
+        answers, speeds = 0, list[str]()
+        while True:
+            await trio.sleep(ROLE_LINGER_S)  # Do not report the brief absence of a machine that changes roles.
+            before, seen = seen, _status.survives(self.state, self._name)
+            if told != seen == before and (told[0] or len(self.state.machines()[0]) >= _status.VOTERS):
+                self._tell(told := seen)
+            leader = self._node.host.machine.roles.get(Role.LEADER)
+            if isinstance(leader, Leader) and not leader.sessions and leader.finished != answers:
+                answers, lines = leader.finished, Overview([status_document(self._node)]).speed()
+                previous, speeds = speeds, [re.sub(r" [\d.]+ ", " ", line) for line in lines]
+                for line in lines if speeds != previous else ():
+                    self._tell(f"speed    {line}")
+
+    def _name(self, node: str) -> str:
+        return machine_name(self._node, parse_node_id(node))

@@ -1,0 +1,144 @@
+"""Replace a machine's draft model when the cost model expects another one to be clearly faster.
+
+No model is loaded just to try it, and none during a response. Only models on this machine's disk are considered.
+
+`Found` lists the candidate draft models, each with its expected speedup and the one measured in use (``brought``).
+An `Account` is one leader's statistics on this machine's drafts. It is *resting* if that leader has paused them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+
+import trio
+
+from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.compute import Compute
+from dsdproto.effects import LOCAL_NEAR
+from dsdproto.identity import node_id_text
+from dsdproto.policy._planner import Mode
+from dsdproto.registry import Role
+from dsdproto.roles.drafter import Drafter
+from dsdproto.roles.leader import Leader
+from reference_nodes.control._cluster_load import Account, account_of
+from reference_nodes.control._draft_results import Draft, Found
+from reference_nodes.draft_models import Candidate, candidates
+from reference_nodes.draft_models._comparing import remote_planner, speedups
+from reference_nodes.redrafting import draft_with
+from reference_nodes.running import Node
+from reference_nodes.runtime.offers import Say, load_drafter
+from reference_nodes.status import status_document
+from reference_nodes.textfiles import from_json
+
+log = logging.getLogger("dsdp.up")
+
+LOOK_SECONDS = 30.0
+"""Seconds between comparisons of the draft models."""
+QUIET_SECONDS = 1.0
+"""Seconds between checks for whether this machine has become idle."""
+SWITCH_GAIN = 1.1
+"""Expected speed over the current model that justifies loading another."""
+LOOKS, ENOUGH = 2, 64
+"""Unused, and kept for programs that import them."""
+ANSWER_SECONDS = 5.0
+"""Seconds to wait for a leader's status document."""
+
+
+async def keep_looking(
+    node: Node, found: Found, drafts: str, compute: Compute, say: Say, keep: Callable[[Found, str], None]
+) -> None:
+    """Run until cancelled, comparing the models in ``found`` while the node is idle.
+
+    :param drafts: the current draft model.
+    :param keep: called with the updated results and the current draft model after each change.
+    """
+    while True:
+        await trio.sleep(LOOK_SECONDS)
+        before, (found, better, news) = (found, drafts), await _better_drafter(node, found, drafts)
+        if better is not None and await _change(node, better, found.target, compute):
+            say(news)
+            drafts = better
+        elif better is not None:
+            found = found.noted(better, 0.0)
+        if (found, drafts) != before:
+            keep(found, drafts)
+
+
+async def _better_drafter(node: Node, found: Found, drafts: str) -> tuple[Found, str | None, str]:
+    """Return the updated results, a model that should be clearly faster if any, and a message for after the swap."""
+    if computes(node) or not _speedups(node, drafts, ()):
+        return found, None, ""
+    known = await trio.to_thread.run_sync(candidates, found.target)
+    if not (expected := _speedups(node, drafts, known)):
+        return found, None, ""
+    listed = {each.name for each in found.drafts}
+    pulled = [each.name for each in known if each.fetched and each.name in expected.keys() - listed]
+    found = replace(found, drafts=(*found.drafts, *[Draft(name, round(expected[name], 2)) for name in pulled]))
+    found = found.noted(drafts, expected[drafts])
+    # A model that has drafted here is judged by its measured speedup, so a wrong estimate is acted on only once.
+    gains = {each.name: expected.get(each.name, 0.0) if each.brought is None else each.brought for each in found.drafts}
+    best = max(gains, key=gains.__getitem__, default=drafts)
+    if best == drafts or gains[best] < SWITCH_GAIN * expected[drafts]:
+        return found, None, ""
+    return found, best, f"now drafting with {best}: expected speedup {gains[best]:.1f}, up from {expected[drafts]:.1f}"
+
+
+def _speedups(node: Node, drafts: str, known: Sequence[Candidate]) -> dict[str, float]:
+    """Rate the models for this machine's own verifier, or for other machines if it drafts more for those."""
+    roles = node.host.machine.roles
+    drafter = roles.get(Role.DRAFTER)
+    if not isinstance(drafter, Drafter) or drafter.sessions:
+        return {}
+    if isinstance(leader := roles.get(Role.LEADER), Leader):
+        planner = leader.planners.get((node.node_id, leader.links[LOCAL_NEAR].default_target))
+        costs = planner and planner.drafters.get((node.node_id, drafter.config.offer.name))
+        if planner and costs and costs.acceptance.trials >= drafter.remote_costs.acceptance.trials:
+            return speedups(planner, costs, drafts, known)
+    links = node.links_to(Role.LEADER)
+    if not links or not drafter.remote_round.seconds:
+        return {}
+    loads = [report.load.forward_us for link in links if (report := node.reports.of(link)) and report.load]
+    planner = remote_planner(max(loads, key=sum, default=()), drafter.remote_round.seconds)
+    costs = replace(drafter.remote_costs, rtt=min([link.distance for link in links]))
+    return speedups(planner, costs, drafts, known, Mode.REMOTE)
+
+
+async def _change(node: Node, name: str, target: str, compute: Compute) -> bool:
+    """Switch to the draft model ``name`` once this machine is idle. Return whether it could be loaded."""
+    while computes(node):
+        await trio.sleep(QUIET_SECONDS)
+    try:
+        loaded = await trio.to_thread.run_sync(partial(load_drafter, name, target, compute=compute))
+    except (ModelError, BackendError) as error:
+        log.info("%s cannot draft on this machine: %s", name, error)
+        return False
+    await draft_with(node, loaded)
+    return True
+
+
+def gain(told: list[Account]) -> float | None:
+    """Return the speedup from this machine's drafts as its leaders report it, or None if none has measured it."""
+    if told and all(account.resting for account in told):
+        return 1.0
+    return max((account.speedup for account in told if account.speedup is not None), default=None)
+
+
+async def accounts(node: Node) -> list[Account]:
+    """Return this node's drafting statistics from each leader that it has drafted for, including its own."""
+    documents = [status_document(node)] if Role.LEADER in node.host.machine.roles else []
+    for link in node.links_to(Role.LEADER):
+        try:
+            with trio.move_on_after(ANSWER_SECONDS):
+                documents.append(from_json(await link.ask_status()))
+        except (trio.EndOfChannel, ValueError):
+            continue
+    me = node_id_text(node.node_id)
+    return [account for document in documents if (account := account_of(document, me)) is not None]
+
+
+def computes(node: Node) -> bool:
+    """Return whether this machine is verifying any session."""
+    return any(verifier.sessions for verifier in node.verifiers)

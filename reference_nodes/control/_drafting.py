@@ -1,0 +1,92 @@
+"""The Reconciler's jobs that keep a draft model loaded for the target in use. No I/O.
+
+A job (`Steps`) is a generator that yields requests, such as `LoadDrafter`, and is resumed with their results. In the
+node's state, ``saved.wish`` is the model that the cluster should serve, and ``holds`` is the range of its layers that
+this machine should have. ``redraft`` is set until a draft model has been chosen for a new desired model, and
+``saved.found`` records the expected and measured speedup of each candidate.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dsdpmodels.base import ModelError
+from dsdproto.registry import ModelState, Role
+from dsdproto.wire.messages import ModelOffer
+from reference_nodes.control._events import ALL, ChooseDrafter, CompareDrafters, EstimateSize, LoadDrafter, Steps
+from reference_nodes.control._state import NodeState
+from reference_nodes.control._targets import fits, install
+from reference_nodes.control.placement import Reason
+
+FALLBACK_DRAFTER = "ngram"
+"""Drafts for any model, and needs no memory for weights."""
+
+
+def due_target(state: NodeState) -> ModelOffer | None:
+    """Return the target for which a draft model should be loaded now, if any."""
+    offers, drafters = state.offers(trusted=True), state.having(Role.DRAFTER)
+    if state.holds != state.loaded_span() and not state.having(Role.VERIFIER):
+        return None
+    if not drafters or state.redraft:
+        return offers.get(state.model or "") if state.serving_since is not None and _may_draft(state) else None
+    # Replace the loaded draft model only if a target has another vocabulary, and none that it suits is in use.
+    matching = {name for name, offer in offers.items() if offer.vocabulary_digest == drafters[0].vocabulary}
+    if len(matching) == len(offers) or not state.follows:
+        return None
+    models = [model for report in state.members().values() for model in report.models]
+    active = {model.name for model in models if model.state == ModelState.ACTIVE} & offers.keys()
+    idle = {model.name for model in models if model.state == ModelState.LOADED} - active
+    if matching - idle:  # Nodes not run by `dsdp up` do not report whether their models are in use.
+        return None
+    return offers.get(min(active) if active else "" if matching else state.model or "")
+
+
+def _may_draft(state: NodeState) -> bool:
+    """Return whether this machine should draft for the desired model, given its roles and the layers it holds."""
+    if state.pinned_roles is not None:
+        return Role.DRAFTER in state.pinned_roles
+    if not state.machine().drafts or state.having(Role.STAGE):
+        return False
+    if state.holds is None or state.having(Role.DRAFTER) or state.settings.first:
+        return True
+    return state.measured_reason() is Reason.STANDS_BY
+
+
+def draft_for(state: NodeState, offer: ModelOffer) -> Steps[None]:
+    """Load a draft model. One is downloaded only for the desired model, never for a request. Raises ModelError."""
+    desired, wish = offer.name == state.model, state.saved.wish
+    known = state.draft_target if desired and not state.redraft and not state.having(Role.DRAFTER) else None
+    chosen = state.settings.draft_model or (state.draft_model if desired and not state.redraft else None)
+    location, remote = state.saved.sources.get(offer.name) or known, not state.having(Role.VERIFIER)
+    target, name, found = yield ChooseDrafter(offer, location, chosen, desired, state.holds, remote)
+    name = yield from _load(state, name, target, FALLBACK_DRAFTER if state.settings.draft_model is None else None)
+    state.say(f"drafting for {offer.name} with {name}")
+    if desired and wish == state.saved.wish:
+        state.draft_model, state.draft_target, state.redraft = name, target, False
+        state.saved = replace(state.saved, found=state.saved.found if chosen else found)
+
+
+def _load(state: NodeState, name: str, target: str, fallback: str | None) -> Steps[str]:
+    """Load and serve the draft model ``name``, or ``fallback`` if it does not fit. Return the name that was loaded."""
+    size, capacity, free = yield EstimateSize(name)
+    if not (fits(state, size, capacity, Role.DRAFTER) if state.holds in (None, ALL) else size <= free):
+        if fallback is None:
+            raise ModelError(f"not enough memory for {name} next to the loaded models")
+        name = fallback
+    yield from install(state, (yield LoadDrafter(name, target)))
+    return name
+
+
+def improve(state: NodeState) -> Steps[None]:
+    """Replace the draft model if the cost model expects another one to be clearly faster."""
+    assert state.saved.found is not None and state.draft_model is not None
+    wish = state.saved.wish
+    found, better, news = yield CompareDrafters(state.saved.found, state.draft_model)
+    try:
+        if better is not None:
+            state.draft_model = yield from _load(state, better, found.target, None)
+            state.say(news)
+    except ModelError:
+        found = found.noted(better, 0.0)
+    if found != state.saved.found and wish == state.saved.wish:
+        state.save(replace(state.saved, found=found))

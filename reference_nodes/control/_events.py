@@ -1,0 +1,268 @@
+"""The events that the Reconciler takes, and the actions that it returns.
+
+The Reconciler is the I/O-free state machine of ``dsdp up`` that decides which models and roles a node should have.
+A `Part` is such a role assignment, and a `Span` is a half-open range of layers. `Found` holds the speedups of the draft
+models for one target, and `Memory` is the state that is saved for the next start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from dsdproto.registry import Role
+from dsdproto.wire.messages import HeadReport, Hello, ModelOffer, NodeReport
+from reference_nodes.control._assignment import Part
+from reference_nodes.control._draft_results import Found
+from reference_nodes.control._saved_state import Memory
+from reference_nodes.control.placement import Span
+from reference_nodes.network._peer_reports import Peer
+
+ALL = (0, 0)
+"""The span that means all layers. A machine that can hold the whole model need not know how many there are."""
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """A model's location and identity on this machine."""
+
+    location: str
+    """a ``--model`` value"""
+    name: str
+    """the name under which it is served"""
+    weights: str = ""
+    """see :class:`DesiredModel`"""
+    available: bool = True
+    """whether its weights are local or downloadable; otherwise only its tokenizer is"""
+
+
+@dataclass(frozen=True, slots=True)
+class Model:
+    """A model in this machine's memory."""
+
+    source: Source
+    role: Role
+    span: Span = ALL
+    size: int = 0
+    """bytes of the whole model"""
+    vocabulary: bytes = b""
+
+
+# ---------------------------------------------------------------- requests: each is answered by one Done
+
+
+@dataclass(frozen=True, eq=False)
+class Identify:
+    """Result: the :class:`Source` at a location."""
+
+    location: str
+
+
+@dataclass(frozen=True, eq=False)
+class Restore:
+    """Download and check the models of the saved role assignment."""
+
+    part: Part
+
+
+@dataclass(frozen=True, eq=False)
+class ChoosePart:
+    """Benchmark the machine and download what it needs. Result: its initial role assignment and draft model results."""
+
+    default_model: str
+    model: str | None = None
+    """replaces an outdated ``--model``"""
+
+
+@dataclass(frozen=True, eq=False)
+class ProbeMemory:
+    """Result: the capacity for the model, its layer count, whether it is on disk, and the digest of its weights."""
+
+    location: str
+    trusted: bool
+    """whether the location came from the operator or the disk; otherwise it is a peer's name, and never a path"""
+
+
+@dataclass(frozen=True, eq=False)
+class MeasureSpeed:
+    """Result: seconds per forward pass, or None if there is not enough free memory to measure now."""
+
+    location: str
+    name: str = ""
+
+
+@dataclass(frozen=True, eq=False)
+class Fetch:
+    """Download these layers, unless they are on the disk."""
+
+    location: str
+    span: Span
+
+
+@dataclass(frozen=True, eq=False)
+class EstimateSize:
+    """Result, in bytes: the model's size, the capacity for all models, and the free memory next to a split model."""
+
+    location: str
+
+
+@dataclass(frozen=True, eq=False)
+class Load:
+    """Read a target from the disk, without serving it yet. Result: its :class:`Model`."""
+
+    name: str
+    location: str
+    span: Span
+
+
+@dataclass(frozen=True, eq=False)
+class ChooseDrafter:
+    """Result: the location of the target's tokenizer, a draft model, and the search results if there was a search."""
+
+    target: ModelOffer
+    location: str | None
+    draft_model: str | None
+    """None: choose one"""
+    download: bool
+    holds: Span | None
+    remote: bool
+    """whether the target runs on another machine"""
+
+
+@dataclass(frozen=True, eq=False)
+class LoadDrafter:
+    """Like :class:`Load`, for a draft model."""
+
+    location: str
+    target: str
+
+
+@dataclass(frozen=True, eq=False)
+class CompareDrafters:
+    """Result: the updated results, a draft model that should be clearly faster if any, and a message about it."""
+
+    found: Found
+    current: str
+
+
+@dataclass(frozen=True, eq=False)
+class Switch:
+    """Change models and roles atomically, unless that would interrupt a response. Result: whether it happened."""
+
+    drop: tuple[Model, ...] = ()
+    add: Model | None = None
+    """the most recently loaded model, or the model in ``drop`` to restart it"""
+    roles: frozenset[Role] | None = None
+    force: bool = False
+    """switch even if that interrupts responses"""
+
+
+Request = (
+    Identify | Restore | ChoosePart | ProbeMemory | MeasureSpeed | Fetch | EstimateSize | Load | ChooseDrafter
+    | LoadDrafter | CompareDrafters | Switch
+)  # fmt: skip
+
+# ---------------------------------------------------------------- other actions
+
+
+@dataclass(frozen=True, slots=True)
+class Cancel:
+    """Stop working on a request. Its result would be ignored."""
+
+    request: Request
+
+
+@dataclass(frozen=True, slots=True)
+class Discard:
+    """Free the model that was loaded last: it is not going to be served."""
+
+
+@dataclass(frozen=True, slots=True)
+class Publish:
+    """Send the report to peers, and route sessions to the ``preferred`` verifiers, best first."""
+
+    report: NodeReport
+    preferred: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Save:
+    memory: Memory
+
+
+@dataclass(frozen=True, slots=True)
+class Say:
+    """Show the operator a line of text, or the machine's new role assignment."""
+
+    news: str | Part
+
+
+Action = Request | Cancel | Discard | Publish | Save | Say
+
+# ---------------------------------------------------------------- events
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The process has started. Once ``Reconciler.state.prepared`` is set, open the node with ``state.opening``."""
+
+    unix_time: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class OpenFailed:
+    """The node could not load its initial models. Open it again with the new ``state.opening``."""
+
+    error: Exception
+
+
+@dataclass(frozen=True, slots=True)
+class Observed:
+    """A snapshot of the node and its peers. The first one also lists the models that the node started with."""
+
+    hello: Hello
+    peers: tuple[Peer, ...] = ()
+    busy: bool = False
+    """whether a response is being generated on this node"""
+    active: frozenset[str] = frozenset()
+    """targets that were in use since the last observation"""
+    wanted: tuple[str, ...] = ()
+    """models that a local client is waiting for"""
+    head: HeadReport | None = None
+    """the state of the pipeline, if this node holds the first layers of a split model"""
+    initial: tuple[Model, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class DiskScanned:
+    models: Mapping[str, str]
+    """locations by name"""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelRequested:
+    """The operator wants another model for the cluster."""
+
+    source: Source
+    unix_time: float
+    """read from the wall clock, because the Reconciler's clock stands still while the machine sleeps"""
+
+
+@dataclass(frozen=True, slots=True)
+class Done:
+    request: Request
+    result: Any = None
+    error: Exception | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Tick:
+    """``Reconciler.deadline`` has passed."""
+
+
+Event = Start | OpenFailed | Observed | DiskScanned | ModelRequested | Done | Tick
+
+T = TypeVar("T")
+Steps = Generator[Request | None, Any, T]
+"""A job yields a request and resumes with its result or error. After yielding None, it resumes at the next event."""

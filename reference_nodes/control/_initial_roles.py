@@ -1,0 +1,147 @@
+"""Carry out the Reconciler's requests before the node opens: choose its initial roles, and download its models.
+
+A `Part` is a role assignment: roles, models and layers. `Found` holds the speedups of the candidate draft models.
+`FOUNDER` is the set of roles of the machine that creates a cluster. ``settings.read_prompts`` is ``--assist-prefill``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from importlib import import_module
+from typing import Any, TypeVar
+
+import trio
+
+from dsdpmodels.own.portion import left_beside
+from dsdproto.registry import Role
+from reference_nodes._display.fetching import ensure_model, ensure_models
+from reference_nodes._display.progress import say
+from reference_nodes.control import _events as e
+from reference_nodes.control._assignment import FOUNDER, Part, chosen
+from reference_nodes.control._draft_results import Found
+from reference_nodes.control._layer_assignment import missing_part, spare_part, told, whole_or_first
+from reference_nodes.control._local_models import source_at
+from reference_nodes.control._prefill_assist import helping, offer
+from reference_nodes.control._probing import _peers_in_reach, drafts_for, explore, first_draft, served_by_cluster
+from reference_nodes.control._roles import assign_roles
+from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._settings import DEFAULT_MODEL, UpSettings
+from reference_nodes.control._startup import LOAD_ERRORS, changed_options
+from reference_nodes.errors import UsageError
+from reference_nodes.trust import NodeIdentity
+from reference_nodes.trust._limits import check_roles
+
+T = TypeVar("T")
+
+
+def prefetch(settings: UpSettings, saved: Memory, joined: bool) -> None:
+    """Check and download the models that a new node is known to need, before a cluster is created or a token is spent.
+
+    :param joined: the machine belongs to a cluster that was created elsewhere, or is about to join one.
+    """
+    changed = changed_options(settings, saved) - ({"model"} if joined else set())
+    if (joined or settings.first) and not settings.joining and not any(map(settings.saved_form().get, changed)):
+        return  # A restart must not fail here.
+    if not settings.joining and not joined and "model" not in changed:
+        settings = replace(settings, model=None)
+    roles = settings.roles or ((Role.DRAFTER,) if joined else FOUNDER)
+    for package in ("tokenizers", "llvmlite") if {Role.VERIFIER, Role.DRAFTER} & set(roles) else ():
+        import_module(package)
+    default = (saved.part and saved.part.model) or DEFAULT_MODEL
+    model = settings.model or (default if Role.VERIFIER in roles and not joined else None)
+    if model is None and Role.DRAFTER in roles and not (joined or settings.first):
+        raise UsageError(
+            "there is no cluster to draft for yet: start one with `dsdp up` on the machine that has the model, then "
+            f"run the command that it prints here, with --roles {','.join(role.name.lower() for role in roles)}"
+        )
+    splits = settings.roles is None and not joined and model is not None
+    layers = whole_or_first(model, settings.compute)[1] if splits and model else None
+    ensure_models(roles, model, settings.draft_model, settings.compute, layers=layers)
+
+
+async def _blocking(function: Callable[..., T], *arguments: Any, **keywords: Any) -> T:
+    return await trio.to_thread.run_sync(partial(function, *arguments, **keywords), abandon_on_cancel=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Preparation:
+    """Runs the startup requests for one node, contacting the cluster at ``peers`` where necessary."""
+
+    settings: UpSettings
+    identity: NodeIdentity
+    peers: tuple[str, ...]
+    interfaces: tuple[str, ...] | None
+    """interfaces for multicast DNS; None disables it"""
+
+    async def run(self, request: e.Request) -> Any:
+        """Return the result that the request's class describes. Raises what :func:`explore` raises."""
+        match request:
+            case e.Identify(location):
+                return await _blocking(source_at, location)
+            case e.Restore(part):
+                models = part.roles, part.model, part.draft_model, self.settings.compute
+                return await _blocking(ensure_models, *models, layers=part.layers)
+            case e.ChoosePart(_, model) if model not in (None, self.settings.model):
+                return await replace(self, settings=replace(self.settings, model=model)).run(request)
+            case e.ChoosePart(default_model):
+                joined = self.settings.roles is None and not self.settings.first
+                part, found = await (self._by_trial() if joined else self._as_asked(default_model))
+                return await self._with_prefill(part), found
+
+    async def _by_trial(self) -> tuple[Part, Found | None]:
+        """Choose a joining machine's roles: take layers that the cluster lacks, or else decide by benchmark."""
+        settings, reach = self.settings, (self.identity, self.peers, self.interfaces)
+        nodes = await _peers_in_reach(*reach)
+        if stage := await _blocking(missing_part, nodes, settings.model, settings.compute, say):
+            return stage, None
+        part, found = await explore(*reach, settings.model, settings.draft_model, settings.compute)
+        if settings.read_prompts:  # The option decides, even if the trial found this machine fit to verify.
+            return replace(part, roles=tuple(role for role in part.roles if role != Role.VERIFIER)), found
+        part = await _blocking(spare_part, part, nodes, settings.model, settings.compute, say)
+        if Role.VERIFIER in part.roles and part.model is not None:
+            try:
+                await _blocking(ensure_model, part.model, compute=settings.compute)
+            except LOAD_ERRORS as error:  # Placement assigns the model again while the node runs.
+                say(f"note: this machine starts without {part.model}: {error}")
+                part = replace(part, roles=(), why="it could not download the model")
+        return replace(part, roles=assign_roles(part.roles, first=False, pinned=None)), found
+
+    async def _as_asked(self, default_model: str) -> tuple[Part, Found | None]:
+        """Use the roles from ``--roles``, or those of a cluster's first machine, and choose models for them."""
+        settings, compute, reach = self.settings, self.settings.compute, (self.identity, self.peers, self.interfaces)
+        roles, model = FOUNDER if settings.roles is None else settings.roles, settings.model or default_model
+        if settings.limited and settings.model is None:
+            if Role.VERIFIER in roles:
+                model = await served_by_cluster(*reach)
+            elif Role.DRAFTER not in roles:
+                return chosen(roles, None, None), None
+        if Role.DRAFTER in roles and not {Role.VERIFIER, Role.LEADER} & set(roles):
+            model, drafter, found = await drafts_for(*reach, settings.model, settings.draft_model, compute)
+            return chosen(roles, model, drafter), found
+        layers, draft, found = None, settings.draft_model, None
+        if settings.roles is None:
+            files, layers = await _blocking(whole_or_first, model, compute)
+        elif Role.VERIFIER in roles:
+            await _blocking(ensure_model, model, compute=compute)
+        if Role.DRAFTER in roles and draft is None:
+            draft, found = await _blocking(first_draft, model, None if layers is None else left_beside(), compute)
+        if settings.roles is not None:
+            return chosen(roles, model, draft), found
+        if layers is None:
+            return Part(FOUNDER, model, draft, "the first machine does everything"), found
+        why = f"it can hold only {told(layers, files)}; the model is available once other machines load the rest"
+        return Part(FOUNDER, model, draft, why, layers), found
+
+    async def _with_prefill(self, part: Part) -> Part:
+        """Add the layers that ``--assist-prefill`` requests. Without that option, suggest it if it would help."""
+        settings, reach = self.settings, (self.identity, self.peers, self.interfaces)
+        if settings.read_prompts and Role.STAGE not in part.roles:
+            check_roles(self.identity.certificate, (Role.STAGE,))
+            model = settings.model or part.model or await served_by_cluster(*reach)
+            return await _blocking(helping, part, model, await _peers_in_reach(*reach), settings.compute)
+        useful = "" if settings.limited else await _blocking(offer, part, ())
+        if sentence := useful and await _blocking(offer, part, await _peers_in_reach(*reach)):
+            say(f"note: {sentence}")
+        return part

@@ -1,0 +1,166 @@
+"""Choose the layers of a split model for this machine: as many of the cluster's missing layers as fit in memory.
+
+The *head* holds the first layers, and *stages* hold the rest. The head reports the number of its ``own`` layers, and
+the ranges of its stages (``others``) as a flat list of bounds. A `Part` is a machine's roles, models and layers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from dsdpmodels.base import ModelError
+from dsdpmodels.compute import Compute
+from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.files.scratch import Say
+from dsdpmodels.loading import fitting, layers_of, name_of
+from dsdpmodels.room import DEFAULT, NoRoom
+from dsdproto.policy.splitting import gaps
+from dsdproto.registry import Role
+from dsdproto.roles.stage import said
+from dsdproto.wire.messages import HeadReport
+from reference_nodes._display.fetching import ensure_layers, ensure_model
+from reference_nodes._display.status_view import StatusView
+from reference_nodes.control._assignment import Part
+from reference_nodes.control._local_models import is_portable_name
+from reference_nodes.network._legacy_reports import from_status
+from reference_nodes.network._peer_reports import Peer
+
+_Report = Peer | Mapping[str, Any]
+"""A linked node, or the status document of a node up to version 0.4.0."""
+
+
+def _head(node: _Report) -> HeadReport | None:
+    report = node.report if isinstance(node, Peer) else from_status(node)
+    return report.head if report else None
+
+
+def _split_model(nodes: Iterable[_Report], *, incomplete: bool) -> str | None:
+    """Return the name of a model that is split across machines. A limited node cannot name it (clause PL-3)."""
+    for head in (_head(node) for node in nodes if not (isinstance(node, Peer) and node.limited)):
+        if head and (not incomplete or (not head.complete and gaps(head.own, head.layers, _spans(head.others)))):
+            return head.model
+    return None
+
+
+def _spans(numbers: Sequence[int]) -> list[tuple[int, int]]:
+    return [(first, last) for first, last in zip(numbers[::2], numbers[1::2], strict=False) if first < last]
+
+
+def _files(model: str | None, name: str, compute: Compute) -> ModelFiles:
+    if model is None and not is_portable_name(name):  # A peer's name for a model is never a path (clause SEC-3).
+        raise ModelError(f"{name} is a file or folder on another machine; copy it here, and pass its path to --model")
+    return ensure_layers(model or name, compute=compute)
+
+
+def layers_held(model: str, nodes: Iterable[_Report]) -> list[tuple[int, int]]:
+    """Return the layer ranges of ``model`` that the heads and stages among ``nodes`` hold."""
+    found = []
+    for node in nodes:
+        if (head := _head(node)) and head.model == model:
+            found += [(0, head.own), *_spans(head.others)]
+        if isinstance(node, Peer):
+            stages = [offer for offer in node.hello.models if offer.role == Role.STAGE and offer.name == model]
+            found += [span for offer in stages for span in _spans(offer.layers or ()) if span[0]]
+        elif (stage := StatusView(node)["stage"])["model"].string == model:
+            found += _spans([int(layer.number) for layer in stage["layers"]])
+    return found
+
+
+def choose(total: int, held: list[tuple[int, int]], fit: Callable[[int], int]) -> tuple[int, int] | None:
+    """Return as many of the first missing layers as fit, or None if none fits.
+
+    If no layer is missing, return the last stage range that fits whole, to hold as a standby.
+
+    :param fit: given a first layer, returns the end of the longest range that fits on this machine.
+    """
+    missing = gaps(0, total, held)
+    # A head cannot stand by for another head, because it does not share its sessions.
+    for first, last in missing or sorted({part for part in held if part[0]}, reverse=True):
+        if (end := min(last, fit(first))) > first and (missing or end == last):
+            return first, end
+    return None
+
+
+def layers_here(files: ModelFiles, nodes: Iterable[_Report], compute: Compute = DEFAULT) -> str | None:
+    """Return the layers to load, as a ``--layers`` value, or None if the whole model fits and is not held elsewhere.
+
+    :param compute: sets the context length for which memory is reserved.
+
+    Reads the files' headers. Raises ModelError if none of the missing layers fits.
+    """
+    total, held = layers_of(files), layers_held(name_of(files), nodes)
+    found = choose(total, held, lambda first: fitting(files, first, compute))
+    if found is None:
+        raise ModelError(
+            f"this machine has too little memory for any layer range of {files.name} that the cluster needs"
+        )
+    return None if found == (0, total) else f"{found[0]}:{found[1]}"
+
+
+def whole_or_first(model: str, compute: Compute) -> tuple[ModelFiles, str | None]:
+    """Download a model if necessary. Return its files, and None if the whole model fits in memory.
+
+    Otherwise download only the first layers that fit, and return those as a ``--layers`` value.
+
+    Raises ModelError or UnsupportedModel; NoRoom if the model cannot be split either, or if no layer fits.
+    """
+    try:
+        return ensure_model(model, compute=compute), None
+    except NoRoom as error:
+        try:
+            files = ensure_layers(model, compute=compute)
+            layers = layers_here(files, (), compute)
+        except ModelError as reason:
+            raise NoRoom(f"{error}. The model cannot be split across machines either: {reason}") from None
+        if layers is None:
+            raise
+        return ensure_layers(model, layers, compute), layers
+
+
+def missing_part(nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say) -> Part | None:
+    """Return the role assignment for joining a cluster whose model lacks layers, or None if it lacks none.
+
+    :param model: the location of the model's files, if they are not available under the cluster's name for it.
+    """
+    lacking = _split_model(nodes, incomplete=True)
+    if lacking is None:
+        return None
+    try:
+        files = _files(model, lacking, compute)
+        layers = layers_here(files, nodes, compute)
+        if layers is not None:
+            ensure_layers(model or lacking, layers, compute)
+    except ModelError as error:
+        say(f"note: {error}")
+        return Part((Role.VOTER,), None, None, f"{lacking} lacks layers, but none can be loaded here: it only votes")
+    if layers is None:  # these files are a different model, of which no node holds any layers
+        return None
+    return Part((Role.VOTER, Role.STAGE), model or lacking, None, f"the cluster lacked {told(layers, files)}", layers)
+
+
+def spare_part(part: Part, nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say) -> Part:
+    """Add standby layers to a voter-only ``part`` if the cluster's model is split.
+
+    The machine takes over those layers when their holder leaves. See :func:`missing_part` for the arguments.
+    """
+    shared = _split_model(nodes, incomplete=False)
+    if shared is None or part.roles != (Role.VOTER,):
+        return part
+    try:
+        files = _files(model, shared, compute)
+        layers = layers_here(files, nodes, compute)
+        if layers is None:
+            return part
+        ensure_layers(model or shared, layers, compute)
+    except ModelError as error:
+        say(f"note: this machine cannot hold standby layers for failover: {error}")
+        return part
+    why = f"{part.why}, and holds {told(layers, files)} on standby in case their machine leaves"
+    return Part((Role.VOTER, Role.STAGE), model or shared, None, why, layers)
+
+
+def told(layers: str, files: ModelFiles) -> str:
+    """Describe a layer range for display."""
+    first, last = (int(number) for number in layers.split(":"))
+    return f"{said(first, last)} of the {layers_of(files)} of {name_of(files)}"

@@ -1,0 +1,156 @@
+"""Find the models on this machine's disk, and its capacity for them. Everything here blocks: call it in a thread."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import lru_cache
+from hashlib import sha256
+from pathlib import Path
+
+from dsdpmodels import memory, shelf
+from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.choice import served_by
+from dsdpmodels.compute import Compute
+from dsdpmodels.files import hub_layers
+from dsdpmodels.files._revision import weights_id
+from dsdpmodels.files._store import absolute_name as absolute_name
+from dsdpmodels.files.hub_cache import parse_name
+from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, locate_text, quiet
+from dsdpmodels.loading import fitting, layers_of, name_of
+from dsdpmodels.obtaining import can_be_fetched
+from dsdpmodels.own.portion import PROGRAM
+from dsdpmodels.room import wanted
+from reference_nodes.control._benchmark import memory_for
+from reference_nodes.control._events import Source
+from reference_nodes.control.placement import Room
+from reference_nodes.draft_models import is_here
+from reference_nodes.runtime.offers import short
+
+MODEL_ERRORS = (ModelError, BackendError, OSError)
+"""The errors that locating, downloading and loading a model can raise."""
+TEXT_FILES = ("config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja")
+
+
+def source_at(location: str) -> Source:
+    """Identify the model that a ``--model`` value names. Downloads its tokenizer. Raises :data:`MODEL_ERRORS`."""
+    files = locate_text(location)
+    if files.kind in ("ngram", "draft", "server"):
+        raise ModelError(f"{location} can only draft; choose a target model, for example smollm2")
+    available = is_obtainable(location)
+    return Source(
+        absolute_name(location),
+        short(name_of(files)),
+        weights_at(absolute_name(location)) if available else "",
+        available,
+    )
+
+
+def identify(location: str, compute: Compute | None) -> Source:
+    """Like :func:`source_at`, but check that the weights are available and, given ``compute``, can run here."""
+    source = source_at(location)
+    if not source.available:
+        locate(location)
+    if compute is not None and is_here(location):
+        served_by(locate(location), compute)
+    elif compute is not None:
+        memory_for(location, compute)
+    return source
+
+
+def weights_at(location: str) -> str:
+    """Return the hex digest of the model at an absolute path (clause PL-5), or an empty string for any other name."""
+    return _digest(locate_some(location)) if Path(location).is_absolute() else ""
+
+
+def is_outdated(loaded: ModelFiles, location: str) -> bool:
+    """Return whether ``location`` now resolves to a revision with other weights, configuration or tokenizer."""
+    if not is_here(location) or (current := locate(location)).path == loaded.path:
+        return False
+    try:
+        return _digest(current) != _digest(loaded)
+    except MODEL_ERRORS:  # The loaded revision has been deleted.
+        return True
+
+
+def _digest(files: ModelFiles) -> str:
+    if files.path is None:
+        return ""
+    paths = [files.path / name for name in TEXT_FILES if files.gguf is None and (files.path / name).is_file()]
+    return sha256(
+        (weights_id(files) or b"") + b"".join(sha256(path.read_bytes()).digest() for path in paths)
+    ).hexdigest()
+
+
+def is_obtainable(model: str) -> bool:
+    """Return whether the model's weights are local or can be downloaded."""
+    return can_be_fetched(model) or is_here(model)
+
+
+def is_portable_name(name: str) -> bool:
+    """Return whether a model name means the same on every machine. A path never does."""
+    return can_be_fetched(name) or (name.startswith(("tm-1", "ollama:")) and not Path(name).exists())
+
+
+def on_disk() -> dict[str, str]:
+    """Return the downloaded targets, as a map from served name to the argument for `locate`."""
+    found: dict[str, set[str]] = {}
+    for each in shelf.stored():
+        for name, model in _target_names(each.name, each.size) if each.ready else ():
+            found.setdefault(name, set()).add(model)
+    # Skip ambiguous names: two folders of the same name hold different weights, and a request could get either.
+    return {name: models.pop() for name, models in found.items() if len(models) == 1}
+
+
+@lru_cache(maxsize=1024)
+def _target_names(model: str, size: int) -> tuple[tuple[str, str], ...]:
+    """Return (served name, argument for `locate`) for a model, and for its 4-bit form if loading can create one.
+
+    ``size`` is only part of the cache key: a model whose files have grown may have become complete.
+    """
+    with suppress(*MODEL_ERRORS):
+        if (files := locate(model)).kind == "draft":
+            return ()
+        # A GGUF file is usually quantised already. Its four-bit form is offered once it has been made.
+        suffixes = ("", Q4) if files.kind == "llama" and not files.options and files.gguf is None else ("",)
+        return tuple((short(name_of(files) + suffix), model + suffix) for suffix in suffixes)
+    return ()
+
+
+def capacity() -> int:
+    """Return the bytes that this process could use for models if it had none loaded."""
+    return memory.free_bytes() + memory.taken_bytes() - PROGRAM
+
+
+def bytes_of(files: ModelFiles, compute: Compute, share: float = 1.0) -> int:
+    """Return the bytes of memory that the fraction ``share`` of a model's layers needs. Raises :data:`MODEL_ERRORS`."""
+    model = wanted(files, files.name, compute=compute, share=share)
+    return model.bytes() + model.mapped()
+
+
+def room_for(model: str, compute: Compute) -> tuple[Room, int]:
+    """Return this machine's capacity for a model, and the model's layer count (1 unless it would be split here).
+
+    Downloads configuration and headers, never weights. Raises one of :data:`MODEL_ERRORS` if the model cannot run here.
+    """
+    if is_here(model):
+        served_by(locate(model), compute)
+    needed = bytes_of(locate(model), compute) if is_here(model) else memory_for(model, compute)
+    if not needed or needed <= capacity():
+        return Room(whole=True), 1
+    try:
+        files = _headers(model)
+        layers = layers_of(files)
+        return Room(False, fitting(files, 0, compute), fitting(files, 1, compute) - 1), layers
+    except MODEL_ERRORS:
+        return Room(), 1
+
+
+def _headers(model: str) -> ModelFiles:
+    try:
+        return locate_some(model)
+    except MODEL_ERRORS:
+        hub = parse_name(model.removesuffix(Q4))
+        if hub is None or judged(locate_text(model)).refusal:
+            raise
+        hub_layers.begin(hub, quiet)
+        return locate_some(model)

@@ -1,0 +1,105 @@
+"""Start, replicate, commit and abandon changes of the cluster's model (clauses PL-4 and PL-8 to PL-10). No I/O."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dsdproto.wire.messages import U64
+from reference_nodes.control import _status
+from reference_nodes.control._cluster_view import machines_of, register_of
+from reference_nodes.control._events import ModelRequested
+from reference_nodes.control._model_register import DesiredModel, ModelRegister
+from reference_nodes.control._state import NodeState
+from reference_nodes.control.placement import AGREE, SETTLE, Machine, Room, answers
+
+
+def request(state: NodeState, event: ModelRequested) -> None:
+    """Begin a user's change."""
+    source = event.source
+    state.failures.pop(source.name, None)
+    _update(state, state.saved.register.propose(source.name, source.weights, event.unix_time))
+    if source.available:
+        state.save(replace(state.saved, sources={**state.saved.sources, source.name: source.location}))
+    if state.holds != state.loaded_span() or state.room == Room():  # The location may be new.
+        state.reset()
+
+
+def reconcile(state: NodeState) -> None:
+    """Merge the peers' values. Commit a pending change once it is served, or abandon it if no machine can serve it."""
+    _merge_peers(state)
+    _resolve_legacy_peers(state)
+    register = state.saved.register
+    serving = state.serving()
+    state.serving_since = (state.serving_since or state.now) if serving else None
+    if state.lasted("failing", register.revertible and not serving and _status.trouble(state), AGREE):
+        _update(state, register.abandon())
+    elif register.pending and serving:
+        _update(state, register.commit(register.pending))
+
+
+def _merge_peers(state: NodeState) -> None:
+    own = merged = state.saved.register
+    for theirs in map(register_of, state.peer_members().values()):
+        # A machine that gave up while it was cut off must not cancel a download that is under way.
+        if own.pending and theirs.abandoned >= own.pending.stamp and any(x.holds for x in state.machines()[0]):
+            theirs = replace(theirs, abandoned=0)
+        merged = merged.merge(theirs)
+    if merged.desired.stamp:
+        if state.follows or merged.desired.model == state.model:
+            _update(state, merged)
+    elif (offers := state.offers(trusted=True)) and state.model not in offers and state.follows and not state.holds:
+        _update(state, replace(own, committed=DesiredModel(0, min(offers))))
+
+
+def _resolve_legacy_peers(state: NodeState) -> None:
+    """Move peers of 0.5.0 and earlier off an abandoned change. They follow nothing but a higher stamp."""
+    own = state.saved.register
+    legacy = [register_of(report).desired for report in state.peer_members().values() if report.abandoned is None]
+    stuck = max((each for each in legacy if each > own.desired and 0 < each.stamp <= own.abandoned), default=None)
+    machines, layers = machines_of(Machine(""), 1, state.seen.peers, stuck) if stuck else ([], 1)
+    waited = state.lasted("legacy", stuck and all(each.ready for each in machines), AGREE)
+    if stuck and answers(machines, layers):
+        _update(state, own.commit(stuck))
+    elif stuck and waited:
+        _update(state, own.commit(replace(own.committed, stamp=min(stuck.stamp + 1, U64))))
+
+
+def _update(state: NodeState, new: ModelRegister) -> None:
+    """Store a new value. The previous model stays loaded until the desired one is served."""
+    old = state.saved.register
+    if new == old:
+        return
+    if old.pending and new.desired < old.pending:
+        _roll_back(state, old.pending.model, new.desired.model)
+    state.saved = state.saved.with_register(new)
+    if new.desired != old.desired:
+        state.since.pop("failing", None)
+    if new.desired.model != old.desired.model:
+        state.previous_model = old.desired.model
+    if not new.desired.same_model(old.desired):
+        state.reset()
+        if old.desired.stamp:
+            state.say(f"the cluster's model is now {new.desired.model}")
+            keeps = state.saved.keeps and (state.settings.first or state.saved.pinned)
+            state.saved = replace(state.saved, keeps=keeps, found=None)
+            state.redraft = True
+    asked = state.saved.asked or {}
+    if asked.get("model") and old.committed.stamp and new.committed != old.committed:
+        state.saved = replace(state.saved, asked={**asked, "model": state.location(new.committed.model)})
+    state.save(state.saved)
+
+
+def _roll_back(state: NodeState, failed: str, kept: str) -> None:
+    """Report why a change was abandoned, and restore the model locations from before it."""
+    reason = _status.trouble(state) or _status.load_error(state) or f"no machine could load {failed}"
+    state.say(f"note: the model switch failed, so the cluster keeps {kept}: {reason}")
+    sources = dict(state.saved.sources)
+    if failed == kept or failed in state.failures or state.unfit:
+        sources.pop(failed, None)
+    if (rollback := state.saved.rollback) and rollback.source:
+        sources[rollback.desired.model] = rollback.source
+    asked = state.saved.asked
+    if asked and asked.get("model") == state.location(failed):
+        asked = {**asked, "model": sources.get(kept, kept)}
+    state.saved = replace(state.saved, sources=sources, asked=asked)
+    state.failures[failed] = reason, state.now + (AGREE if failed == kept else SETTLE)

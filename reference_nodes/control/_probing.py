@@ -1,0 +1,300 @@
+"""Choose roles for a machine that has just joined: request a short sample response, and benchmark models on it.
+
+The result is a `Part` (the machine's roles and models) and a `Found` (the speedup of each candidate draft model).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from pathlib import Path
+
+import trio
+
+from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.compute import Compute
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.room import BESIDE_FOUR, DEFAULT, check_room, wanted
+from dsdproto.registry import Role
+from dsdproto.wire.messages import ModelOffer, PeerReport
+from reference_nodes._display.fetching import ensure_model, read_vocabulary
+from reference_nodes._display.progress import Progress, say
+from reference_nodes.client import make_contract
+from reference_nodes.control._assignment import AS_ASKED, Costs, Part, decide, gains_of
+from reference_nodes.control._benchmark import TOKENS, forward_here, seconds_per_token, weigh
+from reference_nodes.control._cluster_load import Cluster, _from_load
+from reference_nodes.control._draft_results import Found
+from reference_nodes.control._local_models import is_portable_name
+from reference_nodes.draft_models import (
+    Forward,
+    Said,
+    Size,
+    Tried,
+    candidates,
+    is_here,
+    speaking,
+    survey,
+    try_all,
+    usual,
+)
+from reference_nodes.errors import UsageError
+from reference_nodes.network._known_addresses import known_here
+from reference_nodes.network._peer_reports import Peer
+from reference_nodes.node import NodeConfig, open_node
+from reference_nodes.paths import CLIENT_NAME
+from reference_nodes.sessions import NoLeader
+from reference_nodes.text._on_demand import cluster_model
+from reference_nodes.text.generation import generate
+from reference_nodes.text.usual_prompts import USUAL
+from reference_nodes.text.vocabulary import Vocabulary
+from reference_nodes.trust import NodeIdentity, NoIdentity, load_identity
+
+LEADER_SECONDS = 20.0
+"""Seconds to wait for a link to a leader."""
+STATUS_SECONDS = 5.0
+"""Unused, and kept for programs that import it."""
+_LISTEN_S = 2.0
+
+
+async def try_out(
+    identity: NodeIdentity,
+    peers: tuple[str, ...],
+    interfaces: tuple[str, ...] | None,
+    model: str | None,
+    draft_model: str | None,
+    compute: Compute,
+) -> Part:
+    """Return the role assignment for this machine in its cluster; see :func:`explore`."""
+    return (await explore(identity, peers, interfaces, model, draft_model, compute))[0]
+
+
+async def explore(
+    identity: NodeIdentity,
+    peers: tuple[str, ...],
+    interfaces: tuple[str, ...] | None,
+    model: str | None,
+    draft_model: str | None,
+    compute: Compute,
+    *,
+    drafts_only: bool = False,
+) -> tuple[Part, Found | None]:
+    """Benchmark this machine. Return its role assignment, and the results for the draft models that it may use.
+
+    :param identity: the node's identity. Requests use the machine's client identity instead, if it has one.
+    :param model: the location of the target's tokenizer, if it is not available under the cluster's name for it.
+    :param draft_model: benchmark only this draft model.
+    :param drafts_only: assign the drafter role, even if another role would help more.
+
+    Raises NoLeader if the cluster does not respond, SessionFailed, ModelError or BackendError.
+    """
+    config = NodeConfig(
+        roles=identity.asking_roles, identity=asking_identity(identity), host=None, peers=peers, interfaces=interfaces
+    )
+    say("asking the cluster which model it serves")
+    async with open_node(config) as node:
+        link = node.peers.links[await node.leader_link(None, LEADER_SECONDS)]
+        assert link.peer is not None
+        offered = [offer for offer in link.peer.models if offer.role == Role.VERIFIER]
+        if len(offered) > 1:
+            own = await cluster_model(node)
+            offered.sort(key=lambda offer: offer.name != own)
+        if not offered and model is None:
+            raise NoLeader(
+                f"the leader at {link.address} has no model of its own.", "Specify the cluster's model with --model."
+            )
+        served = offered[0].name if offered else str(model)
+        try:
+            vocabulary, name = await trio.to_thread.run_sync(read_text, model, offered, abandon_on_cancel=True)
+        except (ModelError, BackendError, UsageError) as error:
+            say(f"note: {error}")
+            why = f"the tokenizer of {served}, which the cluster serves, is not here (name its directory with --model)"
+            return Part((Role.VOTER,), None, None, why), None
+        if not config.roles:  # Its certificate does not allow requesting a sample response.
+            if draft_model is not None:
+                return Part((Role.DRAFTER,), name, draft_model, AS_ASKED), None
+            likely = partial(first_draft, name, compute=compute, apart=True)
+            draft, guess = await trio.to_thread.run_sync(likely, abandon_on_cancel=True)
+            return Part((Role.DRAFTER,), name, draft, AS_ASKED), guess
+        say(f"generating {TOKENS} sample tokens with {served}, to benchmark draft models against them")
+        contract = make_contract(
+            (vocabulary.size, vocabulary.digest),
+            vocabulary.encode(USUAL[1]),
+            max_tokens=TOKENS,
+            stop_tokens=vocabulary.stop_tokens,
+            model=served if len(offered) > 1 else "",
+        )
+        heard = Heard()
+        try:
+            done = await generate(node, contract, max_drafters=0, leader=link.peer_id, show=heard)
+        finally:
+            heard.progress.finish()
+        await node.reports.gather()
+        cluster = _from_load((node.reports.of(link) or PeerReport()).load, served)
+    said = Said(contract, tuple(done.tokens))
+    # A leader with limited roles does not choose which weights this machine loads (clause PL-3).
+    elsewhere = model is None and (name != served or link.certified is not None)
+    trial = Trial(name, served, elsewhere, said, seconds_per_token(done), cluster, compute)
+    costs = await trio.to_thread.run_sync(trial.run, draft_model, drafts_only, abandon_on_cancel=True)
+    gains = gains_of(costs)
+    found = None if draft_model else Found.of(name, gains.items(), tried=True)
+    if drafts_only:
+        best = max(gains, key=lambda each: gains[each], default=None)
+        return Part((Role.DRAFTER,), name, best, AS_ASKED), found
+    return decide(name, costs), found
+
+
+async def served_by_cluster(identity: NodeIdentity, peers: tuple[str, ...], interfaces: tuple[str, ...] | None) -> str:
+    """Return the name of the cluster's target, without generating anything. Raises NoLeader."""
+    config = NodeConfig(identity=asking_identity(identity), host=None, peers=peers, interfaces=interfaces)
+    async with open_node(config) as node:
+        link = node.peers.links[await node.leader_link(None, LEADER_SECONDS)]
+        offered = [offer.name for offer in (link.peer.models if link.peer else ()) if offer.role == Role.VERIFIER]
+        if (name := await cluster_model(node) or next(iter(offered), None)) is None:
+            raise NoLeader(f"the leader at {link.address} has no model of its own.", "Specify a model with --model.")
+        return name
+
+
+async def _peers_in_reach(
+    identity: NodeIdentity, peers: tuple[str, ...], interfaces: tuple[str, ...] | None
+) -> list[Peer]:
+    """Return the nodes that this machine reaches within two seconds, with their reports."""
+    known = () if peers else known_here(identity)[0]
+    config = NodeConfig(
+        identity.asking_roles, asking_identity(identity), host=None, peers=peers, known=known, interfaces=interfaces
+    )
+    async with open_node(config) as node:
+        with trio.move_on_after(_LISTEN_S):
+            while not peers or len(node.links_to()) < len(peers):
+                await node.peers.wait_for_change()
+        return list(await node.reports.gather())
+
+
+class Heard:
+    """Shows a progress bar while the sample response arrives."""
+
+    def __init__(self) -> None:
+        self.progress, self._tokens = Progress(), 0
+
+    def __call__(self, tokens: Sequence[int], origins: bytes) -> None:
+        self._tokens += len(tokens)
+        self.progress("generating", self._tokens, TOKENS)
+
+
+async def drafts_for(
+    identity: NodeIdentity,
+    peers: tuple[str, ...],
+    interfaces: tuple[str, ...] | None,
+    model: str | None,
+    draft_model: str | None,
+    compute: Compute,
+) -> tuple[str, str, Found | None]:
+    """Return (target, draft model, draft model results) for a machine that only drafts.
+
+    The choice is benchmarked against the cluster, or estimated for ``model`` if the cluster does not respond yet.
+    Raises like :func:`explore`, and ModelError if no draft model is suitable.
+    """
+    if model is not None and draft_model is not None:
+        return model, draft_model, None
+    try:
+        part, found = await explore(identity, peers, interfaces, model, draft_model, compute, drafts_only=True)
+    except NoLeader as error:
+        if model is None:
+            raise
+        say(f"note: {error} Choosing a draft model for {model} by estimate instead.")
+        return (model, *await trio.to_thread.run_sync(first_draft, model, abandon_on_cancel=True))
+    if part.model is None or part.draft_model is None:
+        raise ModelError("no draft model suits the cluster's target model: specify both --model and --draft-model")
+    return part.model, part.draft_model, found
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """The benchmark that a joining machine runs to choose its roles."""
+
+    name: str
+    """the name under which the target's tokenizer is found on this machine"""
+    served: str
+    """the target's name in the cluster"""
+    elsewhere: bool
+    """whether this machine cannot get the target's weights, as when another model's tokenizer stands in for it"""
+    said: Said
+    """the sample request, and the tokens of the cluster's response"""
+    there: float
+    """seconds per token of the cluster's target"""
+    cluster: Cluster
+    compute: Compute
+
+    def run(self, draft_model: str | None, drafts_only: bool) -> Costs:
+        """Run the benchmark. Blocks for a few seconds, plus the time to download a draft model."""
+        tried: Sequence[Tried]
+        if draft_model:
+            tried = try_all([draft_model], self.name, self.said, self.compute, say)
+        else:
+            besides = self.cluster.drafting
+            tried = survey(self.name, self.said, self.compute, say, ensure_model, served=self.served, besides=besides)
+        alone = drafts_only or self.elsewhere
+        here = Forward(inf, ()) if alone else forward_here(self.name, self.compute, say)
+        return weigh(self.there, here, tried, self.cluster)
+
+
+def asking_identity(identity: NodeIdentity) -> NodeIdentity:
+    """Return this machine's client identity, which can link to the node of ``identity``, or else ``identity``."""
+    try:
+        client = load_identity(identity.directory.parent.parent, CLIENT_NAME)
+    except NoIdentity:
+        return identity
+    return client if client.cluster_id == identity.cluster_id else identity
+
+
+def read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabulary, str]:
+    """Return the vocabulary of the cluster's target, and a name under which its tokenizer is found on this machine.
+
+    May download from Hugging Face. Raises ModelError, BackendError, UsageError.
+    """
+    name = model or offered[0].name
+    try:
+        if model is None and Path(name).exists() and not is_portable_name(name):  # Clause SEC-3.
+            raise ModelError(f"cannot read the leader's model {name}: it is a file or folder on another machine")
+        return read_vocabulary(name), name
+    except (ModelError, BackendError):
+        # The target is a path on another machine. A model with the same vocabulary can supply the tokenizer.
+        known = None if model else speaking(offered[0].vocabulary_digest, name)
+        if known is None:
+            raise
+    return read_vocabulary(known), known
+
+
+def first_draft(
+    target: str, room: int | None = None, compute: Compute = DEFAULT, *, apart: bool = False
+) -> tuple[str, Found]:
+    """Choose and download the initial draft model by estimate. Return it, and estimates for the local alternatives.
+
+    Raises ModelError if no draft model is available.
+
+    :param room: bytes of memory available for it; None means whatever the whole target leaves free.
+    :param compute: the engine and device settings. Models that the chosen engine does not support are skipped.
+    :param apart: the target runs on another machine rather than this one.
+    """
+    found = {each.name: each for each in candidates(target)}
+    known = {name: each.expected if apart else each.shared for name, each in found.items() if _fits(each.size, room)}
+    whole = [wanted(locate(target), target, compute=compute)] if room is None else []
+    failed: list[str] = []
+    while name := next(iter(usual(target, apart=apart, without=failed)), None):
+        failed.append(name)
+        if name not in known:
+            say(f"note: no drafts from {name}: it does not fit in memory next to the target model's layers")
+            continue
+        try:
+            check_room([*whole, wanted(ensure_model(name, compute=compute), name, "--draft-model", compute)])
+        except (ModelError, BackendError) as error:
+            say(f"note: no drafts from {name}: {error}")
+            continue
+        others = ((each, gain) for each, gain in known.items() if is_here(each))
+        return name, Found.of(target, [(name, known[name]), *others], tried=False)
+    raise ModelError(f"no draft model for {target} is on this machine, and none can be downloaded")
+
+
+def _fits(size: Size | None, room: int | None) -> bool:
+    return room is None or size is None or BESIDE_FOUR * size.parameters * size.bits / 8 <= room

@@ -1,0 +1,333 @@
+"""The state machine of ``dsdp up``: events in, actions out. It does no I/O, so the simulator runs it too.
+
+Machines agree on one desired model (``saved.wish``). On each, a placement controller (``steward``) decides which of its
+layers the machine should hold (``holds``, or its *share*), given its memory capacity (``room``). A split model has a
+*head* with the first layers, and *stages* with the rest. A *part* is a machine's role assignment. A job (`Steps`) is a
+generator that yields I/O requests, and is resumed with their results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from math import inf
+from typing import Any
+
+from dsdpmodels.base import ModelError
+from dsdproto.registry import Role
+from dsdproto.wire.messages import ModelOffer
+from reference_nodes.control import _drafting, _model_changes, _startup, _status, _targets
+from reference_nodes.control import _events as e
+from reference_nodes.control._assignment import Part
+from reference_nodes.control._events import ALL, Steps
+from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.control._state import NodeState
+from reference_nodes.control.placement import GRACE, SETTLE, Reason, Room, answers, plan, preferred
+from reference_nodes.network._peer_reports import Peer
+
+ROLE_LINGER_S = 3.0
+"""Seconds that a node keeps a role without a model. It may be about to load one, and a role change drops its links."""
+RELINK_S = 2.0
+"""Seconds that a peer's last report stays valid after its link goes down. Every role change drops links briefly."""
+MEMORY_RECHECK_S = 10.0
+"""Seconds between memory probes while the model is unavailable, since other programs may have exited."""
+COMPARE_INTERVAL_S = 30.0
+MIN_FORWARD_S = 0.001
+"""Below this, no machine counts as faster than another."""
+
+
+@dataclass(slots=True)
+class _Job:
+    steps: Steps[Any]
+    valid: Callable[[], bool]
+    """once this is false, the job is cancelled"""
+    request: e.Request | None = None
+
+
+class Reconciler:
+    """Keeps one node's models and roles in line with what its cluster needs.
+
+    :param me: the node's ID as text.
+
+    After every event, the actual state is compared with the desired state. A difference starts a job in one of three
+    lanes: ``models`` changes what is loaded, ``fetch`` downloads, and ``probe`` measures the machine.
+    """
+
+    def __init__(self, me: str, settings: UpSettings, saved: Memory) -> None:
+        self.state = NodeState(me, settings, saved)
+        self._jobs: dict[str, _Job] = {}
+        self.observed: e.Observed | None = None
+        self._members: dict[bytes, tuple[Peer, float]] = {}
+        """the peers run by ``dsdp up``, each with the time at which its report expires; infinite while it is linked"""
+        self._requested: e.ModelRequested | None = None
+        self._published: e.Publish | None = None
+        self._fetched: object = None
+        """the goal whose layers have been downloaded"""
+        self._reason: Reason | None = None
+        self._probed = self._draft_failed = -inf
+
+    @property
+    def deadline(self) -> float:
+        """When to send a Tick, unless another event comes first."""
+        return self.state.deadline
+
+    @property
+    def settled(self) -> bool:
+        """Whether no work remains other than recurring measurements."""
+        times = self.state.steward.due, *(until for _, until in self._members.values())
+        return not (self._jobs or self.state.since.keys() - {"compare"} or self.state.failures or min(times) < inf)
+
+    def handle(self, event: e.Event, now: float) -> list[e.Action]:
+        """Return the actions that follow from an event. Raises a request's error if that prevents startup."""
+        state = self.state
+        state.now, state.deadline, state.actions = now, inf, []
+        match event:
+            case e.Start(unix_time):
+                self._start("models", self._prepare(unix_time))
+            case e.OpenFailed(cause):
+                _startup.open_without_models(state, cause)
+            case e.Observed():
+                self._observe(event)
+            case e.DiskScanned(models):
+                if state.room == Room() and models.get(state.model or "") != state.disk.get(state.model or ""):
+                    self._probed, state.room = -inf, None
+                state.disk = models
+            case e.ModelRequested():
+                _model_changes.request(state, event)
+            case e.Done(request, result, error):
+                for lane in [lane for lane, job in self._jobs.items() if job.request is request]:
+                    self._step(lane, result, error)
+        while self.observed is not None and self._reconcile():
+            pass
+        return state.actions
+
+    def _prepare(self, unix_time: float) -> Steps[None]:
+        self._requested = yield from _startup.start(self.state, unix_time)
+
+    def _observe(self, seen: e.Observed) -> None:
+        state, before, self.observed = self.state, self.observed, seen
+        used = [*(before.active if before else ()), *seen.active, *(model.source.name for model in seen.initial)]
+        state.last_used |= dict.fromkeys(used, state.now)
+        if before is None:
+            state.seen, state.models = seen, list(seen.initial)
+            state.reset()
+            state.steward.lost = state.now  # It cannot know yet which machines are about to connect.
+            if self._requested is not None:
+                _model_changes.request(state, self._requested)
+
+    def _bridge_relinks(self) -> None:
+        """Update ``state.seen``, keeping peers whose link dropped less than :data:`RELINK_S` ago."""
+        seen = self.observed
+        assert seen is not None
+        state, linked = self.state, {x.hello.node_id: (x, inf) for x in seen.peers if x.report and x.report.node}
+        away = {node: (x, min(until, state.now + RELINK_S)) for node, (x, until) in self._members.items()}
+        away = {node: each for node, each in away.items() if node not in linked and not state.reached(each[1])}
+        self._members = linked | away
+        peers = [*(peer for peer in seen.peers if peer.hello.node_id not in away), *(x for x, _ in away.values())]
+        state.seen = replace(seen, peers=tuple(peers))
+
+    # ------------------------------------------------------------ jobs
+
+    def _start(self, lane: str, steps: Steps[Any], valid: Callable[[], bool] = lambda: True) -> None:
+        self._jobs[lane] = _Job(steps, valid)
+        self._step(lane)
+
+    def _step(self, lane: str, result: object = None, error: Exception | None = None) -> None:
+        job = self._jobs.pop(lane)
+        try:
+            job.request = job.steps.send(result) if error is None else job.steps.throw(error)
+        except StopIteration:
+            return
+        self._jobs[lane] = job
+        self.state.actions += [job.request] if job.request else []
+
+    def _resume_jobs(self) -> None:
+        for lane, job in list(self._jobs.items()):
+            if not job.valid() and not isinstance(job.request, e.Switch):  # A Switch may already have happened.
+                self._jobs.pop(lane).steps.close()
+                self.state.actions += [e.Cancel(job.request)] if job.request else []
+            elif job.request is None:
+                self._step(lane)
+
+    def _goal(self) -> object:
+        """Return a value that changes with the desired model or this machine's share, to detect outdated jobs."""
+        return self.state.generation, self.state.holds
+
+    # ------------------------------------------------------------ reconciliation
+
+    def _reconcile(self) -> bool:
+        """Run one reconciliation pass. Return whether this machine's report changed, which calls for another."""
+        state = self.state
+        # If machines retried a pending model in turns, there would be no moment at which all of them have failed.
+        pending = state.model if state.saved.register.revertible and state.failed_loads else None
+        state.failures = {name: x for name, x in state.failures.items() if name == pending or not state.reached(x[1])}
+        self._bridge_relinks()
+        _model_changes.reconcile(state)
+        retries = state.startup_error and state.saved.pinned and state.model not in state.failures
+        if retries and state.location(state.model or "") == state.part.model:
+            state.holds = state.holds or state.part.span  # The plan assigns no layers to a pinned machine.
+        machines, layers = state.machines()
+        if state.model is not None:
+            if change := state.steward.look(machines, layers, state.quiet(), state.now):
+                span = change.share.layers if change.share else None
+                state.holds, state.urgent, state.evicted = ALL if span == (0, layers) else span, change.urgent, False
+            state.reached(state.steward.due)
+            # The model may have become available during a long download, and then responses must not be interrupted.
+            heads = [state.seen.head, *(peer.report.head for peer in state.seen.peers if peer.report)]
+            whole = any(head and head.complete and head.model == state.model for head in heads)
+            state.urgent = state.urgent and not (change is None and (whole or answers(machines, layers)))
+        self._resume_jobs()
+        generation, goal = state.generation, self._goal()
+        if "probe" not in self._jobs and (probe := self._next_probe(answers(machines, layers), len(machines))):
+            self._start("probe", probe, lambda: state.generation == generation)
+        if "fetch" not in self._jobs and state.holds != state.loaded_span() and self._fetched != goal:
+            self._start("fetch", self._fetch(), lambda: self._goal() == goal)
+        self._change_models()
+        order = [*preferred(each for each in machines if not each.fixed), *(each.id for each in machines if each.fixed)]
+        if (news := e.Publish(state.report(), () if state.saved.pinned else tuple(order))) == self._published:
+            return False
+        self._published = news
+        state.actions.append(news)
+        return True
+
+    def _fetch(self) -> Steps[None]:
+        goal = self._goal()
+        self._fetched = goal if (yield from _targets.fetch_share(self.state)) else None
+
+    def _change_models(self) -> None:
+        """Start the most important job in the lane ``models``, if that is free."""
+        state, goal = self.state, self._goal()
+        pending, free = state.holds != state.loaded_span(), "models" not in self._jobs
+        waiting = not free or (pending and not state.having(Role.VERIFIER))
+        surplus = not waiting and state.roles_with() != set(state.seen.hello.roles)
+        lingered = state.lasted("roles", surplus, ROLE_LINGER_S)
+        stuck = state.lasted("stuck", free and self._lacks_stages(), GRACE)
+        if not free:
+            return
+        # Evicted layers are reloaded when a request needs them, or when the other model has been unloaded.
+        needed = not state.evicted or state.model in state.wanted() or not state.having(Role.VERIFIER)
+        if pending and needed and self._fetched == goal:
+            self._start("models", _targets.take_share(state), lambda: self._goal() == goal)
+        elif name := _targets.due_on_demand(state):
+            self._start("models", _targets.load_on_demand(state, name))
+        elif (model := _targets.unneeded(state, state.previous_model)) and model.source.name not in state.seen.active:
+            self._start("models", self._switch(_targets.unload(state, model)))
+        elif stuck and (head := state.share()):
+            # A head keeps the context length that its first stages allowed, but later ones may have less memory.
+            self._start("models", self._switch(_once(e.Switch((head,), head, force=True))))
+        elif (offer := _drafting.due_target(state)) and state.quiet() and state.reached(self._draft_failed + SETTLE):
+            self._start("models", self._draft(offer), lambda: self._goal() == goal)
+        elif lingered and state.quiet():
+            self._start("models", self._switch(_once(e.Switch(roles=state.roles_with()))))
+        elif state.lasted("compare", self._may_compare(), COMPARE_INTERVAL_S) and not state.seen.busy:
+            del state.since["compare"]
+            self._start("models", _drafting.improve(state), lambda: self._goal() == goal)
+        elif not pending and not surplus:
+            self._record_part()
+
+    def _switch(self, attempt: Steps[bool]) -> Steps[None]:
+        if not (yield from attempt):
+            yield from self.state.sleep(_targets.RETRY_S)
+
+    def _draft(self, offer: ModelOffer) -> Steps[None]:
+        try:
+            yield from _drafting.draft_for(self.state, offer)
+            self.state.draft_error = ""
+        except ModelError as error:
+            if not self.state.draft_error:
+                self.state.say(f"note: no drafts for {offer.name} from this machine: {error}")
+            self.state.draft_error = str(error)
+            self._draft_failed = self.state.now
+
+    def _may_compare(self) -> bool:
+        state = self.state
+        drafters = [model.source.location for model in state.having(Role.DRAFTER)]
+        return bool(state.saved.found and not state.redraft and drafters == [state.draft_model])
+
+    def _lacks_stages(self) -> bool:
+        """Return whether this is a head that is incomplete although its stages are ready and serve no other head."""
+        state, head = self.state, self.state.seen.head
+        if head is None or head.complete or head.model != state.model:
+            return False
+        others = [peer.report.head for peer in state.seen.peers if peer.report and peer.report.head]
+        (me, *machines), layers = state.machines()
+        ready = answers([me, *(each for each in machines if each.holds and each.holds[0])], layers)
+        return ready and not any(other.complete and other.model == head.model for other in others)
+
+    # ------------------------------------------------------------ measuring
+
+    def _next_probe(self, up: bool, machines: int) -> Steps[None] | None:
+        state = self.state
+        if state.model is None:
+            return None
+        if state.room is None or (state.holds is None and not up and state.reached(self._probed + MEMORY_RECHECK_S)):
+            return self._probe_memory(state.model)
+        if state.unfit and state.holds is None and state.reached(self._probed + _targets.LOAD_BACKOFF_S[1]):
+            return self._probe_memory(state.model)  # The hub may have been unreachable.
+        idle = state.quiet() and not self._jobs
+        if machines > 1 and state.room.whole and not state.saved.pinned and idle and state.reached(state.speed.due):
+            return self._measure_speed(state.model)
+        return None
+
+    def _probe_memory(self, name: str) -> Steps[None]:
+        state, desired = self.state, self.state.saved.wish
+        room, layers, stored, unfit, self._probed = Room(state.holds == ALL), 1, state.holds == ALL, "", state.now
+        if state.holds != ALL and (state.saved.keeps or not state.saved.pinned) and not state.settings.read_prompts:
+            known = name in state.saved.sources or name in state.disk
+            try:
+                room, layers, stored, weights = yield e.ProbeMemory(state.location(name), known)
+                if room != Room() and desired and desired.weights not in ("", weights):
+                    raise ModelError(
+                        "local model files differ from the cluster's; copy the cluster's here and pass them to --model"
+                    )
+            except ModelError as error:
+                room, layers, stored, unfit = Room(), 1, False, str(error)
+                if unfit != state.unfit:
+                    state.say(f"note: this machine cannot serve {name}: {error}")
+        state.room, state.layers, state.stored, state.unfit = room, layers, stored, unfit
+
+    def _measure_speed(self, name: str) -> Steps[None]:
+        state = self.state
+        try:
+            if (seconds := (yield e.MeasureSpeed(state.location(name), name))) is None:
+                state.speed.due = state.now + MEMORY_RECHECK_S
+            else:
+                state.speed.measured(max(seconds, MIN_FORWARD_S), state.now)
+        except ModelError:
+            state.speed.due = inf
+
+    # ------------------------------------------------------------ state for the next start
+
+    def _record_part(self) -> None:
+        """Save and announce the machine's role assignment once it is stable."""
+        state, before, holds = self.state, self.state.part, self.state.holds
+        if state.serving_since is None or state.model is None or any(x < inf for _, x in self._members.values()):
+            return
+        due = _drafting.due_target(state)
+        if (state.redraft and due) or (holds is None and state.me in plan(*state.machines())):
+            return
+        state.draft_error = state.draft_error if due else ""
+        blocked = state.model in state.failures or (state.saved.keeps and state.unfit)
+        if state.startup_error and (due or blocked or state.room is None):
+            return  # The saved assignment is still the one to restore.
+        state.startup_error = ""
+        # Models that were loaded on demand are not restored at the next start.
+        share, drafts = state.share(), state.having(Role.DRAFTER)
+        roles = state.assign(*(each.role for each in (share, *drafts) if each))
+        model = state.location(state.model) if holds is not None else state.draft_target if drafts else before.model
+        layers = None if holds is None or holds == ALL else f"{holds[0]}:{holds[1]}"
+        part = Part(roles, model, state.draft_model if drafts else None, before.why, layers)
+        # Keep the reason from the initial benchmark until the machines have measured their speed.
+        known, self._reason = self._reason, state.measured_reason() or self._reason
+        corrected = self._reason != known and not state.saved.keeps and not due and _status.why(state) != before.why
+        if corrected or replace(part, draft_model=before.draft_model) != before:
+            part = replace(part, why=_status.why(state))
+            state.actions.append(e.Say(part))
+        weights = share.source.weights if share else state.saved.weights
+        if (part, weights) != (before, state.saved.weights):
+            state.save(replace(state.saved, part=part, weights=weights))
+
+
+def _once(switch: e.Switch) -> Steps[bool]:
+    return bool((yield switch))

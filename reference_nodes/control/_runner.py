@@ -1,0 +1,214 @@
+"""Carry out the requests of the Reconciler for a running node."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Any, TypeVar
+
+import trio
+
+from dsdpmodels import memory
+from dsdpmodels.base import ModelError
+from dsdpmodels.compute import Compute
+from dsdpmodels.files import served
+from dsdpmodels.files.models_store import locate, pull
+from dsdpmodels.files.scratch import Say, silent
+from dsdpmodels.obtaining import obtain_layers
+from dsdpmodels.own.portion import left_beside
+from dsdproto.registry import Role
+from dsdproto.roles.leader import Leader
+from reference_nodes.control import _events as e
+from reference_nodes.control._benchmark import seconds_here
+from reference_nodes.control._draft_monitor import _better_drafter
+from reference_nodes.control._draft_results import Found
+from reference_nodes.control._drafting import FALLBACK_DRAFTER
+from reference_nodes.control._loaded_models import Loaded, LoadedModels, collect, name_of, role_of
+from reference_nodes.control._local_models import (
+    MODEL_ERRORS,
+    bytes_of,
+    capacity,
+    is_obtainable,
+    is_outdated,
+    is_portable_name,
+    room_for,
+    weights_at,
+)
+from reference_nodes.control._probing import first_draft, read_text
+from reference_nodes.control.placement import Room
+from reference_nodes.draft_models import is_here, usual
+from reference_nodes.running import Node
+from reference_nodes.runtime._guarded import Guarded
+from reference_nodes.runtime.holding import LoadedHead, LoadedStage, load_some
+from reference_nodes.runtime.offers import load_drafter, load_verifier
+
+log = logging.getLogger("dsdp.up")
+
+T = TypeVar("T")
+BYTES_TO_MEASURE = 512 << 20
+"""Free memory needed to benchmark dummy layers with random weights."""
+
+
+async def in_thread(function: Callable[..., T], *arguments: object) -> T:
+    """Run a blocking call, and abandon it if cancelled. Raises ModelError for any failure."""
+    try:
+        return await trio.to_thread.run_sync(function, *arguments, abandon_on_cancel=True)
+    except Exception as error:  # An engine may fail in any way on one model, and the node serves others too.
+        log.info("%s failed", function, exc_info=True)
+        raise ModelError(
+            str(error) if isinstance(error, MODEL_ERRORS) else f"{type(error).__name__}: {error}"
+        ) from error
+
+
+class Runner:
+    """Does the I/O for the state machine of ``dsdp up``: measures the machine, and downloads, loads and swaps models.
+
+    A newly loaded model is *staged*: it waits in memory until a `Switch` request starts serving it, or it is discarded.
+    """
+
+    def __init__(self, node: Node, compute: Compute, say: Say) -> None:
+        self._node, self._compute, self._say = node, compute, say
+        self.models = LoadedModels(node)
+        self.activities: dict[e.Request, str] = {}
+        """downloads and loads in progress, as display text"""
+        self._staged: Loaded | None = None
+
+    async def run(self, request: e.Request) -> Any:
+        """Return the result that the request's class describes. Raises ModelError."""
+        compute = self._compute
+        try:
+            match request:
+                case e.ProbeMemory(location, trusted):
+                    return await in_thread(self._probe, location, trusted)
+                case e.MeasureSpeed(location, name):
+                    if seconds := self._measured_forward(name):
+                        return seconds
+                    enough = memory.free_bytes() >= BYTES_TO_MEASURE
+                    return await in_thread(seconds_here, location, compute) if enough else None
+                case e.EstimateSize(location):
+                    return await in_thread(lambda: (bytes_of(locate(location), compute), capacity(), left_beside()))
+                case e.Fetch():
+                    return await self._fetch(request)
+                case e.Load(name, _, (first, end)):
+                    self._announce(
+                        request, f"loading layers {first} to {end - 1} of {name}" if end else f"loading {name}"
+                    )
+                    return await self._stage(partial(self._load, request), request.location)
+                case e.LoadDrafter(location, target):
+                    return await self._stage(partial(load_drafter, location, target, compute=compute), location)
+                case e.ChooseDrafter():
+                    return await in_thread(self._choose_drafter, request)
+                case e.CompareDrafters(found, current):
+                    return await _better_drafter(self._node, found, current)
+                case e.Switch():
+                    return await self._switch(request)
+        finally:
+            self.activities.pop(request, None)
+
+    def _measured_forward(self, name: str) -> float:
+        """Return the seconds of a forward pass of a loaded target as this node's leader has timed it, or else 0."""
+        leader = self._node.host.machine.roles.get(Role.LEADER)
+        planner = leader.planners.get((self._node.node_id, name)) if isinstance(leader, Leader) else None
+        if planner is None or name not in self.models.verifiers or planner.times.best_pass == inf:
+            return 0.0
+        # The scheduler avoids a busy machine within seconds. Placement must not also move gigabytes for that.
+        return planner.times.best_pass
+
+    def describe(self, loaded: Loaded, location: str) -> e.Model:
+        """Return what the Reconciler needs to know of a loaded model. Blocks."""
+        role, offer = role_of(loaded), loaded.own if isinstance(loaded, LoadedHead) else loaded.offer
+        span = (
+            (offer.layers[0], offer.layers[1])
+            if isinstance(loaded, LoadedHead | LoadedStage) and offer.layers
+            else e.ALL
+        )
+        source = e.Source(location, name_of(loaded), "" if role == Role.DRAFTER else weights_at(location))
+        size = bytes_of(loaded.files, self._compute) if span == e.ALL else 0
+        return e.Model(source, role, span, size, offer.vocabulary_digest)
+
+    async def check_up_to_date(self, model: e.Model) -> None:
+        """Raise ModelError if a loaded model differs from the files that its name now resolves to."""
+        name = model.source.name
+        for loaded in self.models.all():
+            if (role_of(loaded), name_of(loaded)) != (model.role, name):
+                continue
+            overwritten = isinstance(loaded.executor, Guarded) and loaded.executor.guard.changed()
+            if overwritten or await in_thread(is_outdated, loaded.files, model.source.location):
+                raise ModelError(
+                    f"{name} has changed on disk since it was loaded; "
+                    "to serve the new files, restart the node with `dsdp stop` and `dsdp up`"
+                )
+
+    def discard(self) -> None:
+        """Free a model that was loaded, and that is no longer going to be served."""
+        self._staged = None
+
+    def _announce(self, request: e.Request, activity: str) -> None:
+        self._say(activity)
+        self.activities[request] = activity
+
+    def _probe(self, location: str, trusted: bool) -> tuple[Room, int, bool, str]:
+        if not (trusted or is_portable_name(location)) or not is_obtainable(location):
+            return Room(), 1, False, ""
+        return *room_for(location, self._compute), is_here(location), weights_at(location)
+
+    async def _fetch(self, request: e.Fetch) -> None:
+        model, cancelled = request.location, threading.Event()
+
+        def progress(stage: str, done: int, total: int) -> None:
+            if cancelled.is_set():
+                raise ModelError(f"download cancelled: {model} is no longer needed here")
+            self.activities[request] = f"downloading {model}: {stage}, {100 * done // max(total, 1)} %"
+
+        if await in_thread(is_here, model):
+            return
+        self._announce(request, f"downloading {model}")
+        try:
+            if request.span == e.ALL:
+                await in_thread(pull, model, progress, self._say)
+            else:
+                await in_thread(
+                    obtain_layers, model, lambda _: range(*request.span), progress, self._say, self._compute
+                )
+        finally:
+            cancelled.set()
+
+    def _load(self, request: e.Load) -> Loaded:
+        loaded: Loaded
+        if request.span == e.ALL:
+            loaded = load_verifier(request.location, compute=self._compute)
+        else:
+            loaded = load_some(request.location, "{}:{}".format(*request.span), silent, self._compute)
+        offer = loaded.plan if isinstance(loaded, LoadedHead) else loaded.offer
+        if offer.name != request.name:
+            raise ModelError(f"the model at {request.location} is named {offer.name}, but {request.name} was requested")
+        served.remember(offer.name, offer.vocabulary_digest, loaded.files)
+        return loaded
+
+    async def _stage(self, load: Callable[[], Loaded], location: str) -> e.Model:
+        self.discard()
+        loaded = await in_thread(load)
+        model, self._staged = await in_thread(self.describe, loaded, location), loaded
+        return model
+
+    def _choose_drafter(self, request: e.ChooseDrafter) -> tuple[str, str, Found | None]:
+        _, target = read_text(request.location, [request.target])
+        if request.draft_model is not None:
+            return target, request.draft_model, None
+        if not request.download:
+            return target, next(filter(is_here, usual(target, apart=request.remote)), FALLBACK_DRAFTER), None
+        room = capacity() if request.holds in (None, e.ALL) else left_beside()
+        return target, *first_draft(target, room, self._compute, apart=request.remote)
+
+    async def _switch(self, request: e.Switch) -> bool:
+        drop = [self.models.get(model.role, model.source.name) for model in request.drop]
+        restart = bool(drop) and request.add is request.drop[0]
+        add = drop[:] if restart else [self._staged] if request.add and self._staged else []
+        if done := await self.models.change(drop, add, request.roles, force=request.force):
+            del drop, add  # Otherwise these references would keep a dropped model in memory.
+            self.discard()
+            collect()
+        return done

@@ -1,0 +1,150 @@
+"""Persist the state of ``dsdp up`` in the identity directory, so that a restart needs no token and no benchmark."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from dsdproto.registry import Role
+from reference_nodes.control._assignment import AS_ASKED, Part
+from reference_nodes.control._draft_results import Draft, Found
+from reference_nodes.control._model_register import UNKNOWN, DesiredModel, ModelRegister, Rollback
+from reference_nodes.network._known_addresses import known_section
+from reference_nodes.paths import node_dir, replace_file
+
+log = logging.getLogger("dsdp.up")
+
+FILE = "up.json"
+VERSION = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Memory:
+    """The state that survives a restart, stored in ``up.json``."""
+
+    part: Part | None = None
+    """the machine's role assignment; None before the first start"""
+    peers: tuple[str, ...] = ()
+    """HOST:PORT of nodes that were reached, for networks without multicast"""
+    found: Found | None = None
+    """results for the draft models that were tried; None if the user chose one"""
+    wish: DesiredModel | None = None
+    """the cluster's desired model; None if not yet known, or if an earlier version wrote the file"""
+    sources: Mapping[str, str] = field(default_factory=dict)
+    """the ``--model`` values that the user gave, by served name"""
+    keeps: bool = False
+    """whether this machine is a permanent holder of the model, which placement never takes from it"""
+    asked: Mapping[str, str | None] | None = None
+    """the options of the last start that decide roles and models; None if an earlier version wrote the file"""
+    pinned: bool = False
+    """whether the operator chose its roles"""
+    rollback: Rollback | None = None
+    """set while ``wish`` is pending"""
+    abandoned: int = 0
+    """the highest stamp of an abandoned model change"""
+    typed_model: str | None = None
+    """the ``--model`` on the last start's command line"""
+    stale_option: bool = False
+    """whether the model in ``options.toml`` may be out of date"""
+    weights: str | None = None
+    """the digest that the files of ``part.model`` had when it was saved; None if unknown"""
+
+    @property
+    def register(self) -> ModelRegister:
+        """This machine's replica of the cluster's model, which is stored in the fields that 0.5.0 reads."""
+        if self.rollback is None:
+            return ModelRegister(self.wish or UNKNOWN, None, self.abandoned)
+        return ModelRegister(self.rollback.desired, self.wish, self.abandoned)
+
+    def with_register(self, register: ModelRegister) -> Memory:
+        rollback = self.rollback if register.pending else None
+        if register.pending and (rollback is None or rollback.desired != register.committed):
+            rollback = Rollback(register.committed, self.sources.get(register.committed.model))
+        wish = None if register.desired == UNKNOWN else register.desired
+        return replace(self, wish=wish, rollback=rollback, abandoned=register.abandoned)
+
+
+def recall(directory: Path) -> Memory:
+    """Load the state from an identity directory. It is empty if the file is missing, damaged or of another version."""
+    return _read(directory) or Memory()
+
+
+def is_damaged(directory: Path) -> bool:
+    """Return whether an identity directory has saved state that cannot be read."""
+    return (directory / FILE).exists() and _read(directory) is None
+
+
+def _read(directory: Path) -> Memory | None:
+    try:
+        found = json.loads((directory / FILE).read_text("utf-8"))
+        if found["v"] != VERSION:
+            return None
+        part = found["part"] and _part(found["part"])
+        wish, asked, rollback = found.get("wish"), found.get("asked"), found.get("rollback")
+        return Memory(
+            part,
+            tuple(map(str, found["peers"])),
+            _found(found.get("found")),
+            wish and _desired(wish),
+            {name: str(model) for name, model in found.get("sources", {}).items()},
+            bool(found.get("keeps")),
+            asked and dict(asked),
+            bool(found.get("pinned", part and part.why == AS_ASKED)),  # Up to 0.4.0, only this text said so.
+            rollback and Rollback(_desired(rollback["desired"]), rollback["source"]),
+            int(found.get("abandoned", 0)),
+            found.get("typed_model"),
+            bool(found.get("stale_option")),
+            found.get("weights"),
+        )
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        return None
+
+
+def keep(directory: Path, memory: Memory) -> None:
+    """Save the state in an identity directory, preserving the file's known addresses. Raises OSError."""
+    part = memory.part and {
+        "roles": [role.name.lower() for role in memory.part.roles],
+        "model": memory.part.model,
+        "draft_model": memory.part.draft_model,
+        "why": memory.part.why,
+        "layers": memory.part.layers,
+    }
+    document = {"v": VERSION, **asdict(memory), "part": part} | known_section(directory)
+    replace_file(directory / FILE, json.dumps(document, indent=1).encode() + b"\n", 0o600)
+
+
+def keep_to(directory: Path, found: Found, drafts: str) -> None:
+    """Save ``drafts`` as the draft model for the next start, leaving the roles unchanged."""
+    memory = recall(directory)
+    if memory.part is not None:
+        try:
+            keep(directory, replace(memory, part=replace(memory.part, draft_model=drafts), found=found))
+        except OSError as error:  # the running node is not affected
+            log.warning("cannot save the draft model %s for the next start: %s", drafts, error)
+
+
+def remembered(base: Path, target: str) -> list[Draft]:
+    """Return the draft models that were measured for a target on this machine, under any of its identities."""
+    found = [recall(path.parent).found for path in sorted(node_dir(base, "x").parent.glob(f"*/{FILE}"))]
+    drafts = [draft for each in found if each is not None and each.target == target for draft in each.drafts]
+    return [draft for draft in drafts if draft.tried or draft.brought]
+
+
+def _part(found: dict[str, Any]) -> Part:
+    roles = tuple(Role[str(name).upper()] for name in found["roles"])
+    layers = found.get("layers")  # earlier versions had none
+    return Part(roles, found["model"], found["draft_model"], str(found["why"]), layers and str(layers))
+
+
+def _desired(found: dict[str, Any]) -> DesiredModel:
+    return DesiredModel(int(found["stamp"]), str(found["model"]), bytes.fromhex(found.get("weights", "")).hex())
+
+
+def _found(found: dict[str, Any] | None) -> Found | None:
+    if found is None:
+        return None
+    return Found(str(found["target"]), tuple(Draft(**draft) for draft in found["drafts"]))

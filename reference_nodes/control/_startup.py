@@ -1,0 +1,160 @@
+"""The Reconciler's first job, before the node opens: restore the saved role assignment or choose a new one. No I/O.
+
+The job is a generator that yields I/O requests and is resumed with their results. `Memory` is the state saved by the
+last run: ``part`` is its role assignment, ``wish`` the cluster's desired model, and ``asked`` its options. ``pinned``
+means that the operator chose the roles, and ``keeps`` that placement never takes the model from this machine.
+``found`` has the speedups of the candidate draft models, and `WORTH` is the minimum that justifies using one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dsdpmodels.base import BackendError, ModelError
+from dsdproto.registry import Role
+from reference_nodes.control._assignment import AS_ASKED, FOUNDER, Part
+from reference_nodes.control._draft_results import WORTH
+from reference_nodes.control._events import ChoosePart, Identify, ModelRequested, Restore, Source, Steps
+from reference_nodes.control._model_register import DEFAULT_STAMP, RECOVERED_STAMP, DesiredModel, ModelRegister
+from reference_nodes.control._roles import HOLDING, MODEL_ROLES, assign_roles
+from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._settings import DEFAULT_MODEL, UpSettings
+from reference_nodes.control._state import NodeState
+from reference_nodes.plain import clipped
+from reference_nodes.sessions import NoLeader, SessionFailed
+
+LOAD_ERRORS = (ModelError, BackendError, OSError)
+CLUSTER_ERRORS = (NoLeader, SessionFailed)
+NO_MODELS = "it will load its models when it can"
+
+
+def changed_options(settings: UpSettings, saved: Memory) -> set[str]:
+    """Return the options that the user has changed since the last start. Repeating a command changes none."""
+    if settings.recovering:
+        return set()
+    old = saved.asked or {}
+    changed = {name for name, value in settings.saved_form().items() if value != old.get(name)}
+    # The saved model follows the cluster's, so a service's command line or an unwritable file can lag behind it.
+    lags = settings.model == saved.typed_model if "model" in settings.typed else saved.stale_option
+    return changed - {"model"} if lags or not settings.model else changed
+
+
+def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
+    """Choose and save the node's initial role assignment. Return the model to request once the node is open, if any."""
+    settings, before = state.settings, state.saved
+    changed = changed_options(settings, before)
+    state.strict = bool(changed) or (settings.new_options and not settings.joining)
+    model = settings.model
+    if model and "model" not in changed:
+        model = (before.asked or {}).get("model") or model
+    if model != settings.model and "model" in settings.typed:
+        state.say(
+            f"note: the cluster's model has changed to {state.model} since this command first ran. To change it back, "
+            f"run `dsdp up --model {settings.model}` while the node is running"
+        )
+    requested = None
+    if "model" in changed and before.wish and not settings.first and not settings.roles:
+        # On a machine that has joined, --model either says where the files are, or names another model.
+        source: Source = yield Identify(model or "")
+        same = source.name == before.wish.model and before.wish.weights in ("", source.weights)
+        if source.available and not same:
+            requested = ModelRequested(source, unix_time)
+            changed.remove("model")
+            model = (before.asked or {}).get("model") or before.sources.get(before.wish.model, before.wish.model)
+    # Naming the model again with another context length or engine asks for a new split.
+    reconfigured = settings.new_options and requested is None and bool(settings.typed & settings.saved_form().keys())
+    resumes = _is_complete(before.part) and not changed and not reconfigured
+    if not resumes:
+        yield from _choose(state, model)
+    part = state.part
+    holds = bool(HOLDING & set(part.roles))
+    if not resumes or before.asked is None:
+        keeps = holds and (settings.first or state.saved.pinned or part.layers is not None)
+        state.saved = replace(state.saved, keeps=keeps)
+    if part.model is not None and (holds or (model and not resumes)):
+        yield from _record_model(state, part.model, "model" in changed, unix_time)
+    best = state.saved.found and state.saved.found.best()
+    state.draft_model = part.draft_model or (best.name if best and best.expected >= WORTH else None)
+    state.draft_target = part.model
+    if not state.startup_error:
+        state.opening = part
+        try:
+            yield Restore(part)
+        except LOAD_ERRORS as error:
+            open_without_models(state, error)
+    typed = settings.model if "model" in settings.typed else None
+    state.save(replace(state.saved, asked=settings.saved_form() | {"model": model}, typed_model=typed))
+    state.prepared = True
+    return requested
+
+
+def open_without_models(state: NodeState, error: Exception) -> None:
+    """Leave all models to the Reconciler, which retries. Raises ``error`` after a join or with new options."""
+    if state.settings.joining if isinstance(error, CLUSTER_ERRORS) else state.strict:
+        raise error
+    if not state.startup_error:
+        state.startup_error = str(error) or type(error).__name__
+        state.say(f"note: this machine starts without its models, and keeps trying to load them: {error}")
+    state.opening = Part(state.assign(), None, None, NO_MODELS)
+    state.redraft = Role.DRAFTER in state.part.roles
+
+
+def _is_complete(part: Part | None) -> bool:
+    """Return whether models have been chosen for all roles that need one."""
+    if part is None or (Role.DRAFTER in part.roles and part.draft_model is None):
+        return False
+    return part.model is not None or not MODEL_ROLES & set(part.roles)
+
+
+def _choose(state: NodeState, model: str | None) -> Steps[None]:
+    """Choose a new assignment. If that fails, save an incomplete one, so that the next start tries again."""
+    settings, old = state.settings, state.saved.part
+    default = (old and old.model) or DEFAULT_MODEL
+    state.saved = replace(state.saved, pinned=settings.roles is not None or settings.read_prompts)
+    try:
+        part, found = yield ChoosePart(default, model)
+    except (*LOAD_ERRORS, *CLUSTER_ERRORS) as error:
+        wanted = (FOUNDER if settings.first else [Role.DRAFTER]) if settings.roles is None else settings.roles
+        roles = assign_roles(wanted, first=settings.first, pinned=settings.roles)
+        why = AS_ASKED if state.saved.pinned else NO_MODELS
+        part = Part(roles, model or (default if settings.first else None), None, why)
+        state.saved = replace(state.saved, part=part, found=None)
+        open_without_models(state, error)
+    else:
+        state.saved = replace(state.saved, part=part, found=found)
+
+
+def _record_model(state: NodeState, location: str, chosen: bool, unix_time: float) -> Steps[None]:
+    """Identify the model that the node starts with. ``chosen``: the user has just named it."""
+    try:
+        source = yield Identify(location)
+    except LOAD_ERRORS as error:
+        open_without_models(state, error)
+        if state.saved.wish is not None:
+            return
+        source = Source(location, clipped(location, 128), available=False)
+    saved = state.saved.with_register(_initial_register(state, source, chosen, unix_time))
+    own = {source.name: source.location}
+    # The assignment is saved later than a change, and may still have the previous location of this name.
+    sources = {**saved.sources, **own} if chosen else {**own, **saved.sources}
+    state.saved = replace(saved, sources=sources, weights=source.weights)
+
+
+def _initial_register(state: NodeState, source: Source, chosen: bool, unix_time: float) -> ModelRegister:
+    """Return the cluster's model at startup. Only a user's change on the first machine creates a version (PL-8)."""
+    settings, saved = state.settings, state.saved
+    register = saved.register
+    old = register.desired
+    guess = DesiredModel(0, source.name, source.weights)
+    if not (settings.first and HOLDING & set(state.part.roles) and (settings.primary or old.stamp)):
+        dedicated = chosen and old.model != source.name and (saved.keeps or not old.stamp)
+        return ModelRegister(guess) if dedicated or saved.wish is None else register
+    had_weights = old.weights and old.model == source.name and saved.weights in (None, old.weights)
+    replaced_in_place = had_weights and source.available and not register.pending and source.weights != old.weights
+    if chosen or replaced_in_place:
+        register = register.propose(source.name, source.weights, unix_time)
+        # A split model waits for machines that have yet to join, so it must not be abandoned.
+        return register.commit(register.desired) if state.part.layers else register
+    if saved.wish is None:
+        return ModelRegister(replace(guess, stamp=DEFAULT_STAMP if source.name == DEFAULT_MODEL else RECOVERED_STAMP))
+    return register

@@ -1,0 +1,258 @@
+"""The placement state of one node, and values derived from it. No I/O. Times are in seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+
+from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_REASON, ModelState, Role
+from dsdproto.wire import messages as m
+from reference_nodes.control._assignment import Part
+from reference_nodes.control._cluster_view import id_text, machines_of, to_wire
+from reference_nodes.control._events import ALL, Action, Model, Observed, Save, Say, Steps
+from reference_nodes.control._model_register import UNKNOWN
+from reference_nodes.control._roles import assign_roles
+from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.control.placement import Machine, Reason, Room, Span, Speed, Steward, answers, plan
+from reference_nodes.network._legacy_reports import ACTIVE_S
+from reference_nodes.plain import clipped
+
+
+class NodeState:
+    """The placement state of one node. Only the Reconciler and its jobs change it.
+
+    A *part* is a node's role assignment, a *share* is its layers of the desired model (``saved.wish``), and a *member*
+    is a node run by ``dsdp up``.
+    """
+
+    def __init__(self, me: str, settings: UpSettings, saved: Memory) -> None:
+        self.me, self.settings, self.saved = me, settings, saved
+        self.now, self.deadline = 0.0, inf
+        self.actions: list[Action] = []
+        self.prepared = False
+        """whether startup has chosen the roles, so that the node can be opened"""
+        self.opening: Part
+        """the assignment to open the node with"""
+        self.strict = False
+        """whether options are new, so that a model error at startup is the user's to correct"""
+        self.startup_error = ""
+        """why the node opened without its models; empty once it has those that it needs"""
+        self.draft_error = ""
+        self.since: dict[str, float] = {}
+        """when each condition that :meth:`lasted` tracks became true"""
+        self.previous_model: str | None = None
+        """the model that was desired before the current one"""
+        self.seen: Observed
+        """the latest snapshot of the node and its peers"""
+        self.models: list[Model] = []
+        self.disk: Mapping[str, str] = {}
+        """locations of the models on this machine's disk, by name"""
+        self.last_used: dict[str, float] = {}
+        self.failures: dict[str, tuple[str, float]] = {}
+        """by model: why it could not be loaded, and when to try again"""
+        self.loading: str | None = None
+        """the model that is being loaded on demand"""
+        self.draft_model: str | None = None
+        """its draft model for the desired model, or the one that it would use if it held no layers"""
+        self.draft_target: str | None = None
+        """the location of the desired model's tokenizer"""
+        self.redraft = False
+        """whether a draft model has yet to be chosen for a new desired model"""
+        self.generation = 0
+        """counts desired models, so that jobs for an earlier one can be cancelled"""
+        self.reset()
+
+    def reset(self) -> None:
+        """Clear all state that belongs to the previous desired model."""
+        self.generation += 1
+        self.holds = self.loaded_span()
+        """the layers that it has loaded or is going to load"""
+        self.urgent = self.evicted = self.stored = False
+        """whether the change to ``holds`` may interrupt responses; whether its share was unloaded to make space for
+        another model; whether the whole model is on its disk"""
+        self.room: Room | None = None
+        """how much of the model fits in its memory; None until probed"""
+        self.unfit = ""
+        """why it cannot run the model at all"""
+        self.layers, self.speed, self.steward = 1, Speed(), Steward(self.me)
+        """the model's layer count, this machine's measured speed, and the controller that decides its share"""
+        self.serving_since: float | None = None
+        self.failed_loads = 0
+        """consecutive failures to download or load its share"""
+
+    def reached(self, time: float) -> bool:
+        """Return whether ``time`` has been reached. If not, schedule a Tick for it."""
+        if self.now < time:
+            self.deadline = min(self.deadline, time)
+        return self.now >= time
+
+    def lasted(self, name: str, condition: object, seconds: float) -> bool:
+        """Return whether ``condition`` has held continuously for ``seconds``."""
+        if not condition:
+            self.since.pop(name, None)
+            return False
+        return self.reached(self.since.setdefault(name, self.now) + seconds)
+
+    def sleep(self, seconds: float) -> Steps[None]:
+        end = self.now + seconds
+        while not self.reached(end):
+            yield None
+
+    def say(self, text: str) -> None:
+        self.actions.append(Say(text))
+
+    def save(self, memory: Memory) -> None:
+        self.saved = memory
+        self.actions.append(Save(memory))
+
+    def fail(self, name: str, error: object, cooldown: float) -> None:
+        """Report that a model cannot be loaded here, so that another machine may try."""
+        self.say(f"note: {name} cannot be served here: {error}")
+        self.failures[name] = str(error), self.now + cooldown
+
+    # ------------------------------------------------------------ this machine
+
+    @property
+    def part(self) -> Part:
+        assert self.saved.part is not None
+        return self.saved.part
+
+    @property
+    def model(self) -> str | None:
+        return None if self.saved.wish is None else self.saved.wish.model
+
+    @property
+    def follows(self) -> bool:
+        """Whether it adopts the cluster's model. A machine that was told to serve a different model keeps that one."""
+        dedicated = self.saved.keeps and (self.holds is not None or bool(self.startup_error))
+        return self.saved.wish is None or self.saved.wish.stamp > 0 or not dedicated
+
+    @property
+    def pinned_roles(self) -> tuple[Role, ...] | None:
+        return (self.settings.roles or self.part.roles) if self.saved.pinned else None
+
+    def assign(self, *loaded: Role) -> tuple[Role, ...]:
+        """Return :func:`assign_roles` for this machine."""
+        return assign_roles(loaded, first=self.settings.first, pinned=self.pinned_roles)
+
+    def location(self, name: str) -> str:
+        """Return where this machine looks for a model."""
+        return self.saved.sources.get(name) or self.disk.get(name) or name
+
+    def having(self, *roles: Role) -> list[Model]:
+        """Return the loaded models that run in any of these roles."""
+        return [model for model in self.models if model.role in roles]
+
+    def share(self) -> Model | None:
+        """Return the loaded part of the desired model. Other weights of the same name do not count (clause PL-5)."""
+        desired = self.saved.wish
+        for model in self.models:
+            source = model.source
+            if desired and model.role != Role.DRAFTER and source.name == desired.model:
+                same_path = not desired.weights and source.location == self.location(source.name)
+                if source.weights == desired.weights or same_path:
+                    return model
+        return None
+
+    def loaded_span(self) -> Span | None:
+        return share.span if (share := self.share()) else None
+
+    def roles_with(self, *more: Role) -> frozenset[Role]:
+        """Return the roles for its HELLO. It is a client so that it links to all, and never drops a pinned role."""
+        kept = map(Role, self.seen.hello.roles if self.saved.pinned else [Role.CLIENT])
+        return frozenset({*kept, *self.assign(*more, *(model.role for model in self.models))})
+
+    def machine(self) -> Machine:
+        """Return this machine's input to the placement policy."""
+        pinned, drafts = self.saved.pinned, self.redraft or self.draft_model is not None
+        room, ready = Room() if self.model in self.failures else self.room, self.holds == self.loaded_span()
+        seconds = 0.0 if pinned else self.speed.seconds
+        return Machine(self.me, self.holds, ready, room, self.saved.keeps, pinned, drafts, self.stored, seconds)
+
+    def report(self) -> m.NodeReport:
+        me, saved = self.machine(), self.saved
+        return m.NodeReport(
+            desired=to_wire(saved.wish) if saved.wish else None,
+            previous=to_wire(saved.rollback.desired) if saved.rollback else None,
+            abandoned=saved.abandoned,
+            follows=int(self.follows),
+            pinned=int(me.fixed),
+            busy=int(self.seen.busy),
+            layers=min(self._layers(), MAX_LAYERS),
+            holds=me.holds,
+            ready=int(me.ready),
+            room=m.MemoryFit(whole=int(me.room.whole), head=me.room.head, stage=me.room.stage) if me.room else None,
+            keeps=int(me.keeps),
+            drafts=int(me.drafts),
+            stored=int(me.stored),
+            forward_us=None if me.seconds is None else min(round(me.seconds * 1e6), m.U32),
+            models=self._local_models(),
+        )
+
+    def _layers(self) -> int:
+        """Return the layer count. A head knows it even if the memory probe skipped it because the whole model fits."""
+        head = self.seen.head
+        return head.layers if head and head.model == self.model and self.share() else self.layers
+
+    def _local_models(self) -> tuple[m.LocalModel, ...]:
+        failed = {name: reason for name, (reason, _) in self.failures.items()}
+        failed |= {self.model: self.unfit} if self.model and self.unfit else {}
+        states = [(name, ModelState.FAILED) for name in failed]
+        states += [(self.loading, ModelState.LOADING)] if self.loading else []
+        for name in (model.source.name for model in self.having(Role.VERIFIER)):
+            active = name in self.seen.active or not self.reached(self.last_used[name] + ACTIVE_S)
+            states.append((name, ModelState.ACTIVE if active else ModelState.LOADED))
+        if self.holds in (None, ALL) and (not self.saved.pinned or Role.VERIFIER in self.seen.hello.roles):
+            # A client does not see verifiers outside `dsdp up`, and would wait for a load that never happens.
+            others = [peer.hello for peer in self.seen.peers if not (peer.report and peer.report.node)]
+            served = {offer.name for hello in others for offer in hello.models if offer.role == Role.VERIFIER}
+            states += [(name, ModelState.STORED) for name in self.disk if name not in failed and name not in served]
+        return tuple(
+            m.LocalModel(name=name, state=int(state), reason=clipped(failed.get(name, ""), MAX_REASON) or None)
+            for name, state in states[:MAX_LOCAL_MODELS]
+        )
+
+    # ------------------------------------------------------------ the cluster
+
+    def peer_members(self) -> dict[str, m.NodeReport]:
+        """Return the reports of the other machines of ``dsdp up``, by id."""
+        return {id_text(x.hello.node_id): x.report.node for x in self.seen.peers if x.report and x.report.node}
+
+    def members(self) -> dict[str, m.NodeReport]:
+        return {self.me: self.report(), **self.peer_members()}
+
+    def machines(self) -> tuple[list[Machine], int]:
+        """See :func:`machines_of`."""
+        return machines_of(self.machine(), self._layers(), self.seen.peers, self.saved.wish or UNKNOWN)
+
+    def offers(self, *, trusted: bool = False) -> dict[str, m.ModelOffer]:
+        """Return the targets served now. With ``trusted``, limited nodes count only for the desired model (PL-3)."""
+        hellos = [(self.seen.hello, False), *((peer.hello, trusted and peer.limited) for peer in self.seen.peers)]
+        return {
+            offer.name: offer
+            for hello, limited in reversed(hellos)
+            for offer in hello.models
+            if offer.role == Role.VERIFIER and (not limited or offer.name == self.model)
+        }
+
+    def wanted(self) -> set[str]:
+        """Return the models that a request is waiting for."""
+        return {*self.seen.wanted, *(x.name for peer in self.seen.peers if peer.report for x in peer.report.wanted)}
+
+    def quiet(self) -> bool:
+        """Return whether no machine is generating a response, according to the reports."""
+        return not self.seen.busy and not any(report.busy for report in self.peer_members().values())
+
+    def serving(self) -> bool:
+        """Return whether the desired model is offered, and the cluster has all of its layers loaded."""
+        return self.model in self.offers() and answers(*self.machines())
+
+    def measured_reason(self) -> Reason | None:
+        """Return why this machine holds the whole model, or None until all holders have measured their speed."""
+        if self.holds != ALL:
+            return None
+        machines, layers = self.machines()
+        share = plan(machines, layers).get(self.me)
+        measured = all(each.seconds is not None for each in machines if each.holds == (0, layers))
+        return share.reason if share is not None and measured else None

@@ -1,0 +1,111 @@
+"""Status text for a ``dsdp up`` machine: why it has its roles, and whether its cluster is healthy. No I/O.
+
+The text is derived from the placement policy. `plan` assigns each machine its *share* of the model's layers, `copies`
+counts the complete models that these form, and `survival` lists the machines whose loss would leave none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from dsdproto.registry import ModelState, Role
+from dsdproto.roles.stage import said
+from reference_nodes._problems import Problem
+from reference_nodes.control._cluster_view import id_text
+from reference_nodes.control._events import ALL
+from reference_nodes.control._state import NodeState
+from reference_nodes.control.placement import Reason, copies, plan, survival
+from reference_nodes.network._peer_reports import model_listing
+from reference_nodes.plain import plain
+
+VOTERS = 3
+"""Minimum number of voters for a majority to remain after one of them fails."""
+Names = Callable[[str], str]
+"""Returns the name of the machine with a node id."""
+
+
+def document(state: NodeState, named: Names) -> dict[str, Any]:
+    """Return the fields of the status document's section ``up`` that follow from the state."""
+    listing, problem = model_listing(state.members().values(), state.offers()), trouble(state)
+    safe, text = survives(state, named)
+    others = state.peer_members()
+    return listing | {
+        "model": state.model,
+        "why": state.part.why,
+        "trouble": problem,
+        "survival": {"safe": safe, "text": text},
+        "loadable": [name for name in listing["loadable"] if not problem or name != state.model],
+        "elsewhere": [{"node": node, "machine": named(node), "api": others[node].api} for node in others],
+    }
+
+
+def trouble(state: NodeState) -> str | None:
+    """Return why the desired model cannot be served without the operator's help, or None."""
+    machines, layers = state.machines()
+    if state.model is None or any(each.room is None for each in machines):
+        return None
+    if copies([share.layers for share in plan(machines, layers).values()], layers):
+        return None
+    return load_error(state) or (
+        f"the connected machines together lack the memory for {state.model}. Add a machine, or choose a smaller model "
+        "with `dsdp up --model`"
+    )
+
+
+def load_error(state: NodeState) -> str | None:
+    """Return why some machine could not load the desired model, or None."""
+    prefix = f"{state.model} could not be loaded: "
+    for model in (model for report in state.members().values() for model in report.models):
+        if model.name == state.model and model.state == ModelState.FAILED:
+            return prefix + " ".join(plain(model.reason or "").split()).removeprefix(prefix)
+    return None
+
+
+def problems(state: NodeState) -> dict[str, Problem | None]:
+    """Return this machine's model faults by code, with None for those that it does not have."""
+    failure, _ = state.failures.get(state.model or "", ("", 0.0))
+    errors = {
+        "started-without-models": ("started without its models", state.startup_error),
+        "model-not-loaded": (f"cannot load {state.model}", failure or (state.unfit if state.saved.keeps else "")),
+        "drafter-not-loaded": ("cannot draft", state.draft_error),
+    }
+    return {code: Problem(f"this node {what}: {error}") if error else None for code, (what, error) in errors.items()}
+
+
+def survives(state: NodeState, named: Names) -> tuple[bool, str]:
+    """Return whether a `quorum` session survives the loss of any one machine, and a sentence that explains it."""
+    machines, layers = state.machines()
+    hellos = [state.seen.hello, *(peer.hello for peer in state.seen.peers)]
+    voters = {id_text(hello.node_id): hello for hello in hellos if Role.VOTER in hello.roles}
+    leaders = [node for node, hello in voters.items() if Role.LEADER in hello.roles]
+    if not state.serving():
+        return False, f"{state.model or 'The model'} is currently unavailable."
+    if len(voters) < VOTERS:
+        return False, f"Surviving a machine failure requires three machines; this cluster has {len(voters)}."
+    needed = survival(machines, layers) or (leaders if len(leaders) == 1 else [])
+    if not needed:
+        return True, f"With `--commit quorum`, responses survive the failure of any one of the {len(voters)} machines."
+    lost = f"Active responses are lost if {' or '.join(map(named, needed))} fails"
+    if copies([share.layers for share in plan(machines, layers).values()], layers) < 2:
+        return False, f"{lost}: no other machine can run the model."
+    if not survival(machines, layers):
+        return False, f"{lost}: no other machine has the leader role."
+    return False, f"{lost}, until another machine has loaded the model."
+
+
+def why(state: NodeState) -> str:
+    """Return why this machine has its current roles."""
+    share = plan(*state.machines()).get(state.me)
+    if state.saved.pinned or (share is None and state.holds is not None):
+        return state.part.why
+    if share is None or state.holds is None:
+        return "other machines run the model"
+    what = state.model if state.holds == ALL else f"{said(*state.holds)} of {state.model}"
+    return {
+        Reason.OWN: "the first machine does everything" if state.settings.first else f"it is dedicated to {what}",
+        Reason.FASTER: f"a token takes {1000 * (state.speed.seconds or 0):.0f} ms here, less than on any other machine",
+        Reason.IDLE: "it has no useful draft model, so it shares the load",
+        Reason.STANDS_IN: f"the cluster lacked {what}",
+        Reason.STANDS_BY: "it takes over if the other machine with the model fails; it also shares the load",
+    }[share.reason]

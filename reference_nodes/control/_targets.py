@@ -1,0 +1,176 @@
+"""The Reconciler's jobs that load and unload targets. No I/O.
+
+A job (`Steps`) is a generator that yields I/O requests, such as `Load` or `Switch`, and is resumed with their results.
+``state.model`` is the model that the cluster should serve, and ``state.holds`` is the range of its layers that this
+machine should have: its *share*, or `ALL`. Other targets are loaded on demand, when a request names them.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from dsdpmodels.base import ModelError
+from dsdpmodels.files.scratch import size_text
+from dsdproto.registry import ModelState, Role
+from reference_nodes._problems import backoff
+from reference_nodes.control._events import ALL, Discard, EstimateSize, Fetch, Load, Model, Steps, Switch
+from reference_nodes.control._state import NodeState
+from reference_nodes.control.placement import SETTLE
+
+RETRY_S = 0.5
+MAX_TARGETS = 3
+SHARED_MEMORY = 0.75
+"""The fraction of memory that several models may fill together. Their KV caches grow into the rest."""
+EVICTION_DELAY_S = 5.0
+"""Seconds after a model's last response before it may be evicted, since an agent's next request follows at once."""
+EVICTION_TIMEOUT_S = 600.0
+IDLE_UNLOAD_S = 300.0
+"""Seconds after which an idle model that was loaded on demand is unloaded. Same as Ollama's default."""
+LOAD_BACKOFF_S = (30.0, 300.0)
+"""Initial and maximum seconds for which a machine leaves the desired model to other machines after a failed load."""
+IN_MEMORY = (ModelState.LOADING, ModelState.LOADED, ModelState.ACTIVE)
+
+
+def fetch_share(state: NodeState) -> Steps[bool]:
+    """Download the layers that the machine should hold, concurrently with other jobs. Return whether it succeeded."""
+    try:
+        if state.model is not None and state.holds is not None:
+            yield Fetch(state.location(state.model), state.holds)
+    except ModelError as error:
+        _give_up(state, error)
+        return False
+    return True
+
+
+def take_share(state: NodeState) -> Steps[None]:
+    """Replace what is loaded of the desired model with what the machine should hold."""
+    name, span = state.model or "", state.holds
+    # A stage cannot tell whether a response is using it, so it waits until the whole cluster is idle.
+    while state.having(Role.STAGE) and not state.urgent and not state.quiet():
+        yield None
+    while (share := state.share()) and not (yield from unload(state, share, force=state.urgent)):
+        yield from state.sleep(RETRY_S)
+    try:
+        if span is not None:
+            yield from _load(state, name, span, force=state.urgent)
+            if state.model == name and state.loaded_span() is None and state.holds == span:
+                raise ModelError("cannot load the model: its files have changed since they were checked")
+            state.failed_loads = 0
+    except ModelError as error:
+        _give_up(state, error)
+
+
+def _give_up(state: NodeState, error: ModelError) -> None:
+    state.failed_loads += 1
+    state.fail(state.model or "", error, backoff(state.failed_loads, *LOAD_BACKOFF_S))
+    state.holds = state.loaded_span()
+
+
+def due_on_demand(state: NodeState) -> str | None:
+    """Return a model that a request waits for, and that this machine is the best one to load (clause PL-6)."""
+    for name in sorted((state.wanted() & state.disk.keys()) - state.offers().keys() - {state.model}):
+        able = []
+        for node, report in state.members().items():
+            states = {model.state for model in report.models if model.name == name}
+            if states.intersection(IN_MEMORY):
+                break
+            if ModelState.STORED in states:  # A machine that already verifies need not change its roles.
+                idle = not any(model.state in IN_MEMORY[1:] for model in report.models)
+                able.append((idle, report.forward_us or inf, node))
+        else:
+            if able and min(able)[-1] == state.me:
+                return name
+    return None
+
+
+def load_on_demand(state: NodeState, name: str) -> Steps[None]:
+    state.loading = name
+    try:
+        yield from _load(state, name, ALL)
+    except ModelError as error:
+        state.fail(name, error, SETTLE)
+    finally:
+        state.loading = None
+
+
+def _load(state: NodeState, name: str, span: tuple[int, int], *, force: bool = False) -> Steps[None]:
+    location = state.location(name)
+    size, capacity, _ = (yield EstimateSize(location)) if span == ALL else (inf, 0, 0)  # A split model fills memory.
+    if capacity < size < inf and size:
+        needed = size_text(int(size))
+        raise ModelError(f"{location} needs {needed} of memory, and this machine has {size_text(capacity)}")
+    end = state.now + EVICTION_TIMEOUT_S
+    while not fits(state, size, capacity, Role.VERIFIER):
+        if state.reached(end):
+            raise ModelError(f"no free memory for {location}: other models were busy for {EVICTION_TIMEOUT_S:.0f} s")
+        if (victim := _next_victim(state)) is None or not (yield from unload(state, victim)):
+            yield from state.sleep(RETRY_S)
+        elif victim.source.name == state.model and state.holds != state.loaded_span():
+            state.evicted = name != state.model
+    yield from install(state, (yield Load(name, location, span)), force=force)
+
+
+def install(state: NodeState, model: Model, *, force: bool = False) -> Steps[None]:
+    """Serve a newly loaded model as soon as that interrupts no response.
+
+    A draft model replaces the current draft model, and a target replaces any target of the same name.
+    """
+    drafts, name = model.role == Role.DRAFTER, model.source.name
+    rivals = state.having(Role.DRAFTER) if drafts else state.having(Role.VERIFIER, Role.STAGE)
+    old = tuple(each for each in rivals if drafts or each.source.name == name)
+    try:
+        while not (yield Switch(() if drafts else old, model, state.roles_with(model.role), force and not old)):
+            yield from state.sleep(RETRY_S)
+    except GeneratorExit:
+        state.actions.append(Discard())
+        raise
+    state.models = [*(each for each in state.models if each not in old), model]
+    state.last_used[name] = state.now
+
+
+def unload(state: NodeState, model: Model, *, force: bool = False) -> Steps[bool]:
+    """Unload a model unless a response is using it. Return whether it was unloaded."""
+    if not (yield Switch((model,), force=force)):
+        return False
+    state.models.remove(model)
+    state.say(f"unloaded {model.source.name}")
+    return True
+
+
+def fits(state: NodeState, size: float, capacity: int, role: Role) -> bool:
+    """Return whether a target or draft model of ``size`` bytes fits next to the loaded models."""
+    targets = state.having(Role.VERIFIER, Role.STAGE)
+    beside, count = (state.models, len(targets) + 1) if role is Role.VERIFIER else (targets, len(targets))
+    if not beside or count > MAX_TARGETS:
+        return not beside
+    if size and any(each.span != ALL for each in targets):
+        return False
+    return not size or sum(each.size for each in beside) + size <= (SHARED_MEMORY if count > 1 else 1.0) * capacity
+
+
+def _next_victim(state: NodeState) -> Model | None:
+    """Evict a stage first, then the least recently used target, and the draft model last."""
+    if stages := state.having(Role.STAGE):
+        return stages[0] if state.quiet() else None
+    if not (targets := state.having(Role.VERIFIER)):
+        return state.models[0]
+    oldest = min(targets, key=lambda each: state.last_used[each.source.name])
+    return oldest if state.reached(state.last_used[oldest.source.name] + EVICTION_DELAY_S) else None
+
+
+def unneeded(state: NodeState, previous: str | None) -> Model | None:
+    """Return a target that should be unloaded. ``previous`` is the model that was desired before the current one."""
+    since = state.serving_since
+    for model in state.having(Role.VERIFIER, Role.STAGE):
+        name = model.source.name
+        if model == state.share() or (name in (state.model, previous) and since is None and name in state.offers()):
+            continue
+        if name == state.model or model.role == Role.STAGE:
+            due = -inf if name == state.model or name not in state.offers() else inf
+        elif name == previous and since is not None and state.last_used[name] <= since:
+            due = since + SETTLE
+        else:
+            due = state.last_used[name] + IDLE_UNLOAD_S
+        if state.reached(due):
+            return model
+    return None

@@ -1,0 +1,114 @@
+"""Decide when a machine applies its placement assignment, and when it remeasures its speed. Times are in seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from math import inf
+
+from reference_nodes.control.placement._machines import Machine, Span, answers
+from reference_nodes.control.placement._plan import Reason, Share, plan
+
+AGREE = 5.0
+"""Seconds a plan must be stable before it is applied. Machines report every two seconds, so all agree by then."""
+GRACE = 15.0
+"""Seconds to wait before taking over a lost machine's layers, since it may only be restarting."""
+SETTLE = 30.0
+"""Seconds to wait before unloading layers that are no longer needed, since a new machine may leave again."""
+CAPACITY_TIMEOUT_S = 60.0
+"""Seconds to wait for a machine that has not yet reported its capacity."""
+REMEASURE_UNSTABLE_S, REMEASURE_STABLE_S = 20.0, 3600.0
+"""Seconds between speed measurements: while they disagree, and once two agree."""
+MAX_AGREEMENT_RATIO = 1.15
+"""Maximum ratio between two measurements that count as agreeing."""
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """A new assignment for a machine to apply now."""
+
+    share: Share | None
+    """None means unload everything"""
+    urgent: bool
+    """whether the model is unavailable, in which case there are no active responses to wait for"""
+
+
+@dataclass(slots=True)
+class Steward:
+    """Placement controller of the machine ``me`` for one model. Call :meth:`look` about once a second.
+
+    :param lost: when a machine that held layers last disappeared. Set it at startup, when peers may not be linked yet.
+    """
+
+    me: str
+    lost: float = -inf
+    due: float = field(default=inf, init=False)
+    """earliest time of the next change, unless the machines' state changes"""
+    _wanted: Span | None = None
+    """the layers that this machine should hold after the pending change; None for no layers"""
+    _since: float | None = None
+    """when the plan began to ask for them; None while no change is pending"""
+    _holders: set[str] = field(default_factory=set)
+    """the machines that held layers at the previous call"""
+
+    def look(self, machines: Sequence[Machine], layers: int, quiet: bool, now: float) -> Change | None:
+        """Return the change to apply now, if any. The caller must at once report the new share as held but not ready.
+
+        :param machines: all live machines, including this one.
+        :param quiet: no response is being generated on any of them.
+        """
+        if self._holders - {each.id for each in machines}:
+            self.lost = now
+        self._holders = {each.id for each in machines if each.holds is not None}
+        me, shares = next(each for each in machines if each.id == self.me), plan(machines, layers)
+        share = shares.get(self.me)
+        wanted = None if share is None else share.layers
+        if wanted == me.holds or me.room is None:
+            self._since, self.due = None, inf
+            return None
+        if self._since is None or wanted != self._wanted:
+            self._since, self._wanted = now, wanted
+        self.due = self._due(me, machines)
+        if now < self.due:
+            return None
+        if share is not None and not answers(machines, layers):
+            return Change(share, urgent=share.reason in (Reason.OWN, Reason.STANDS_IN))
+        # Count only machines that keep their layers: two that unload at once would each rely on the other.
+        staying = [each for each in machines if each.id in shares and shares[each.id].layers == each.holds]
+        needed = me.holds is not None and not answers(staying, layers)
+        return Change(share, urgent=False) if (quiet or not me.ready) and not needed else None
+
+    def _due(self, me: Machine, machines: Sequence[Machine]) -> float:
+        assert self._since is not None
+        if self._wanted is None:
+            return self._since + (SETTLE if me.ready else AGREE)
+        if me.keeps and me.holds is None and me.room is not None and me.room.whole:
+            return self._since  # A permanent holder loads the model regardless of the other machines.
+        unknown = any(each.room is None for each in machines)
+        return max(self._since + (CAPACITY_TIMEOUT_S if unknown else AGREE), self.lost + GRACE)
+
+
+@dataclass(slots=True)
+class Speed:
+    """This machine's forward pass time. Other load disturbs measurements, so a single one is never trusted."""
+
+    seconds: float | None = None
+    """a value on which two consecutive measurements agreed; kept until two agree on a clearly different one"""
+    due: float = -inf
+    """when to measure again, as soon as the machine is idle"""
+    _last: float | None = None
+
+    def measured(self, seconds: float, now: float) -> None:
+        """Record a measurement and schedule the next."""
+        last, self._last = self._last, seconds
+        if last is None or not _alike(last, seconds):
+            self.due = now + REMEASURE_UNSTABLE_S
+            return
+        self.due = now + REMEASURE_STABLE_S
+        # Ignore small changes, or noise would eventually push the machine across one of the plan's thresholds.
+        if self.seconds is None or not _alike(self.seconds, min(last, seconds)):
+            self.seconds = min(last, seconds)
+
+
+def _alike(one: float, other: float) -> bool:
+    return max(one, other) <= MAX_AGREEMENT_RATIO * min(one, other)

@@ -1,0 +1,175 @@
+"""Compute which layers each machine should hold.
+
+The plan prefers the current placement and does not depend on the order of the machines. So it stays the same while the
+machines apply their assignments one by one, and no machine has to change twice. A machine whose layers are redundant is
+released only once all layers are held again.
+
+A ``Machine`` reports the layers that it ``holds``, its memory capacity (``room``), its forward pass time (``seconds``)
+and whether it ``drafts``. The plan never takes the model from one that ``keeps`` it. A ``fixed`` one, for example with
+roles that the user chose, never takes over other layers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from math import inf
+
+from reference_nodes.control.placement._layer_split import fill
+from reference_nodes.control.placement._machines import Machine, Room, Span, answers, copies
+
+FASTER, KEEP_SPEEDUP = 1.3, 1.1
+"""Factors by which a machine must be faster than all others to load the model, and to keep it. The gap between the two
+is wider than the measurement noise."""
+SLOWEST = 4.0
+"""Maximum forward pass time of a verifier, relative to the fastest. A slower one would not reduce anyone's wait."""
+MIN_SHARED_FORWARD_S = 0.025
+"""A drafter loads the target too only if a forward pass takes this long. With a quicker one, users hardly wait."""
+MIN_QUORUM_MACHINES = 3
+"""Minimum number of machines with which a session can survive the loss of one."""
+
+
+class Reason(Enum):
+    """Why a machine is assigned the model or some of its layers."""
+
+    OWN = "own"
+    """it is a permanent holder, or the user pinned its roles"""
+    FASTER = "faster"
+    IDLE = "idle"
+    """it has no useful draft model, so it shares the load"""
+    STANDS_IN = "stands in"
+    """the model would be unavailable without it"""
+    STANDS_BY = "stands by"
+    """it is a standby: sessions fail over to it if the other holder dies"""
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """One machine's assignment: the half-open range of layers that it should hold, and why."""
+
+    layers: Span
+    reason: Reason
+
+
+Plan = dict[str, Share]
+
+
+def plan(machines: Iterable[Machine], layers: int) -> Plan:
+    """Return assignments by machine ID for a model with ``layers`` layers. Machines not in the result hold nothing."""
+    known, whole = sorted(machines, key=lambda each: each.id), (0, layers)
+    shares: Plan = {}
+    for each in known:
+        if each.holds is not None and (each.keeps or each.fixed):
+            shares[each.id] = Share(each.holds, Reason.OWN)
+        elif each.keeps and _room(each).whole:
+            shares[each.id] = Share(whole, Reason.OWN)
+    free = [each for each in known if not each.fixed]
+    able = [each for each in free if each.id not in shares and (_room(each).whole or each.holds == whole)]
+    shares |= _assign_for_speed(
+        able, [each for each in known if each.id in shares and shares[each.id].layers == whole], whole
+    )
+    shares = _add_replicas(shares, able, 2 if len(known) >= MIN_QUORUM_MACHINES else 1, layers)
+    return shares if _copies(shares, layers) else _fill_missing_layers(shares, free, layers)
+
+
+def preferred(machines: Iterable[Machine]) -> list[str]:
+    """Return the IDs of the machines whose verifiers a leader schedules, best first.
+
+    The leader chooses among them by its own measurements. The order decides whose weights count, and the default.
+    """
+    holders = [each for each in machines if each.holds is not None and not each.holds[0]]
+
+    def order(each: Machine) -> tuple[float, bool, str]:
+        # A drafter is needed for drafting, so it must be clearly faster to be preferred as the verifier.
+        own = each.keeps or each.fixed
+        return (each.seconds or (0.0 if own else inf)) * (1.0 if own else KEEP_SPEEDUP), not own, each.id
+
+    return [each.id for each in sorted(holders, key=order)]
+
+
+def survival(machines: Sequence[Machine], layers: int) -> list[str]:
+    """Return the IDs of the machines whose loss would make the model unavailable."""
+    return [one.id for one in machines if not answers((each for each in machines if each is not one), layers)]
+
+
+def _room(each: Machine) -> Room:
+    return each.room or Room()
+
+
+def _copies(shares: Mapping[str, Share], layers: int) -> int:
+    return copies([share.layers for share in shares.values()], layers)
+
+
+def _assign_for_speed(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -> Plan:
+    """Assign the whole model to the machines in ``able`` that would speed up responses alongside ``holders``."""
+    times = [each.seconds for each in holders if each.seconds is not None]
+    best = min(times) if holders and len(times) == len(holders) else None
+    shares: Plan = {}
+    limit = 0.0 if best is None else SLOWEST * min([best, *[each.seconds or inf for each in able]])
+    # No machine loads the model for speed while an unmeasured machine might turn out to be faster.
+    measured = all(each.seconds for each in able)
+
+    def shares_load(each: Machine) -> bool:
+        margin = FASTER if each.holds == whole else 1.0  # Noise near a threshold must not unload the model again.
+        worthwhile = (best or 0.0) * margin >= MIN_SHARED_FORWARD_S and (each.seconds or inf) <= limit * margin
+        # Only the second machine downloads the model for this. From three on, `_add_replicas` provides a second copy.
+        available = each.stored or len(able) == len(holders) == 1
+        return available and worthwhile and (measured or each.holds == whole)
+
+    for each in able:
+        if not each.drafts and (each.holds == whole or (each.seconds or inf) <= limit):
+            shares[each.id] = Share(whole, Reason.IDLE)
+        elif shares_load(each):
+            shares[each.id] = Share(whole, Reason.STANDS_BY)  # It drafts, and helps with prefill and further users.
+        elif each.holds == whole and holders and (best is None or each.seconds is None):
+            shares[each.id] = Share(whole, Reason.STANDS_BY)  # Keep the model until it is known not to help.
+
+    def needs(each: Machine) -> float:
+        return (each.seconds or inf) * (KEEP_SPEEDUP if each.holds == whole or each.id in shares else FASTER)
+
+    rivals = [each for each in able if measured or each.holds == whole or each.id in shares]
+    if rivals and best is not None and needs(fastest := min(rivals, key=needs)) < best:
+        shares[fastest.id] = Share(whole, Reason.FASTER)
+    return shares
+
+
+def _add_replicas(shares: Plan, able: Sequence[Machine], wanted: int, layers: int) -> Plan:
+    """Return ``shares`` plus whole-model assignments to machines in ``able``, until there are ``wanted`` copies."""
+    shares, whole = dict(shares), (0, layers)
+    # When deciding whether a current holder keeps the model, ignore copies on drafters, which may be temporary.
+    passing = sum(each.drafts and each.id in shares for each in able)
+    for each in sorted(able, key=lambda x: (x.holds != whole, x.drafts, not x.stored, x.seconds or inf)):
+        there = _copies(shares, layers)
+        if each.id not in shares and there - (passing if each.holds == whole else 0) < wanted:
+            shares[each.id] = Share(whole, Reason.STANDS_BY if there else Reason.STANDS_IN)
+    return shares
+
+
+def _fill_missing_layers(own: Plan, free: Sequence[Machine], layers: int) -> Plan:
+    """Complete a plan ``own`` that lacks layers when no idle machine can hold the whole model.
+
+    As many machines as possible keep their layers, and the others take the rest. If that is not enough, nothing moves.
+    """
+    held = {each.id: Share(each.holds, Reason.STANDS_IN) for each in free if each.holds is not None} | own
+    if _copies(held, layers):
+        # Release machines that can draft first.
+        for each in sorted(free, key=lambda each: not each.drafts):
+            rest = {name: share for name, share in held.items() if name != each.id}
+            if each.id not in own and _copies(rest, layers):
+                held = rest
+        return held
+    if roomy := next((each for each in free if _room(each).whole), None):
+        return held | {roomy.id: Share((0, layers), Reason.OWN)}
+    # A machine that holds more than its reported capacity could not load that much again, so it keeps its layers.
+    rooms = {each.id: _room(each) for each in free if each.holds is None or _room(each).takes(each.holds, layers)}
+    taken = fill([share.layers for name, share in held.items() if name not in rooms], rooms, layers)
+    if taken is None:
+        return held
+    for each in sorted(free, key=lambda each: not each.keeps):
+        if each.id in rooms and each.id in held:
+            others = {name: room for name, room in rooms.items() if name != each.id}
+            found = fill([share.layers for name, share in held.items() if name not in others], others, layers)
+            if found is not None:
+                rooms, taken = others, found
+    return held | {name: Share(span, Reason.STANDS_IN) for name, span in taken.items()}

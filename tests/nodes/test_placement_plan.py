@@ -1,0 +1,253 @@
+"""Who holds which layers, and when a machine changes: the plain cases, and what holds for any machines."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from itertools import combinations
+from math import inf
+
+import pytest
+
+from dsdplab.simulator._placement import can_hold
+from reference_nodes.control.placement import (
+    AGREE,
+    GRACE,
+    SETTLE,
+    Change,
+    Machine,
+    Reason,
+    Room,
+    Share,
+    Span,
+    Speed,
+    Steward,
+    copies,
+    plan,
+    preferred,
+    survival,
+)
+
+LAYERS = 12
+ALL = (0, LAYERS)
+BIG, HALF, NONE = Room(True, 11, 11), Room(False, 6, 6), Room()
+OWN, FASTER, IDLE, STANDS_IN, STANDS_BY = Reason
+
+
+def machine(name: str, holds: Span | None = None, room: Room | None = BIG, **more: object) -> Machine:
+    return replace(Machine(name, holds, room=room, drafts=True, seconds=1.0), **more)
+
+
+FIRST = machine("a", ALL, keeps=True)
+QUICK = replace(FIRST, seconds=0.01)
+HEAD, STAGE = machine("a", (0, 6), HALF, keeps=True), machine("b", (6, 12), HALF, keeps=True)
+CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
+    "nobody": ([], {}),
+    "the first machine takes the model": ([machine("a", keeps=True)], {"a": (ALL, OWN)}),
+    "the second drafts, and loads the model too": ([FIRST, machine("b")], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
+    "further ones only if they have the files": (
+        [FIRST, machine("b", ALL, stored=True), machine("c"), machine("d", stored=True)],
+        {"a": (ALL, OWN), "b": (ALL, STANDS_BY), "d": (ALL, STANDS_BY)},
+    ),
+    "but not a quick one": (
+        [QUICK, machine("b", stored=True, seconds=0.01)],
+        {"a": (ALL, OWN)},
+    ),
+    "nor if it is too slow to help": ([FIRST, machine("b", stored=True, seconds=5.0)], {"a": (ALL, OWN)}),
+    "nor while another machine may turn out much faster": (
+        [FIRST, machine("b", stored=True), machine("c", holds=ALL, drafts=False, seconds=None)],
+        {"a": (ALL, OWN), "c": (ALL, IDLE)},
+    ),
+    "it keeps the model just below the threshold": (
+        [replace(FIRST, seconds=0.023), machine("b", holds=ALL, stored=True, seconds=0.023)],
+        {"a": (ALL, OWN), "b": (ALL, STANDS_BY)},
+    ),
+    "or takes the model if it is clearly faster": (
+        [FIRST, machine("b", seconds=0.7)],
+        {"a": (ALL, OWN), "b": (ALL, FASTER)},
+    ),
+    "but not while another may turn out faster still": (
+        [FIRST, machine("b", seconds=0.7), machine("c", ALL, seconds=None)],
+        {"a": (ALL, OWN), "c": (ALL, STANDS_BY)},
+    ),
+    "a little faster is not enough to take it": ([QUICK, machine("b", seconds=0.0085)], {"a": (ALL, OWN)}),
+    "but enough to keep it": ([FIRST, machine("b", ALL, seconds=0.85)], {"a": (ALL, OWN), "b": (ALL, FASTER)}),
+    "one that was measured badly gives it back": ([QUICK, machine("b", ALL, seconds=0.01)], {"a": (ALL, OWN)}),
+    "but not before its speed is known": (
+        [FIRST, machine("b", ALL, seconds=None)],
+        {"a": (ALL, OWN), "b": (ALL, STANDS_BY)},
+    ),
+    "one without drafts shares the load": ([FIRST, machine("b", drafts=False)], {"a": (ALL, OWN), "b": (ALL, IDLE)}),
+    "unless it is far slower": ([FIRST, machine("b", drafts=False, seconds=5.0)], {"a": (ALL, OWN)}),
+    "of three, the one with the files stands by": (
+        [FIRST, machine("b"), machine("c", stored=True)],
+        {"a": (ALL, OWN), "c": (ALL, STANDS_BY)},
+    ),
+    "or one without drafts, which would take the model once it is measured": (
+        [FIRST, machine("b", stored=True, seconds=None), machine("c", drafts=False, seconds=None)],
+        {"a": (ALL, OWN), "c": (ALL, STANDS_BY)},
+    ),
+    "it stays when a faster one comes": (
+        [FIRST, machine("b", ALL), machine("c", seconds=0.5)],
+        {"a": (ALL, OWN), "b": (ALL, STANDS_BY), "c": (ALL, FASTER)},
+    ),
+    "a drafter stands in for the first machine": ([machine("b")], {"b": (ALL, STANDS_IN)}),
+    "and for a stage": ([HEAD, machine("c", room=HALF)], {"a": ((0, 6), OWN), "c": ((6, 12), STANDS_IN)}),
+    "and for a head, with no more layers than are missing": (
+        [STAGE, machine("c", room=Room(False, 9, 11))],
+        {"b": ((6, 12), OWN), "c": ((0, 6), STANDS_IN)},
+    ),
+    "it gives the layers back": ([HEAD, STAGE, machine("c", (6, 12), HALF)], {"a": ((0, 6), OWN), "b": ((6, 12), OWN)}),
+    "two share what was on one": (
+        [machine("b", room=HALF), machine("c", room=HALF)],
+        {"b": ((0, 6), STANDS_IN), "c": ((6, 12), STANDS_IN)},
+    ),
+    "a new cut moves only who must move": (
+        [replace(HEAD, holds=(0, 4)), machine("b", (4, 8), Room(False, 0, 8), keeps=True)],
+        {"a": ((0, 4), OWN), "b": ((4, 12), STANDS_IN)},
+    ),
+    "the large machine is saved for the large gap": (
+        [
+            machine("a", (0, 1), NONE, fixed=True),
+            machine("b", (3, 7), NONE, fixed=True),
+            machine("c", room=Room(stage=5)),
+            machine("d", room=Room(stage=2)),
+        ],
+        {"a": ((0, 1), OWN), "b": ((3, 7), OWN), "c": ((7, 12), STANDS_IN), "d": ((1, 3), STANDS_IN)},
+    ),
+    "where nothing helps, nothing moves": (
+        [machine("b", (6, 9), Room(stage=3)), machine("c", room=Room(head=2))],
+        {"b": ((6, 9), STANDS_IN)},
+    ),
+    "a fixed verifier takes a new model": ([machine("a", fixed=True, keeps=True)], {"a": (ALL, OWN)}),
+    "a fixed machine is not asked": ([HEAD, machine("c", fixed=True)], {"a": ((0, 6), OWN)}),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_plain_cases(case: str) -> None:
+    machines, expected = CASES[case]
+    assert plan(machines, LAYERS) == {name: Share(*share) for name, share in expected.items()}
+
+
+def test_a_model_that_cannot_be_split() -> None:
+    assert plan([machine("a", room=HALF), machine("b", room=HALF)], 1) == {}
+    assert plan([machine("a", room=HALF), machine("b")], 1) == {"b": Share((0, 1), STANDS_IN)}
+
+
+def test_many_small_machines_around_fixed_ones() -> None:
+    """Their room is enough but for one layer that is wasted; trying each order would never end."""
+    fixed = [machine("a", (0, 1), NONE, fixed=True), machine("b", (40, 61), NONE, fixed=True)]
+    small = [machine(f"m{number}", room=Room(stage=2)) for number in range(39)]
+    assert len(plan([*fixed, *small], 100)) == 2
+    assert len(plan([*fixed, *small, machine("z", room=Room(stage=1))], 100)) == 42
+
+
+# ---------------------------------------------------------------- any machines
+
+
+def drawn(seed: int) -> list[Machine]:
+    rng = random.Random(seed)
+    most, machines = rng.choice((5, 8, 13, 20)), []
+    for name in "abcde"[: rng.randint(1, 5)]:
+        size = rng.randint(0, most)
+        room = Room(size > LAYERS, min(max(size - rng.randint(1, 3), 0), LAYERS - 1), min(size, LAYERS - 1))
+        first = rng.choice((0, rng.randrange(LAYERS)))
+        span = rng.choice((ALL, (first, rng.randint(first + 1, min(LAYERS, first + max(size, 1))))))
+        holds = span if room.takes(span, LAYERS) and rng.random() < 0.7 else None
+        traits = {trait: rng.random() < share for trait, share in TRAITS.items()}
+        machines.append(Machine(name, holds, room=room, seconds=rng.choice((None, 0.2, 0.8, 0.9, 1.0, 1.2)), **traits))
+    return machines
+
+
+TRAITS = {"keeps": 0.3, "fixed": 0.2, "drafts": 0.7, "stored": 0.4}
+
+
+def spans(machines: list[Machine]) -> dict[str, Span | None]:
+    shares = plan(machines, LAYERS)
+    return {each.id: shares[each.id].layers if each.id in shares else None for each in machines}
+
+
+@pytest.mark.parametrize("seeds", [1000, pytest.param(200_000, marks=pytest.mark.campaign)])
+def test_any_machines(seeds: int) -> None:
+    for seed in range(seeds):
+        machines = [replace(each, keeps=False) if each.fixed and not each.holds else each for each in drawn(seed)]
+        said, wanted = f"seed {seed}: {machines}", spans(machines)
+        assert plan(random.Random(seed).sample(machines, len(machines)), LAYERS) == plan(machines, LAYERS), said
+        assert bool(copies([span for span in wanted.values() if span], LAYERS)) == can_hold(machines, LAYERS), said
+        moving = [each for each in machines if wanted[each.id] != each.holds]
+        for each in moving:
+            assert not each.fixed, said
+            assert wanted[each.id] is None or each.room.takes(wanted[each.id], LAYERS), said
+        for count in range(1, len(moving) + 1):
+            for moved in combinations(moving, count):
+                after = spans([replace(each, holds=wanted[each.id]) if each in moved else each for each in machines])
+                # Once all have moved, a machine that did not may turn out to be needed no more.
+                spare = [each.id for each in machines if count == len(moving) and each not in moving]
+                assert all(after[name] == wanted[name] or (name in spare and not after[name]) for name in after), said
+
+
+# ---------------------------------------------------------------- whom to ask, who may die
+
+
+def test_preferred() -> None:
+    others = [machine("b", ALL, seconds=0.95), machine("c", ALL, seconds=0.5), machine("d", ALL, seconds=2.5)]
+    assert preferred([*others, FIRST, machine("e", seconds=0.1), replace(STAGE, id="f")]) == ["c", "a", "b", "d"]
+    assert preferred([machine("b", ALL, seconds=None), replace(FIRST, seconds=None)]) == ["a", "b"]
+
+
+def test_survival() -> None:
+    assert survival([FIRST, machine("b"), machine("c")], LAYERS) == ["a"]
+    assert survival([FIRST, machine("b", ALL, ready=False), machine("c")], LAYERS) == ["a"]
+    assert survival([FIRST, machine("b", ALL), machine("c")], LAYERS) == []
+    assert survival([HEAD, STAGE, machine("c", (6, 12))], LAYERS) == ["a"]
+
+
+# ---------------------------------------------------------------- when
+
+
+def first_change(steward: Steward, machines: list[Machine], quiet: bool = True) -> tuple[float, Change] | None:
+    looks = ((float(now), steward.look(machines, LAYERS, quiet, now)) for now in range(200))
+    return next(((now, change) for now, change in looks if change is not None), None)
+
+
+def test_lost_layers_are_taken_after_the_grace_whoever_asks() -> None:
+    steward, me = Steward("c"), machine("c", room=HALF)
+    assert steward.look([HEAD, STAGE, me], LAYERS, True, -1.0) is None and steward.due == inf
+    assert first_change(steward, [HEAD, me], quiet=False) == (GRACE, Change(Share((6, 12), STANDS_IN), urgent=True))
+
+
+def test_a_machine_that_takes_other_layers_is_not_lost() -> None:
+    """Else each machine of a new cut would wait a whole grace for the one before."""
+    steward, me = Steward("c"), machine("c", room=Room(stage=6))
+    steward.look([replace(HEAD, holds=(0, 2)), me], LAYERS, True, 0.0)
+    assert first_change(steward, [replace(HEAD, ready=False), me])[0] == AGREE
+
+
+def test_a_second_copy_waits_for_quiet_and_is_never_urgent() -> None:
+    machines, change = [FIRST, machine("b"), machine("c")], Change(Share(ALL, STANDS_BY), urgent=False)
+    assert first_change(Steward("b"), machines, quiet=False) is None
+    assert first_change(Steward("b"), machines) == (AGREE, change)
+    assert first_change(Steward("b"), [replace(FIRST, ready=False), *machines[1:]]) == (AGREE, change)
+
+
+def test_layers_are_given_back_only_when_those_who_stay_answer() -> None:
+    others = [machine("c", (6, 12), HALF), machine("d", (6, 12), HALF)]
+    assert first_change(Steward("c"), [HEAD, STAGE, *others]) == (SETTLE, Change(None, urgent=False))
+    assert first_change(Steward("c"), [HEAD, replace(STAGE, ready=False), *others]) is None
+    assert first_change(Steward("c"), [HEAD, replace(STAGE, ready=False), replace(others[0], ready=False)]) is None
+
+
+def test_a_machine_that_does_not_know_its_room_is_waited_for_but_not_for_ever() -> None:
+    assert first_change(Steward("b"), [machine("b"), machine("c", room=None)])[0] == 60.0
+    assert first_change(Steward("c"), [machine("c", room=None, keeps=True)]) is None
+
+
+def test_speed_is_what_two_measurements_agree_on() -> None:
+    speed, seen = Speed(), []
+    for seconds in (3.0, 1.0, 1.02, 0.97, 4.0, 1.01, 1.03, 2.0, 2.1):
+        speed.measured(seconds, 0.0)
+        seen.append((speed.seconds, speed.due))
+    soon, late = 20.0, 3600.0
+    assert seen[:4] == [(None, soon), (None, soon), (1.0, late), (1.0, late)]
+    assert seen[4:] == [(1.0, soon), (1.0, soon), (1.0, late), (1.0, soon), (2.0, late)]
