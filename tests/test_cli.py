@@ -219,7 +219,7 @@ def test_with_json_an_error_is_json_too(capsys: pytest.CaptureFixture[str]) -> N
 
 
 def test_ctrl_c_ends_quietly(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    def interrupted(*args: object) -> None:
+    def interrupted(*args: object, **options: object) -> None:
         raise KeyboardInterrupt
 
     monkeypatch.setattr("dsdpmodels.files.models_store.pull", interrupted)
