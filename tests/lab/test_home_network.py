@@ -7,6 +7,7 @@ import pytest
 
 from dsdplab.simulator._home_network import PASS_S, HomeNetwork, Machine, Request, draw, token_at
 from dsdproto.registry import Role
+from dsdproto.roles.leader._probing import LATER_ROWS
 
 FIRST = Machine()
 REQUESTS = [Request(tokens=32)] * 6
@@ -59,6 +60,16 @@ def test_drafting_returns_to_a_machine_that_recovers():
         network.ask(request)
         steps.append(own.forwards - before)
     assert steps[2] > 50 and steps[-1] < 10
+
+
+@pytest.mark.parametrize("speeds", [(1.0, 0.11), (0.11, 1.0)], ids=["other", "own"])
+def test_a_slow_machine_only_stands_by(speeds):
+    network = HomeNetwork([Machine(speed) for speed in speeds])
+    network.wait(30.0)
+    counters = network.verifiers[speeds.index(0.11)].counters
+    probes = counters.verdicts
+    network.ask(Request(tokens=32))
+    assert counters.verdicts <= probes + len(LATER_ROWS)
 
 
 def test_an_idle_cluster_is_probed_only_once():

@@ -12,7 +12,6 @@ import trio
 
 from dsdpmodels.base import ModelError
 from dsdproto.registry import CommitProfile, Feature, Role
-from dsdproto.roles.leader._probing import FIRST_ROWS
 from dsdproto.wire import messages
 from reference_nodes import assembly
 from reference_nodes.client import open_session
@@ -52,8 +51,8 @@ async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm
     await swarm.until(lambda: one.safe and two.safe, HEALS + AGREE)
     assert three.roles == set(FOUNDER) and "if the other machine with the model fails" in three.parts[0].why
     await swarm.ask(three, quorum=True)
-    probes = 2 * len(FIRST_ROWS)  # one from each leader
-    assert three.models.verifiers[TARGET].counters.forwards <= probes, "a slow machine only stands by"
+    # Only its reported speed is low. tests/lab/test_home_network.py routes between machines that really differ.
+    assert three.node.host.machine.roles[Role.LEADER].preferred[0] == one.node.node_id
     asked = replace(contract(200), commit_profile=CommitProfile.QUORUM)
     async with open_session(two.node, asked, leader=one.node.node_id) as session:
         async for _ in session:
