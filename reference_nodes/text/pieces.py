@@ -137,7 +137,7 @@ class Pieces:
     def _feed(self, text: str, origin: int, special: str = "") -> list[Part]:
         if not text:
             return []
-        spans = self._reader.push(text) if self._reader else [Span(Kind.TEXT, text, self._read)]
+        spans = self._reader.push(text, bool(special)) if self._reader else [Span(Kind.TEXT, text, self._read)]
         self._read += len(text)
         self._chunks.append(_Chunk(self._read, origin, special, range(self._chunked, self.tokens)))
         self._chunked = self.tokens

@@ -98,6 +98,8 @@ class Reader:
         ends as invalid JSON. Other calls are held back until they are complete, and a malformed one is text.
     :param expect_thought: a reasoning block of the first format may lack its opening tag. Text at the start is then
         held back until an end tag shows that it was reasoning, or the response ends.
+    :param specials: the model's special tokens. A header that begins with one also counts in the middle of text.
+    :param in_text: the input continues the text of a partial response.
     """
 
     def __init__(
@@ -112,6 +114,8 @@ class Reader:
         lenient: bool = True,
         streamed: Container[str] | None = None,
         expect_thought: bool = False,
+        specials: Container[str] = (),
+        in_text: bool = False,
     ) -> None:
         self._tools = list(tools)
         self._schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in self._tools}
@@ -126,7 +130,11 @@ class Reader:
         """Headers that introduce text for the user."""
         self._leads = tuple(dict.fromkeys(words_of(form.lead)[0] for form in self._forms if not form.anchored))
         """The first tag of each call format that may follow text."""
-        self._triggers = (*(words_of(mark)[0] for mark in self._frames), *self._leads)
+        headers = (*(form.begin for form in thoughts), *self._prefaces)
+        self._header_tokens = [tag[0] for header in headers if (tag := TAG.match(header)) and tag[0] in specials]
+        self._header_offsets: set[int] = set()
+        """Where the input has one of those tokens. The same characters in ordinary tokens only mention it."""
+        self._triggers = (*(words_of(mark)[0] for mark in self._frames), *self._leads, *self._header_tokens)
         """Tags at which plain text may end."""
         marks = [*(mark for form in self._forms for mark in form.marks()), *(f.notation.quote for f in self._forms)]
         self._marks = "\0".join([*marks, *(f.begin + f.end for f in thoughts), *self._frames, *self._prefaces])
@@ -140,14 +148,16 @@ class Reader:
         """Position up to which all text has been classified."""
         self._named = False
         """Whether the JSON being parsed has named a tool."""
-        self._steps = self._answer(begun)
+        self._steps = self._answer(begun, fresh=not in_text)
 
     def wants(self, token: str) -> bool:
         """Return whether the parser needs the text of this special token, which comes next."""
         return self._calling or token in self._marks
 
-    def push(self, text: str) -> list[Span]:
-        """Add text, and return the spans that are now unambiguous."""
+    def push(self, text: str, special: bool = False) -> list[Span]:
+        """Add text, and return the spans that are now unambiguous. ``special``: the text is one special token."""
+        if special and text in self._header_tokens:
+            self._header_offsets.add(len(self._cursor.text))
         self._cursor.text += text
         next(self._steps, None)
         out, self._out = self._out, []
@@ -160,12 +170,13 @@ class Reader:
 
     # ---------------------------------------------------------------- reasoning and text
 
-    def _answer(self, begun: bool) -> Waits[None]:
+    def _answer(self, begun: bool, fresh: bool) -> Waits[None]:
         """Parse the whole response. ``fresh`` is true at the start of a message, and after reasoning or a call."""
-        cursor, fresh = self._cursor, True
+        cursor = self._cursor
         if begun:
             yield from self._thought(self._thoughts[0])
         while (yield from cursor.peek()):
+            fresh |= cursor.at in self._header_offsets
             if fresh and cursor.lenient:
                 yield from self._stray_headers()
             self._read = start = cursor.at
