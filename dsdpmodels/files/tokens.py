@@ -14,7 +14,7 @@ from typing import Any
 
 from dsdpmodels.base import BackendError, UnsupportedModel
 
-from .chat import ChatTemplate, mark, whole
+from .chat import OPEN, ChatTemplate, mark, whole
 from .control_tokens import ControlTokens
 from .models_store import ModelError, ModelFiles
 from .retelling import spelled
@@ -103,6 +103,14 @@ class Text:
         ids: list[int] = encoding.ids
         twice = len(ids) > 1 and ids[0] == ids[1] and encoding.special_tokens_mask[0]
         return ids[1:] if twice and text.startswith(self._tokenizer.id_to_token(ids[0])) else ids
+
+    def escape(self, text: str) -> str:
+        """Mark the control tokens in a user's text, so that :meth:`encode_more` treats them as plain text."""
+        return mark(text, self._control)[0]
+
+    def encode_more(self, text: str) -> list[int]:
+        """Return the ids of text that follows other text. Control tokens are recognized unless they are escaped."""
+        return self._apart(self._control).encode(text) if OPEN in text else self.encode(text, begin=False)
 
     def id_of(self, token: str) -> int | None:
         """Of an entry of the vocabulary; None: there is none."""

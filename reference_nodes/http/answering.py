@@ -121,9 +121,10 @@ class Answering:
             raise api.named(error)
 
     @staticmethod
-    def _report_ignored(request: Request, sender: Sender) -> None:
-        if request.ignored:
-            sender.headers.append((IGNORED, _listed(request.ignored)))
+    def _report_ignored(request: Request, sender: Sender, keywords: Iterable[str] = ()) -> None:
+        """Set the header that lists the ignored fields and the unenforced schema ``keywords``."""
+        if names := [*(f"schema.{keyword}" for keyword in keywords), *request.ignored]:
+            sender.headers[:] = {**dict(sender.headers), IGNORED: _listed(names)}.items()
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         """Run a request on the cluster and send the response."""
@@ -133,6 +134,7 @@ class Answering:
             await answer_several(lambda one, strand: self.answer(api, one, target, strand), request, sender)
             return
         async with open_answer(self._service.node, target, request) as answer:
+            self._report_ignored(request, sender, answer.unenforced)
             header = (TRUNCATED, b"%d" % answer.left_out)
             if answer.left_out and header not in sender.headers:  # several answers share one response
                 sender.headers.append(header)

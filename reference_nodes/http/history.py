@@ -7,19 +7,20 @@ unsupported feature are rejected by name.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 from typing import Any
 
 from dsdpmodels.files._chat.normalize import match_results
 from reference_nodes.http.fields import Fields, checked
 from reference_nodes.http.refusals import invalid
 from reference_nodes.http.tools import read_call, read_calls
-from reference_nodes.text.request import Message
+from reference_nodes.text.request import Message, ResponsePrefix
 
 ROLES = {
     "system": "system", "developer": "system", "user": "user", "assistant": "assistant", "tool": "tool",
-    "function": "tool",
+    "function": "tool", "thinking": "thinking",
 }  # fmt: skip
-"""Maps API roles to the roles that chat templates use."""
+"""Maps API roles to the roles that chat templates use. A ``thinking`` message becomes part of the next response."""
 WRITTEN = {"text": "text", "input_text": "text", "output_text": "text", "refusal": "refusal"}
 """Content part types that are text, and the field that holds the text."""
 THOUGHT = ("thinking", "reasoning", "redacted_thinking")
@@ -32,10 +33,45 @@ MEDIA = ("images", "audio")
 
 def read_messages(given: Sequence[object], where: str = "messages") -> tuple[Message, ...]:
     """Return messages with ``role``, ``content`` and other fields that templates may use. Raises :class:`ApiError`."""
-    return tuple(_with_names([_message(item, f"{where}[{number}]") for number, item in enumerate(given)]))
+    last = len(given) - 1
+    messages = [_message(item, f"{where}[{number}]", number == last) for number, item in enumerate(given)]
+    return tuple(_with_names(_merge_reasoning(messages)))
 
 
-def _message(value: object, where: str) -> dict[str, Any]:
+def read_conversation(fields: Fields) -> tuple[tuple[Message, ...], ResponsePrefix | None]:
+    """Consume ``messages``, and split off the last one if it is to be continued. Raises :class:`ApiError`."""
+    given = fields.need("messages", list)
+    if not given:
+        raise invalid("messages", "is empty.")
+    messages = read_messages(given)
+    if not (fields.take("continue_final_message", bool) or any(map(given[-1].get, GO_ON))):
+        return messages, None
+    if fields.take("add_generation_prompt", bool):
+        raise invalid("add_generation_prompt", "must be false when a message is continued.")
+    last = messages[-1]
+    if last["role"] != "assistant" or "tool_calls" in last or len(messages) == 1:
+        text = "cannot be continued: it must be an assistant message without tool calls, after another message."
+        raise invalid(f"messages[{len(given) - 1}]", text, "unsupported_value")
+    prefix = ResponsePrefix(last["content"], last.get("reasoning_content", ""))
+    return messages[:-1], prefix if prefix.text or prefix.reasoning else None
+
+
+def _merge_reasoning(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Turn ``thinking`` messages, which Continue sends, into the reasoning of the assistant message that follows."""
+    merged: list[dict[str, Any]] = []
+    for is_reasoning, run in groupby(reversed(messages), lambda message: message["role"] == "thinking"):
+        if not is_reasoning:
+            merged += run
+            continue
+        if not merged or merged[-1]["role"] != "assistant":  # The response was interrupted.
+            merged.append({"role": "assistant", "content": ""})
+        texts = [merged[-1].get("reasoning_content"), *(message["content"] for message in run)]
+        # A client may send the same reasoning in both places.
+        merged[-1]["reasoning_content"] = "\n".join(dict.fromkeys(filter(None, reversed(texts))))
+    return merged[::-1]
+
+
+def _message(value: object, where: str, is_last: bool) -> dict[str, Any]:
     fields = Fields(value, where)
     role = fields.choose("role", tuple(ROLES), "")
     if not role:
@@ -60,8 +96,8 @@ def _message(value: object, where: str) -> dict[str, Any]:
             raise invalid(fields.name("content"), "is missing.", "missing_required_parameter")
     found["content"] = text_of(content, fields.name("content"))
     for key in GO_ON:
-        if fields.raw(key):
-            raise invalid(fields.name(key), "is not supported: messages cannot be continued.", "unsupported_parameter")
+        if fields.raw(key) and not is_last:
+            raise invalid(fields.name(key), "is only valid in the last message.", "unsupported_parameter")
     for key in MEDIA:
         if fields.raw(key) and (role != "assistant" or not found["content"]):
             raise invalid(fields.name(key), "is not supported: this cluster reads text only.", "unsupported_parameter")

@@ -13,7 +13,7 @@ from dsdproto.sampling.parameters import ParameterError, SamplingParameters
 from reference_nodes.http._retention import ttl_of, with_retention
 from reference_nodes.http.fields import Fields, checked
 from reference_nodes.http.foreign import LABELS, SAME_ANYWAY, meant
-from reference_nodes.http.history import read_messages
+from reference_nodes.http.history import read_conversation
 from reference_nodes.http.logprobs import read_logprobs
 from reference_nodes.http.penalties import PENALTIES, read_parameters
 from reference_nodes.http.refusals import ApiError, invalid
@@ -55,10 +55,7 @@ def read_chat(document: object, logprobs: bool = False) -> Request:
     """
     fields = Fields(document)
     count = read_logprobs(fields, chat=True) if logprobs else None
-    given = fields.need("messages", list)
-    if not given:
-        raise invalid("messages", "is empty.")
-    messages = read_messages(given)
+    messages, prefix = read_conversation(fields)
     longest = fields.take("max_completion_tokens", int)
     tools, calls = read_tools(fields)
     one_call = fields.take("parallel_tool_calls", bool) is False
@@ -69,7 +66,9 @@ def read_chat(document: object, logprobs: bool = False) -> Request:
     found = replace(_request(fields, messages, "", longest, None, count), thoughts="inline" if inline else "auto")
     if found.ignore_eos and calls.binds:
         raise invalid("ignore_eos", "cannot be combined with a required tool call, which ends the response.")
-    return replace(found, tools=tools, calls=calls, one_call=one_call, variables=variables, truncate=truncate)
+    return replace(
+        found, tools=tools, calls=calls, one_call=one_call, variables=variables, truncate=truncate, prefix=prefix
+    )
 
 
 def read_completion(document: object, logprobs: bool = False) -> Request:

@@ -38,7 +38,8 @@ def lane_for(size: int, grammar: bool = False) -> Lane:
 def size_of_request(request: Request) -> int:
     """Estimate the characters that the chat template would process. Counting stops at :data:`LONG_BYTES`."""
     around = request.infill and (request.infill.suffix, request.infill.files)
-    return size_of((request.messages, request.prompt, around, request.tools, request.variables), LONG_BYTES)
+    prefix = request.prefix and (request.prefix.text, request.prefix.reasoning)
+    return size_of((request.messages, request.prompt, around, prefix, request.tools, request.variables), LONG_BYTES)
 
 
 async def in_lane(lane: Lane, work: Callable[[], Result]) -> Result:

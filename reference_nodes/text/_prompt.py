@@ -17,7 +17,9 @@ from reference_nodes.text.calls import told
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.prompt_files import Prompt
-from reference_nodes.text.request import Message, Request, Tool
+from reference_nodes.text.request import Message, Request, ResponsePrefix, Tool
+from reference_nodes.text.thoughts import is_thinking
+from reference_nodes.text.vocabulary import Vocabulary
 
 TOO_LONG = "context_length_exceeded"
 ANSWER_SHARE = 4
@@ -37,11 +39,46 @@ def prompt_of(target: Target, request: Request) -> list[int]:
     return fitted(target, request).tokens
 
 
-def fitted(target: Target, request: Request, appended: int = 0) -> Fitted:
-    """Build the prompt. If the request allows, drop old turns to leave room for a response. Raises RequestError.
+def fitted(target: Target, request: Request) -> Fitted:
+    """Build the prompt. If the request allows, drop old turns to leave room for a response. Raises RequestError."""
+    prompt = _fit(target, request)
+    if request.prefix is None:
+        return prompt
+    if request.shape is not None or request.calls.binds:
+        param = "tools" if request.shape is None else request.shape.param
+        text = f"`{param}` constrains a whole response, so it cannot be used to continue one. Regenerate it instead."
+        raise RequestError(text, param=param, code="unsupported_value")
+    vocabulary = target.vocabulary
+    try:
+        prefix = vocabulary.encode_more(_render_prefix(vocabulary, prompt.tokens, request.prefix), target.max_context)
+        prompt = _fit(target, request, len(prefix))
+    except (TooLong, RequestError) as error:
+        if isinstance(error, RequestError) and error.code != TOO_LONG:
+            raise
+        context = f"the {target.max_context}-token context of {target.name}"
+        text = f"Cannot continue: the prompt and the response so far fill {context}."
+        raise RequestError(text, param="messages", code=TOO_LONG) from error
+    return Fitted(prompt.tokens + prefix, prompt.left_out)
 
-    :param appended: number of tokens that the caller adds to the prompt, such as a response to continue.
-    """
+
+def _render_prefix(vocabulary: Vocabulary, prompt: Sequence[int], prefix: ResponsePrefix) -> str:
+    """Rebuild a partial response with the model's reasoning tags. Without text, the reasoning is left open."""
+    text = vocabulary.escape(prefix.text)
+    form = vocabulary.dialect.thought
+    opened = is_thinking(vocabulary, prompt)
+    if form is None or opened is None:
+        return text
+    rendered = form.begin if prefix.reasoning and not opened else ""
+    rendered += vocabulary.escape(prefix.reasoning)
+    if not text:
+        return rendered
+    if rendered or opened:
+        rendered += form.end + (form.opener or "\n\n")
+    return rendered + "".join(form.words[:1]) + text
+
+
+def _fit(target: Target, request: Request, appended: int = 0) -> Fitted:
+    """Build the prompt without the response prefix, leaving room for its ``appended`` tokens."""
     grid_limit = target.max_context - target.max_context // ANSWER_SHARE
     shortened = replace(target, max_context=target.max_context - appended)
     reserved = shortened.max_context // ANSWER_SHARE

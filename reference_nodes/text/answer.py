@@ -63,10 +63,11 @@ class Answer(Reading):
         begin: float,
         left_out: int = 0,
         spare: float | None = FIGURES_SECONDS,
+        unenforced: Sequence[str] = (),
     ) -> None:
         vocabulary, bound = target.vocabulary, request.shape is not None or request.calls.binds
         # A grammar sees the leading space that a tokenizer would strip from the start of a text.
-        stream = vocabulary.stream(begin=bool(request.messages) and not bound)
+        stream = vocabulary.stream(begin=bool(request.messages) and not bound and request.prefix is None)
         reader = reader_for(request, vocabulary, session.contract.prompt)
         spare = None if request.receipt else spare  # Signatures arrive with the statistics, so wait for them.
         specials = vocabulary.specials
@@ -76,6 +77,8 @@ class Answer(Reading):
         self.target = target
         self.left_out = left_out
         """Number of oldest non-system messages that were dropped to fit the context."""
+        self.unenforced = unenforced
+        """Keywords of the request's schemas that the response may violate."""
 
     async def __anext__(self) -> Item:
         """Return the next event, skipping blocks whose text is all held back. Raises SessionFailed."""
@@ -157,6 +160,9 @@ def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) 
     if not (request.messages or bound or request.thoughts in ("apart", "begun")):
         return None
     dialect, thinking = vocabulary.dialect, request.thoughts == "begun" or is_thinking(vocabulary, prompt)
+    in_text = bool(request.prefix and request.prefix.text)
+    if request.prefix is not None and thinking is not None:
+        thinking = not in_text
     # Under a grammar, parse only what it allows. Anything else that looks like reasoning or a call is plain text.
     thoughts = [dialect.thought] if dialect.thought and not (bound and thinking is None) else []
     forms = [dialect.calls] if calls else [] if bound else dialect.forms()
@@ -169,7 +175,7 @@ def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) 
     expect_thought = bool(request.messages) and thinking is False and not request.stop and (due or not request.stream)
     return Reader(
         thoughts, begun, forms, request.tools, one=request.one_call, words=words, lenient=not bound, streamed=streamed,
-        expect_thought=expect_thought,
+        expect_thought=expect_thought and not in_text, specials=dialect.tokens, in_text=in_text,
     )  # fmt: skip
 
 
@@ -201,7 +207,8 @@ async def open_answer(
     # A long prompt would block the event loop. For a short one, switching threads costs more than it saves.
     bound = request.shape is not None or request.calls.binds
     size = size_of_request(request)
-    make = partial(_contract, target, request)
+    unenforced: set[str] = set()
+    make = partial(_contract, target, request, unenforced)
     short = size <= SHORT_CHARACTERS and not bound
     contract, left_out = make() if short else await in_lane(lane_for(size, bound), make)
     async with open_session(
@@ -220,7 +227,7 @@ async def open_answer(
         remember=_is_remembered(node.config.remember, request),
         retention_s=request.retention_s if request.guest is None else None,
     ) as session:
-        yield Answer(node, session, target, request, begin, left_out, spare)
+        yield Answer(node, session, target, request, begin, left_out, spare, sorted(unenforced))
 
 
 def _is_remembered(whose: str, request: Request) -> bool:
@@ -240,7 +247,7 @@ def _domain(node: Node, salt: str | None, guest: bytes | None) -> bytes | None:
     return sha256(secret + (guest or b"") + (salt or "").encode("utf-8", "surrogatepass")).digest()
 
 
-def _contract(target: Target, request: Request) -> tuple[Contract, int]:
+def _contract(target: Target, request: Request, unenforced: set[str]) -> tuple[Contract, int]:
     """Return the session's contract, and the number of messages that were dropped from the prompt."""
     (prompt, left_out), vocabulary = fitted(target, request), target.vocabulary
     room = target.max_context - len(prompt)
@@ -255,7 +262,7 @@ def _contract(target: Target, request: Request) -> tuple[Contract, int]:
         stop_tokens=(*(() if request.ignore_eos else ends), *request.stop_tokens),
         model=target.name if target.offered else "",
         commit_profile=CommitProfile.QUORUM if request.quorum else CommitProfile.SOLO,
-        parameters=parameters_of(request, target, prompt),
+        parameters=parameters_of(request, target, prompt, unenforced),
     )
     return contract, left_out
 

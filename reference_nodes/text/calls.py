@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from dsdproto.registry import MAX_GRAMMAR, GrammarKind
@@ -87,12 +87,18 @@ def shape_of_calls(
     """
     dialect = manner if isinstance(manner, Dialect) else Dialect(calls=manner.form)
     names = [name for name in map(_name, tools) if wanted.only in (None, name)]
-    among = [(name, shape.text, shape.param) for name, shape in zip(names, shapes_of_tools(tools, wanted))]
+    shapes = list(shapes_of_tools(tools, wanted))
+    among = [(name, shape.text, shape.param) for name, shape in zip(names, shapes)]
+    unenforced = {keyword for shape in (*shapes, answer) if shape for keyword in shape.unenforced}
     if answer is not None and dialect.calls.name == BARE.name and not wanted.demanded:
-        return _either(answer, among, "arguments" if dialect.calls == BARE else "parameters")
+        unenforced.update("$ref" for shape in shapes if "$ref" in shape.text)
+        either = _either(answer, among, "arguments" if dialect.calls == BARE else "parameters")
+        return replace(either, unenforced=frozenset(unenforced))
     schema = None if answer is None else answer.text
-    text = calls_grammar(dialect, among, several=several, demanded=wanted.demanded, answer=schema)
-    return Shape(GrammarKind.LARK, text, "tools")
+    text = calls_grammar(
+        dialect, among, several=several, demanded=wanted.demanded, answer=schema, unenforced=unenforced
+    )
+    return Shape(GrammarKind.LARK, text, "tools", frozenset(unenforced))
 
 
 def _either(answer: Shape, tools: Sequence[tuple[str, str, str]], arguments: str) -> Shape:

@@ -33,8 +33,13 @@ TOKEN = re.compile(r"<\[([0-9]{1,9})\]>")
 """Matches a reference to a token ID in a Lark grammar."""
 
 
-def parameters_of(request: Request, target: Target, prompt: Sequence[int]) -> Parameters:
-    """Return the contract's extra parameters, such as grammar and logit bias. Raises :class:`RequestError`."""
+def parameters_of(
+    request: Request, target: Target, prompt: Sequence[int], unenforced: set[str] | None = None
+) -> Parameters:
+    """Return the contract's extra parameters, such as grammar and logit bias. Raises :class:`RequestError`.
+
+    :param unenforced: receives the schema keywords that the grammar does not enforce.
+    """
     asked = request.parameters or Parameters()
     if asked.bias_tokens and asked.bias_tokens[-1] >= target.vocabulary.size:
         text = f"{asked.bias_tokens[-1]} is not a token of {target.name}."
@@ -48,6 +53,8 @@ def parameters_of(request: Request, target: Target, prompt: Sequence[int]) -> Pa
         shape = shape_of_calls(request.tools, request.calls, vocabulary.dialect, not request.one_call, shape)
     if shape is None:
         return asked
+    if unenforced is not None:
+        unenforced |= shape.unenforced
     try:
         return replace(asked, **bound(shape, vocabulary, prompt, _engine(target, shape.param), words=not calls))
     except GrammarError as error:

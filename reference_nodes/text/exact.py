@@ -7,8 +7,9 @@ Throughout, ``given`` is the user's original schema, and ``asked`` is the copy t
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from decimal import Decimal
+from itertools import chain
 from typing import Any
 
 from reference_nodes.text._formats import FORMATS, HOST_LENGTH, PYDANTIC, STANDARD, UUID, ZOD_DURATION
@@ -30,35 +31,77 @@ KINDS: dict[str, tuple[type, str]] = {
     **dict.fromkeys(("pattern", "format"), (str, "a string")),
 }
 """Expected type and its description, for each keyword that this module reads."""
+UNSUPPORTED_KEYWORDS = frozenset((
+    "not", "if", "contains", "uniqueItems", "propertyNames", "unevaluatedItems", "unevaluatedProperties",
+    "dependentRequired", "dependentSchemas", "dependencies", "$dynamicRef", "$recursiveRef",
+))  # fmt: skip
+"""Constraints that the engine rejects, or skips in a lenient schema."""
+ENGINE_FORMATS = ("duration", "email", "ipv4", "ipv6", "uri", "uuid")
+"""Formats that the engine enforces itself."""
+
+Faults = Iterator[tuple[str, str]]
+"""Keywords that cannot be enforced, each with an error message."""
 
 
-def made_exact(asked: dict[str, Any], given: Mapping[str, Any], lenient: bool) -> str:
+def made_exact(
+    asked: dict[str, Any], given: Mapping[str, Any], lenient: bool, unenforced: set[str] | None = None
+) -> str:
     """Modify ``asked`` so that all output the engine allows is valid under ``given``. Return an error message or "".
 
     :param lenient: ignore what cannot be enforced instead of rejecting it, except numbers that would be altered.
+    :param unenforced: receives the keywords that a lenient schema loses.
     """
-    schemas = list(schemas_in(asked))
-    for place, schema in schemas:
-        if fault := _check_types(schema, lenient):
+    unenforced = set() if unenforced is None else unenforced
+    for keyword, fault in _rewrite(asked, given):
+        if not lenient:
+            return fault
+        unenforced.add(keyword)
+    for place, schema in schemas_in(asked):
+        if fault := _numbers(schema):
             return f"{fault} (at {place})"
-    if not lenient and (fault := part_options(asked, given)):
-        return fault
+        if lenient:
+            unenforced.update(_skipped_by_engine(schema))
+            _bound_unique_items(schema)
+    return ""
+
+
+def _rewrite(asked: dict[str, Any], given: Mapping[str, Any]) -> Faults:
+    schemas = list(schemas_in(asked))
+    malformed = [(key, f"{fault} (at {place})") for place, schema in schemas for key, fault in _check_types(schema)]
+    yield from malformed
+    if malformed:  # The analysis of `oneOf` relies on valid types.
+        yield from (("oneOf", "the schema is malformed") for _, schema in schemas if "oneOf" in schema)
+    elif fault := part_options(asked, given):
+        yield "oneOf", fault
     for _, schema in schemas:
         _names(schema, asked)
     for place, schema in schemas:
-        if fault := _numbers(schema) or _strings(schema, lenient) or ("" if lenient else _count(schema)):
-            return f"{fault} (at {place})"
-    return ""
+        for keyword, fault in chain(_strings(schema), _count(schema)):
+            yield keyword, f"{fault} (at {place})"
 
 
-def _check_types(schema: dict[str, Any], lenient: bool) -> str:
+def _skipped_by_engine(schema: Mapping[str, Any]) -> Iterator[str]:
+    yield from UNSUPPORTED_KEYWORDS & schema.keys()
+    types = schema.get("type", "string")
+    allows_strings = "string" in (types if isinstance(types, list) else [types])
+    if allows_strings and schema.get("format") not in (None, *ENGINE_FORMATS):
+        yield "format"
+
+
+def _bound_unique_items(schema: dict[str, Any]) -> None:
+    """Limit a set of enum values to their number, or a small model repeats them until the context is full."""
+    items = schema.get("items")
+    if schema.get("uniqueItems") and isinstance(items, dict) and "enum" in items and "prefixItems" not in schema:
+        num_values = len(items["enum"])
+        schema["maxItems"] = min(schema.get("maxItems", num_values), num_values)
+
+
+def _check_types(schema: dict[str, Any]) -> Faults:
     for keyword in [keyword for keyword in schema if keyword in KINDS]:
         kind, called = KINDS[keyword]
         if type(schema[keyword]) is not kind:
-            if not lenient:
-                return f"`{keyword}` must be {called}"
             del schema[keyword]
-    return ""
+            yield keyword, f"`{keyword}` must be {called}"
 
 
 def _numbers(schema: dict[str, Any]) -> str:
@@ -88,26 +131,24 @@ def _inexact_number(value: Any) -> float | None:
     return next((found for item in inner if (found := _inexact_number(item)) is not None), None)
 
 
-def _count(schema: Mapping[str, Any]) -> str:
+def _count(schema: Mapping[str, Any]) -> Faults:
     """Reject a `minProperties` that cannot be enforced: undeclared keys may repeat, and then count only once."""
     least, needed = schema.get("minProperties"), schema.get("required")
     named = len(set(map(str, needed))) if isinstance(needed, list) else 0
     closed = schema.get("additionalProperties") is False and "patternProperties" not in schema
-    if closed or not isinstance(least, int) or least <= named + 1:
-        return ""
-    return f"`minProperties` can be at most {named + 1} here, one more than `required` lists"
+    if not closed and isinstance(least, int) and least > named + 1:
+        yield "minProperties", f"`minProperties` can be at most {named + 1} here, one more than `required` lists"
 
 
-def _strings(schema: dict[str, Any], lenient: bool) -> str:
-    """Translate patterns to the engine's syntax, and formats to patterns. Return an error message or ""."""
+def _strings(schema: dict[str, Any]) -> Faults:
+    """Translate patterns to the engine's syntax, and formats to patterns."""
     own = schema.pop("pattern", None)
     patterns = []
     try:
         if own is not None and (own, schema.get("format")) != (ZOD_DURATION, "duration"):
             patterns = translated(own)
     except Unenforceable as error:
-        if not lenient:
-            return f"`pattern` has {error}"
+        yield "pattern", f"`pattern` has {error}"
     if pattern := _format(schema, described=own is not None):
         patterns.append(f"^({pattern})$")
     if patterns:
@@ -118,11 +159,9 @@ def _strings(schema: dict[str, Any], lenient: bool) -> str:
         if "patternProperties" in schema:
             schema["patternProperties"] = _keys(schema["patternProperties"])
     except Unenforceable as error:
-        if not lenient:
-            return f"a pattern of `patternProperties` has {error}"
+        yield "patternProperties", f"a pattern of `patternProperties` has {error}"
         del schema["patternProperties"]
         schema.pop("additionalProperties", None)
-    return ""
 
 
 def _keys(patterns: Mapping[str, Any]) -> dict[str, Any]:

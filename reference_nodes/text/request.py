@@ -32,6 +32,14 @@ class Infill:
 
 
 @dataclass(frozen=True, slots=True)
+class ResponsePrefix:
+    """The start of a response, which the model continues. Without ``text``, it continues the reasoning."""
+
+    text: str
+    reasoning: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class Request:
     """A request for one response."""
 
@@ -102,3 +110,5 @@ class Request:
     """Whether the API sends each tool call in one piece, even in a stream."""
     retention_s: int | None = None
     """Seconds for which the text should stay in the prefix cache, if that is over the default of ten minutes."""
+    prefix: ResponsePrefix | None = None
+    """A partial response to ``messages``. The output continues it, and does not repeat it."""

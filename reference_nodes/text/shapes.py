@@ -52,6 +52,8 @@ class Shape:
     text: str
     param: str
     """The request field that the grammar came from, for error messages."""
+    unenforced: frozenset[str] = frozenset()
+    """Keywords of a lenient schema that the grammar does not enforce."""
 
 
 def json_shape(schema: Mapping[str, Any] | bool, param: str, lenient: bool = False) -> Shape:
@@ -59,7 +61,9 @@ def json_shape(schema: Mapping[str, Any] | bool, param: str, lenient: bool = Fal
 
     :param lenient: ignore keywords that the grammar engine does not support, instead of rejecting them by name.
     """
-    return Shape(GrammarKind.JSON_SCHEMA, schema_text(schema, param, lenient), param)
+    unenforced: set[str] = set()
+    text = schema_text(schema, param, lenient, unenforced)
+    return Shape(GrammarKind.JSON_SCHEMA, text, param, frozenset(unenforced))
 
 
 def schema_of(given: Any) -> Mapping[str, Any]:
@@ -71,14 +75,19 @@ def schema_of(given: Any) -> Mapping[str, Any]:
     return schema
 
 
-def schema_text(schema: Mapping[str, Any] | bool, param: str, lenient: bool = False) -> str:
-    """Prepare a schema for the grammar engine. Raises :class:`RequestError` if it cannot be enforced exactly."""
+def schema_text(
+    schema: Mapping[str, Any] | bool, param: str, lenient: bool = False, unenforced: set[str] | None = None
+) -> str:
+    """Prepare a schema for the grammar engine. Raises :class:`RequestError` if it cannot be enforced exactly.
+
+    :param unenforced: receives the keywords that a lenient schema loses.
+    """
     if isinstance(schema, bool):
         return json.dumps(schema)
     lenient = lenient or schema.get(STRICT) is False
     given = _measured(dict(schema), param)
     asked = _strip_annotations(given, not lays_over(given))
-    if fault := made_exact(asked, given, lenient):
+    if fault := made_exact(asked, given, lenient, unenforced):
         raise _rejected(param, fault)
     guidance = {**SPACING, "coerce_one_of": True, **({"lenient": True} if lenient else {})}
     if not CONTROL.search(json.dumps(asked, ensure_ascii=False)):

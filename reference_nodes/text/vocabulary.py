@@ -135,9 +135,20 @@ class Vocabulary:
         self._text.check_length("".join(text for _, text in parts), most)
         return self._text.encode_parts(parts, control)
 
-    def encode_more(self, text: str) -> list[int]:
-        """Return the token IDs of text that continues another text; empty for the test model."""
-        return [] if self._text is None else self._text.encode(text, begin=False)
+    def escape(self, text: str) -> str:
+        """Mark the control tokens in a user's text, so that :meth:`encode_more` treats them as plain text."""
+        return text if self._text is None else self._text.escape(text)
+
+    def encode_more(self, text: str, most: int | None = None) -> list[int]:
+        """Return the token IDs of text that continues another text; empty for the test model.
+
+        May raise TooLong, as :meth:`encode` does.
+        """
+        if self._text is None:
+            return []
+        if most is not None:
+            self._text.check_length(text, most)
+        return self._text.encode_more(text)
 
     @property
     def stop_tokens(self) -> tuple[int, ...]:

@@ -231,7 +231,7 @@ def test_deferred_tools_are_shown_once_the_model_has_found_them() -> None:
     [
         ({"messages": None}, "messages"),
         ({"messages": []}, "messages"),
-        ({"messages": [HELLO, {"role": "assistant", "content": "The best answer is ("}]}, "messages[1]"),
+        ({"messages": [{"role": "assistant", "content": "The best answer is ("}]}, "messages[0].content"),
         ({"messages": [{"role": "robot", "content": "x"}]}, "messages[0].role"),
         ({"system": "x", "messages": [{"role": "user", "content": 5}]}, "messages[0].content"),
         ({"system": [{"type": "image"}]}, "system[0].type"),

@@ -136,11 +136,6 @@ def test_a_listed_name_that_ends_in_latest(tmp_path: Path) -> None:
             assert client.chat(name, [HELLO]).model == "tiny:latest" and client.show(name).capabilities
 
 
-def test_a_final_assistant_message_is_refused(client: ollama.Client) -> None:
-    with pytest.raises(ollama.ResponseError, match=r"messages\[1\].*continuing one is not supported"):
-        client.chat("parrot", [HELLO, {"role": "assistant", "content": "Red, green and"}])
-
-
 def test_what_ollama_takes_for_granted() -> None:
     assert read().sampling == SamplingParameters.from_floats(0.8, 40, 0.9)
     assert (read().stream, read(stream=False).stream, read().max_tokens) == (True, False, None)

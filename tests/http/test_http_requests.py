@@ -130,7 +130,7 @@ def test_a_true_is_no_one_and_a_zero_no_false() -> None:
         ({"messages": [{"role": "user"}]}, "messages[0].content"),
         ({"messages": [{"role": "user", "content": "\ud83d"}]}, "messages[0].content"),
         ({"messages": [HELLO | {"images": ["x"]}]}, "messages[0].images"),
-        ({"messages": [HELLO, {"role": "assistant", "content": "x", "prefix": True}]}, "messages[1].prefix"),
+        ({"messages": [HELLO, {"role": "assistant", "content": "x", "prefix": True}, HELLO]}, "messages[1].prefix"),
         ({"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}, "messages[0].content[0].type"),
     ],
 )

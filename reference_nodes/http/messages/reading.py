@@ -51,8 +51,7 @@ def translate(body: Translation, answered: bool = True) -> None:
             raise invalid(f"{where}.role", "is missing.", "missing_required_parameter")
         _add_message(body, role, its.raw("content"), f"{where}.content", loaded)
     if answered and body.messages and body.messages[-1]["role"] == "assistant":
-        text = "is an assistant message, and continuing one is not supported: end with a user message."
-        raise invalid(f"messages[{len(given) - 1}]", text, "unsupported_value")
+        body.put("continue_final_message", True, "continue_final_message")
     _tools(body, loaded)
 
 

@@ -11,6 +11,7 @@ from typing import Any
 from reference_nodes.http.fields import Fields
 from reference_nodes.http.refusals import invalid
 from reference_nodes.http.translation import Translation
+from reference_nodes.text.shapes import STRICT
 
 USUAL = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
 """Ollama's default sampling parameters."""
@@ -36,7 +37,9 @@ def translate(body: Translation) -> None:
     if form == "json":
         body.put("response_format", {"type": "json_object"}, "format")
     elif form:
-        schema = {"name": "answer", "schema": form, "strict": True}
+        # Ollama accepts keywords that it cannot enforce, and clients generate schemas that have them.
+        strict = isinstance(form, dict) and form.get(STRICT) is True
+        schema = {"name": "answer", "schema": form, "strict": strict}
         body.call("response_format.json_schema.schema", "format")
         body.put("response_format", {"type": "json_schema", "json_schema": schema}, "format")
     think = fields.raw("think")
@@ -63,12 +66,14 @@ def translate_chat(body: Translation) -> bool:
         where = f"messages[{number}]"
         fields = Fields(message, where)
         found: dict[str, Any] = {"content": "", **fields.left}
+        if isinstance(found.get("role"), str):
+            found["role"] = found["role"].lower()
         if name := found.pop("tool_name", None):
             found["name"] = name
         body.say(found, where)
-    if (last := body.messages[-1]).get("role") == "assistant" and last["content"]:  # Ollama would continue it.
-        text = "is an assistant message, and continuing one is not supported: end with a user or tool message."
-        raise invalid(f"messages[{len(body.messages) - 1}]", text, "unsupported_value")
+    last = body.messages[-1]
+    if last.get("role") == "assistant" and (last["content"] or last.get("thinking")) and not last.get("tool_calls"):
+        body.put("continue_final_message", True, "continue_final_message")
     return bool(given)
 
 

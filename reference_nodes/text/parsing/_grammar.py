@@ -37,7 +37,13 @@ def thought_grammar(dialect: Dialect, begun: bool, answer: str, prefix: str, wor
 
 
 def calls_grammar(
-    dialect: Dialect, tools: Sequence[tuple[str, str, str]], *, several: bool, demanded: bool, answer: str | None
+    dialect: Dialect,
+    tools: Sequence[tuple[str, str, str]],
+    *,
+    several: bool,
+    demanded: bool,
+    answer: str | None,
+    unenforced: set[str] | None = None,
 ) -> str:
     """Return a Lark grammar for the part of a response after the reasoning.
 
@@ -45,11 +51,14 @@ def calls_grammar(
     :param several: allow any number of calls.
     :param demanded: the response must consist only of calls.
     :param answer: the schema of a response without calls; None allows any text.
+    :param unenforced: receives the keywords of lenient schemas that this format cannot enforce.
 
     Raises RequestError for a schema that cannot be enforced in this format.
     """
     form, thought, rules = dialect.calls, dialect.thought, Rules(dialect.tokens)
     one = _call(rules, form, tools)
+    if unenforced is not None:
+        unenforced |= rules.unenforced
     more = []
     if several and form.between is not None:
         loose = form.between == "\n"  # Templates of one format differ in the newlines between and after calls.

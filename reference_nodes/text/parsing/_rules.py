@@ -32,6 +32,8 @@ class Rules:
         self._names: dict[str, str] = {}
         self._lines: list[str] = []
         self._count = 0
+        self.unenforced: set[str] = set()
+        """Schema keywords that the rules leave out."""
 
     def name(self) -> str:
         """Return a new name, for a rule that is defined later."""

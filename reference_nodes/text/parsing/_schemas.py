@@ -70,10 +70,11 @@ class Arguments:
             text = f"`{self._param}` was rejected: it has {what}, which {self._form.name} tool calls cannot enforce."
             raise RequestError(text + advice, param=self._param, code="invalid_value") from error
 
-    def _unkept(self, what: str) -> None:
-        """Reject a schema feature that cannot be enforced, unless the schema is lenient."""
+    def _unkept(self, what: str, *keywords: str) -> None:
+        """Reject a schema feature that cannot be enforced. If the schema is lenient, record its keywords instead."""
         if not self._lenient:
             raise Unenforceable(what)
+        self._rules.unenforced.update(keywords)
 
     def _json(self, schema: Any, whole: bool = False) -> str:
         if not isinstance(self._whole, dict):
@@ -124,8 +125,9 @@ class Arguments:
         for keyword in one.keys() & other.keys() & {"required", "allOf"}:
             both[keyword] = [*one[keyword], *other[keyword]]
         differ = [key for key in one if key not in ("required", "allOf") and other.get(key, one[key]) != one[key]]
-        if differ or any(group & one.keys() and group & other.keys() for group in INTERDEPENDENT):
-            self._unkept("overlapping schemas")
+        differ += [key for group in INTERDEPENDENT if group & one.keys() for key in group & other.keys()]
+        if differ:
+            self._unkept("overlapping schemas", *differ)
         return both
 
     def _by_type(self, schema: Schema) -> Iterator[Schema]:
@@ -137,7 +139,7 @@ class Arguments:
             yield from (schema | {"type": name} for name in types)
             return
         if others := sorted(schema.keys() - {"type", "const" if "const" in schema else "enum"}):
-            self._unkept(f"`{others[0]}` combined with `const` or `enum`")
+            self._unkept(f"`{others[0]}` combined with `const` or `enum`", *others)
         values = [schema["const"]] if "const" in schema else schema["enum"]
         for name in dict.fromkeys(map(type_of, values)):
             if name in types or (name == "integer" and "number" in types):
@@ -197,7 +199,7 @@ class Arguments:
 
     def _check(self, schema: Schema) -> None:
         if unkept := sorted(UNSUPPORTED_KEYWORDS & schema.keys()):
-            self._unkept(f"`{unkept[0]}`")
+            self._unkept(f"`{unkept[0]}`", *unkept)
 
     # ---------------------------------------------------------------- values
 
@@ -250,13 +252,13 @@ class Arguments:
             return either(map(quoted, schema["enum"]))
         patterns = [part["pattern"] for part in (schema, *schema.get("allOf", ())) if "pattern" in part]
         if "format" in schema and schema["format"] not in NON_JSON_FORMATS:
-            self._unkept(f"the format {schema['format']!r}")
+            self._unkept(f"the format {schema['format']!r}", "format")
         parts = [regex(NON_JSON_FORMATS[schema["format"]])] if schema.get("format") in NON_JSON_FORMATS else []
         for pattern in patterns:
             try:
                 parts.append(regex(whole_text(pattern)))
             except Unenforceable as error:
-                self._unkept(f"a `pattern` with {error}")
+                self._unkept(f"a `pattern` with {error}", "pattern")
         if schema.keys() & {"minLength", "maxLength"}:
             parts.append(rf"/[\s\S]{_lengths(schema)}/")
         return f"({' & '.join(parts)})" if parts else ANY
