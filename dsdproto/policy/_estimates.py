@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from math import inf, sqrt
 
@@ -14,6 +14,8 @@ PRIOR_SECOND = 0.3
 """Assumed probability that its second choice is right when the first is wrong."""
 PRIOR_TRIALS = 3.0
 """Weight of a prior, as a number of trials."""
+TEXT_SPREAD = 0.2
+"""By how much the acceptance of one draft model differs between texts."""
 PRIOR_STEP = 0.1
 """Assumed time of a draft step until one is measured, as a fraction of the target's forward pass."""
 PRIOR_PREFILL = 0.25
@@ -49,6 +51,9 @@ class HitRate:
 
     def observe(self, hit: float, decay: float = 0.995) -> None:
         self.hits, self.trials = self.hits * decay + hit, self.trials * decay + 1.0
+
+    def __add__(self, other: HitRate) -> HitRate:
+        return HitRate(self.hits + other.hits, self.trials + other.trials)
 
     def age(self, decay: float) -> None:
         """Give past trials less weight."""
@@ -237,6 +242,18 @@ class DrafterCosts:
     def observe_rtt(self, seconds: float) -> None:
         """Record a round-trip time. Low samples dominate, because the others include time spent on prefill."""
         self.rtt = min(seconds, 1.2 * self.rtt + 0.0005) if self.rtt else seconds
+
+    def pooled_with(self, other: DrafterCosts) -> DrafterCosts:
+        """Return these costs with the acceptance of both nodes, if ``other`` runs the same draft model.
+
+        Measured on different text, one model would seem better on one node than on another. A node that is worse than
+        chance and text can explain keeps its own rate.
+        """
+        rates = self.acceptance, other.acceptance
+        low, high = sorted(rates, key=HitRate.estimate)
+        if low.estimate(sigmas=1.0) + TEXT_SPREAD < high.estimate(sigmas=-1.0):
+            return self
+        return replace(self, acceptance=self.acceptance + other.acceptance, second=self.second + other.second)
 
     def step_seconds(self, forward: float) -> float:
         """Return the time of a draft step. ``forward`` is the target's, and scales the prior."""

@@ -205,7 +205,7 @@ class DraftPlanner:
 
 
 def _is_near(option: Option, rounds: Sequence[float]) -> bool:
-    return option.costs.rtt < max(NEAR_RTT_S, 0.1 * rounds[0])
+    return option.costs.rtt < max(NEAR_RTT_S, 0.15 * rounds[0])
 
 
 def update_redundancy(active: Sequence[tuple[DrafterCosts, int]], paused: Sequence[DrafterCosts]) -> None:

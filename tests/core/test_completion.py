@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdproto.policy._completion import Response, Route, choose_route
-from dsdproto.policy._estimates import DrafterCosts, Duration, Finding, MeasuredGain, Ratio
+from dsdproto.policy._estimates import DrafterCosts, Duration, Finding, HitRate, MeasuredGain, Ratio
 from dsdproto.policy._forward_time import ChunkTime, ForwardTime
 from dsdproto.policy._pipelining import Helper, HelperCosts, PrefillCosts
 from dsdproto.policy._planner import DraftPlanner, Mode, Option
@@ -176,3 +176,13 @@ def test_a_duration_follows_a_lasting_change_and_drifts_back():
     for _ in range(1000):
         step.age()
     assert step.seconds == pytest.approx(0.01, rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("remote", "own", "pooled"),
+    [((0, 1), (140, 200), True), ((120, 200), (160, 200), True), ((0, 20), (140, 200), False)],
+    ids=["one unlucky draft", "another text", "a broken node"],
+)
+def test_nodes_with_the_same_draft_model_share_its_acceptance(remote, own, pooled):
+    remote, own = DrafterCosts(HitRate(*remote)), DrafterCosts(HitRate(*own))
+    assert (remote.pooled_with(own).acceptance == own.pooled_with(remote).acceptance) == pooled

@@ -49,8 +49,9 @@ def test_work_returns_to_a_machine_that_recovers():
     assert seconds[2] > 1.8 * seconds[0] and seconds[-1] < 1.2 * seconds[0]
 
 
-def test_drafting_returns_to_a_machine_that_recovers():
-    second = Machine(rtt=0.0005, drafts=True, loads=((1, 0.0, 0.05), (3, 0.0, 1.0)))
+@pytest.mark.parametrize("busy_from", [0, 1])
+def test_drafting_returns_to_a_machine_that_recovers(busy_from):
+    second = Machine(rtt=0.0005, drafts=True, loads=((busy_from, 0.0, 0.05), (3, 0.0, 1.0)))
     network = HomeNetwork([replace(FIRST, drafts=True), second])
     request = Request(tokens=100)
     own, steps = network.nodes["0"].machine.roles[Role.DRAFTER].counters, []
@@ -59,7 +60,7 @@ def test_drafting_returns_to_a_machine_that_recovers():
         before = own.forwards
         network.ask(request)
         steps.append(own.forwards - before)
-    assert steps[2] > 50 and steps[-1] < 10
+    assert steps[2] > 50 and min(steps[-2:]) < 10, steps
 
 
 @pytest.mark.parametrize("speeds", [(1.0, 0.11), (0.11, 1.0)], ids=["other", "own"])

@@ -9,9 +9,9 @@ mode for a few rounds only to measure it. Targets whose forward pass is faster t
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import replace
 
 from dsdproto.effects import LOCAL_NEAR, Key
+from dsdproto.policy._estimates import DrafterCosts
 from dsdproto.policy._forward_time import Contender
 from dsdproto.policy._planner import (
     BASELINE,
@@ -200,21 +200,25 @@ def plan(leader: LeaderState, session: Session) -> None:
 
 
 def _options(session: Session) -> list[Option]:
-    options = [Option(Mode.REMOTE, each.costs) for each in _remote(session)]
+    options = [Option(Mode.REMOTE, _pooled(session, each)) for each in _remote(session)]
     for drafter in session.drafters.values():
         if _contender(session, drafter) is Contender.COLOCATED and not drafter.gives_way:
             unread = max(drafter.unread - session.cached, 0) if drafter.rests else 0
-            costs = drafter.costs
-            for other in _remote(session):
-                # Measured on different text, one model would seem better on one node than on another.
-                better = other.costs.acceptance.estimate() > costs.acceptance.estimate()
-                if other.entry.model == drafter.entry.model and better and not other.rests:
-                    costs = replace(costs, acceptance=other.costs.acceptance)
+            costs = _pooled(session, drafter)
             # Turns are scheduled inside a node. A fixed window is the user's own schedule.
             if drafter.key[0] == LOCAL_NEAR and isinstance(session.window, Adaptive):
                 options.append(Option(Mode.TURNS, costs, unread))
             options.append(Option(Mode.CONCURRENT, costs, unread))
     return options
+
+
+def _pooled(session: Session, drafter: DrafterSeat) -> DrafterCosts:
+    """Return a drafter's costs, with what was measured of its model on the other side of the network."""
+    side = _contender(session, drafter)
+    for other in session.drafters.values():
+        if other.entry.model == drafter.entry.model and _contender(session, other) is not side:
+            return drafter.costs.pooled_with(other.costs)
+    return drafter.costs
 
 
 def _needs_stand_in(session: Session, planner: DraftPlanner, decision: Decision, tokens: int) -> bool:

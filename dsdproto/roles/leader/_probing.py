@@ -11,11 +11,12 @@ from hashlib import sha256
 from math import inf
 
 from dsdproto import madeup
-from dsdproto.effects import LOCAL_NEAR, Send
+from dsdproto.effects import LOCAL_NEAR, Key, Send
 from dsdproto.policy._estimates import Duration, Ratio
-from dsdproto.policy._planner import PREFILL_ROWS
+from dsdproto.policy._planner import PREFILL_ROWS, DraftPlanner
 from dsdproto.prefix import short_digest
 from dsdproto.registry import SESSION_ID_BYTES, Role
+from dsdproto.roles.leader.session import Session
 from dsdproto.roles.leader.state import LeaderState, Probe, unexpected
 from dsdproto.roles.verdict_check import check_verdict
 from dsdproto.session import chain_of
@@ -31,6 +32,8 @@ INTERVAL_PASSES = 30
 """Minimum age in forward passes, so that probes take little of a slow machine."""
 IDLE_DELAY_S = 0.5
 """Pause after a response, because programs often send the next request at once."""
+RECOVERY_FACTOR = 1.5
+"""Speedup between two probes at which a machine's drafter gets another chance."""
 TIMEOUT_S = 60.0
 """Limit for one response. It is also the pause after a failed probe."""
 
@@ -68,8 +71,14 @@ def _is_due(leader: LeaderState, link: int, model: str, now: float) -> bool:
         return False
     if len(leader.sessions) == 1 and not all(session.rounds for session in leader.sessions.values()):
         return False  # It may be helping with that prefill.
-    drafting = any(seat.role is Role.DRAFTER and not seat.session.drafters[key].rests for key, seat in seats)
+    drafting = any(seat.role is Role.DRAFTER and _is_needed(seat.session, key) for key, seat in seats)
     return not drafting or age >= DRAFTING_INTERVAL_S
+
+
+def _is_needed(session: Session, drafter: Key) -> bool:
+    """Return whether a drafter is running, or paused only for a trial of another mode."""
+    decision = session.drafting.decision
+    return not session.drafters[drafter].rests or (decision is not None and decision.trial)
 
 
 def _start(leader: LeaderState, link: int, offer: ModelOffer, now: float) -> None:
@@ -100,6 +109,7 @@ def received(leader: LeaderState, probe: Probe, message: object, now: float) -> 
                 _ask(leader, probe, now)
             else:
                 leader.links[link].probe_after = now + INTERVAL_S
+                _retry_drafter(leader, link, probe.planner)
                 _release(leader, link)
         case Progress():
             pass
@@ -130,6 +140,21 @@ def _measure(probe: Probe, verdict: Verdict, rows: int, now: float) -> None:
         planner.times.rtt = Duration()
     seconds = max(now - probe.asked - (verdict.queue_us or 0) / 1e6, 1e-6)
     planner.observe_round(verdict.rows or rows, (verdict.compute_us or 0) / 1e6 or seconds, seconds, now)
+
+
+def _retry_drafter(leader: LeaderState, link: int, probed: DraftPlanner) -> None:
+    """Forget the step time of a machine's drafter if the machine is now clearly faster than when that was measured.
+
+    A paused drafter has no steps to time, and a new machine's first ones compete with loading the target.
+    """
+    neighbour = leader.links[link]
+    seconds = probed.forward.without_context
+    recovered = RECOVERY_FACTOR * seconds < neighbour.probed_s
+    neighbour.probed_s = seconds
+    for (verifier, _), planner in leader.planners.items() if recovered else ():
+        for (node, _), costs in planner.drafters.items():
+            if node == neighbour.node_id != verifier:
+                costs.step = Duration()
 
 
 def cancel_all(leader: LeaderState) -> None:

@@ -29,7 +29,7 @@ WHOLE = 1 << 16
 LONGEST = 30.0
 """Seconds after which a migration is canceled, so that another session can migrate."""
 _URGENT_RATIO = 2.0
-"""Expected speedup at which a session moves to an idle scheduled verifier at once."""
+"""Expected speedup at which a session moves to an idle scheduled verifier after two checks; at twice that, at once."""
 _PRIOR_TRANSFER = 0.25
 """Assumed time of a migration with a KV cache transfer, as a fraction of the prefill, until one has been timed."""
 
@@ -71,7 +71,8 @@ def look(leader: LeaderState, now: float) -> None:
         since, _ = balance.uneven.get(link, (now, now))
         balance.uneven[link] = since, now
         estimate = _estimate(leader, session, to)
-        urgent = estimate is not None and estimate.here > _URGENT_RATIO * estimate.there and not leader.served_at(to)
+        ratio = _URGENT_RATIO if now >= since + LOOK_EVERY or not session.rounds else 2.0 * _URGENT_RATIO
+        urgent = estimate is not None and estimate.here > ratio * estimate.there and not leader.served_at(to)
         if now < since + wait and not urgent:
             continue
         session.moves_to, balance.began = to, now

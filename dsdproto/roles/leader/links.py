@@ -47,6 +47,8 @@ class Neighbour:
     """sessions of other leaders at its verifier, as of its last CAPACITY"""
     draft_failed: bool = False
     """its latest draft channel ended with ERROR, from either side"""
+    probed_s: float = inf
+    """seconds of a forward pass in the latest probe of its verifier"""
     probe_after: float = -inf
     """earliest time of the next probe of its verifier"""
     migration: Ratio = field(default_factory=Ratio)

@@ -17,6 +17,7 @@ from dsdproto.roles.leader._drafting import give_way, limits, plan, recall_lag
 from dsdproto.roles.leader._drafting import resting as resting
 from dsdproto.roles.leader._drafting import weigh as weigh
 from dsdproto.roles.leader._gains import compare as compare  # Version 0.3.0 had all "as" names here.
+from dsdproto.roles.leader._gains import planner_for
 from dsdproto.roles.leader.choosing import (
     assign_of,
     check_assigned,
@@ -262,7 +263,10 @@ def attached(leader: LeaderState, session: Session, seat: DrafterSeat, model: st
     """Handle ATTACHED. If the drafter reports a different model than expected, switch to that model's measurements
     (clause D-20).
     """
-    seat.costs.observe_rtt(leader.now - seat.attached_at)
+    # ATTACH competes with the start of the prefill on both machines. A verifier's rounds time the same link better.
+    seconds = leader.now - seat.attached_at
+    verified = planner_for(leader, leader.links[seat.key[0]]).times.rtt
+    seat.costs.observe_rtt(min(seconds, verified.estimate(seconds)))
     leader.links[seat.key[0]].draft_failed = False
     if not model or model == seat.entry.model:
         return

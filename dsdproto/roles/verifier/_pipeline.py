@@ -311,7 +311,7 @@ class Pipeline(Speaker):
         rows = len(piece.work.slots)
         if not piece.work.restore and seat.key not in run.unmeasured:
             pace = max(compute_s, 1e-6) / (seat.last - seat.first) / self._costs.layer(rows)
-            helper.compute.observe(pace * rows, rows, decay=0.8)
+            helper.compute.observe(pace * rows, rows, decay=0.97)
         # Both are upper bounds. The first includes waiting for earlier chunks, and the second computing.
         transfer_s = min(seat.latency_s - compute_s - helper.rtt, seat.last_s)
         size = run.state_size(seat, rows)
