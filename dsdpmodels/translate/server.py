@@ -6,6 +6,7 @@ import http.client
 import json
 import logging
 import os
+import ssl
 import time
 from collections.abc import Hashable
 from typing import Any
@@ -54,7 +55,7 @@ class ServerWriter:
             found = self.ask({**self._body, "prompt": text, self._length: tokens})
         except (OSError, http.client.HTTPException, ValueError) as error:
             log.warning("the draft request to %s failed: %s", self.name, error)
-            self._connection = None
+            self._disconnect()
             self._silent_until = time.monotonic() + PAUSE
             return ""
         match found:
@@ -64,6 +65,20 @@ class ServerWriter:
 
     def ask(self, body: dict[str, Any]) -> dict[str, Any]:
         """Send one request. Raises OSError, HTTPException, or ValueError unless it gets JSON with status 200."""
+        if self._connection is not None:
+            try:
+                return self._post(body)
+            except (ConnectionError, ssl.SSLEOFError):
+                # Servers close idle connections, which a client only notices on its next request.
+                self._disconnect()
+        return self._post(body)
+
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+        self._connection = None
+
+    def _post(self, body: dict[str, Any]) -> dict[str, Any]:
         if self._connection is None:
             self._connection = _connection(self._url)
         prefix = urlsplit(self._url).path.rstrip("/")
@@ -83,11 +98,12 @@ class ServerWriter:
 
 
 def connect(url: str) -> ServerWriter:
-    """Detect the server type at ``http://HOST:PORT[#MODEL]`` and return its writer. MODEL selects one of several.
+    """Detect the server type at ``http://HOST:PORT[/v1][#MODEL]`` and return its writer. MODEL selects a model.
 
     Raises :class:`ServerError`.
     """
     url, _, model = url.partition("#")
+    url = url.rstrip("/").removesuffix("/v1")
     body: dict[str, Any] = {"temperature": 0, "stream": False} | ({"model": model} if model else {})
     if _answers(url, "/props"):
         return ServerWriter(url, "/completion", "n_predict", {**body, "cache_prompt": True})

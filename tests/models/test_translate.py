@@ -77,7 +77,7 @@ def test_a_tree_is_followed_and_the_unknown_gets_no_guess(directory: Path) -> No
 
 
 @contextmanager
-def server(routes: dict[str, Any], key: str = "") -> Iterator[tuple[str, list[dict[str, Any]]]]:
+def server(routes: dict[str, Any], key: str = "", close: bool = False) -> Iterator[tuple[str, list[dict[str, Any]]]]:
     """A server with these answers, by path: (address, what it was asked)."""
     asked: list[dict[str, Any]] = []
 
@@ -99,6 +99,7 @@ def server(routes: dict[str, Any], key: str = "") -> Iterator[tuple[str, list[di
             self.send_header("Content-Length", str(len(data)))
             self.end_headers()
             self.wfile.write(data)
+            self.close_connection = close
 
         def log_message(self, format: str, *args: object) -> None:
             """Quiet."""
@@ -131,6 +132,23 @@ def test_servers_go_on_writing(kind: str) -> None:
         (body,) = asked
         assert body["prompt"] == "and so" and (body[length] == 5 or body[length]["num_predict"] == 5)
         assert body.get("model") == (None if kind == "llama-server" else "m")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_reconnects_after_the_server_closes_an_idle_connection(kind: str) -> None:
+    routes, model, _ = KINDS[kind]
+    with server(routes, close=True) as (address, asked):
+        writer = connect(address + model)
+        assert [writer.write("s", "and so", 5) for _ in range(3)] == [" on"] * 3
+        assert asked == [asked[0]] * 3
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("suffix", ["/v1", "/v1/"])
+def test_base_url_may_end_in_v1(kind: str, suffix: str) -> None:
+    routes, model, _ = KINDS[kind]
+    with server(routes) as (address, _):
+        assert connect(address + suffix + model).write("s", "and so", 5) == " on"
 
 
 @pytest.mark.parametrize("choices", [7, "text", {"text": "a"}, [None], ["a"], [{"text": 7}], []], ids=repr)
