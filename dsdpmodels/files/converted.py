@@ -25,8 +25,8 @@ from .scratch import scratch
 
 FORMAT = 3  # format version of a folder derived from a GGUF file; increment when the conversion changes
 PULLED = (1, 2, FORMAT)  # format versions in which a pulled model is still up to date
-JUDGED = 4
-"""Version of the rules that derive refusals and stop tokens from a file's keys. Increment it when they change."""
+JUDGED = 5
+"""Version of the rules that derive refusals, stop tokens and sampling from a file's keys. Increment it on a change."""
 MARK = "dsdp-model.json"
 WEIGHTS = "model.safetensors"
 BLOB = re.compile("(?:sha256-)?([0-9a-f]{64})")

@@ -13,6 +13,7 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel, unreadable
 
+from ._generation_config import write_sampling
 from ._gguf_types import tensor_types
 from ._stack_keys import stack_type
 from ._stack_names import TOP as STACK_TOP
@@ -184,6 +185,7 @@ def convert(gguf: Path, directory: Path, progress: Progress) -> None:
 def describe(file: GgufFile, directory: Path) -> None:
     """Write config.json and the tokenizer, no weights. Raises UnsupportedModel for a tokenizer that is not known."""
     (directory / "config.json").write_text(json.dumps(file.config, indent=2) + "\n", "utf-8")
+    write_sampling(file.fields, directory)
     try:
         write_tokenizer(file.fields, directory)
     except UnsupportedModel as error:

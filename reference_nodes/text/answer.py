@@ -24,6 +24,7 @@ from dsdproto.wire.messages import Contract, Stats
 from reference_nodes.client import CUT_PATIENCE, make_contract, open_session
 from reference_nodes.running import Node
 from reference_nodes.sessions import Session
+from reference_nodes.text._chat_sampling import chat_sampling
 from reference_nodes.text._infill import infill_ends
 from reference_nodes.text._lanes import in_lane, lane_for, size_of_request
 from reference_nodes.text._prompt import fitted
@@ -249,6 +250,8 @@ def _domain(node: Node, salt: str | None, guest: bytes | None) -> bytes | None:
 
 def _contract(target: Target, request: Request, unenforced: set[str]) -> tuple[Contract, int]:
     """Return the session's contract, and the number of messages that were dropped from the prompt."""
+    if request.chat_defaults:
+        request = chat_sampling(target.vocabulary.files.path).apply(request)
     (prompt, left_out), vocabulary = fitted(target, request), target.vocabulary
     room = target.max_context - len(prompt)
     seed = int.from_bytes(os.urandom(8)) if request.seed is None else request.seed

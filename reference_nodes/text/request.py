@@ -112,3 +112,5 @@ class Request:
     """Seconds for which the text should stay in the prefix cache, if that is over the default of ten minutes."""
     prefix: ResponsePrefix | None = None
     """A partial response to ``messages``. The output continues it, and does not repeat it."""
+    chat_defaults: bool = False
+    """Whether the model's recommended chat settings replace ``sampling`` and ``parameters``."""

@@ -13,6 +13,7 @@ import pytest
 from dsdplab.bench.chromium import Browser, found
 from reference_nodes.http import HttpSide
 from reference_nodes.http.chat.growing import units_of
+from tests.support.guest_page import GREEDY
 from tests.support.http_side import ROOM, living, write_caller
 
 pytestmark = pytest.mark.skipif(found() is None, reason="there is no Chromium: see .ci/install")
@@ -30,7 +31,9 @@ ENDED = "document.querySelector('#now > li.answer:last-child:not(.open)')"
 @pytest.fixture(scope="module")
 def side(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     home = tmp_path_factory.mktemp("chat")
-    with living(home / "town", str(write_caller(home / "parrot", PIECES))) as side:
+    model = write_caller(home / "parrot", PIECES)
+    (model / "generation_config.json").write_text('{"temperature": 0.25, "top_k": 1}')
+    with living(home / "town", str(model)) as side:
         yield side
 
 
@@ -51,6 +54,7 @@ def page(side: HttpSide, chromium: Browser) -> Iterator[Browser]:
     chromium.visit(side.page)
     chromium.until("document.getElementById('model').textContent && document.getElementById('chats').open")
     chromium.js("document.getElementById('settings').open = true")
+    chromium.js(GREEDY)
     yield chromium
     told = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
     # The page itself shows a refusal.
@@ -87,11 +91,11 @@ def test_an_answer_is_read_as_markdown(page: Browser) -> None:
     assert texts(page, ".text a") == ["the guide (docs.python.org)", "a cat (example.org)"]
     assert page.js("document.querySelectorAll('#talk :is(img, script)').length") == 0
     assert "<script>alert(1)</script>" in texts(page, ".text")[0]
-    # Who wrote it is in sight, and the colours can go.
+    # Who wrote it is in sight, and colors are optional.
     assert texts(page, "footer .share") == ["generated without drafts"]
-    assert page.js("document.getElementById('talk').matches('.colours')")
-    page.js("document.getElementById('colours').click()")
     assert not page.js("document.getElementById('talk').matches('.colours')")
+    page.js("document.getElementById('colours').click()")
+    assert page.js("document.getElementById('talk').matches('.colours')")
 
 
 def built(page: Browser, units: object) -> str:
@@ -120,6 +124,23 @@ def test_a_link_shows_its_host_and_nothing_breaks_an_answer(page: Browser) -> No
     assert '<span title="x^2"><math' in built(page, units_of("$x^2$"))
     broken = [[0, None, ["p", "a ", ["em", {"no name": ""}, "b", [3, "c"]], " d"]], [1, None, ["p", "e"]]]
     assert built(page, broken) == "<p>a bc d</p><p>e</p>"
+
+
+def test_sampling_follows_the_model_unless_settings_are_saved(page: Browser, side: HttpSide) -> None:
+    def sampling_sent():
+        page.js("document.getElementById('new-chat').click()")
+        page.js(NOTE_SENT)
+        ask(page)
+        return page.js("[sent.temperature, sent.top_k, sent.top_p, sent.repeat_penalty, sent.seed]")
+
+    click(page, "#settings", "Use recommended sampling")
+    page.visit(side.address)
+    page.until("document.getElementById('temperature').value === '0.25'")
+    assert sampling_sent() == [0.25, 1, 1, 1, None]
+    page.js("""localStorage.setItem("dsdp.settings", '{"seed": "3"}')""")  # as 0.5.0 saved it
+    page.visit(side.address)
+    page.until(ENDED)
+    assert sampling_sent() == [0, None, None, None, 3]
 
 
 def test_a_chat_and_settings_survive_a_reload(page: Browser, side: HttpSide) -> None:

@@ -17,6 +17,7 @@ from huggingface_hub import constants
 from dsdplab.bench.chromium import Browser, found
 from dsdproto.registry import Role
 from dsdproto.roles.client import Waiting
+from dsdproto.wire.messages import Propose
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.http import live as live_side
 from reference_nodes.joining.join import join
@@ -24,6 +25,7 @@ from reference_nodes.node import open_node
 from tests.http.test_http import AT_ONCE, first_of, said, served, side_of
 from tests.live import TARGET, Brake, Guest, Town, drafter, in_trio
 from tests.support.families import DONE, FAMILIES, acting
+from tests.support.guest_page import GREEDY
 from tests.support.http_side import Kept
 from tests.support.hub_server import allow_only, serving
 from tests.support.tiny_hf import write_folder
@@ -77,6 +79,7 @@ class Page:
         await self.visit(address)
 
     async def ask(self, text: str, tokens: int = 60) -> None:
+        await self.js(GREEDY)
         await self.js(f"document.getElementById('longest').value = {tokens}")
         await self.type("#question", text)
         await self.press("Enter")
@@ -88,19 +91,23 @@ class Page:
         return entries + [str(e) for e in self._browser.events if e["method"] == "Runtime.exceptionThrown"]
 
 
-@in_trio
+@pytest.mark.trio
 async def test_a_chat_in_colours_goes_on_when_a_drafter_dies(town: Town, chromium: Browser) -> None:
     page = Page(chromium)
-    async with served(town) as (node, side), trio.open_nursery() as nursery:
+    configure = partial(town.config, heartbeat_ms=60_000)  # A busy machine must not look like a dead peer.
+    async with open_node(configure(*AT_ONCE)) as node, trio.open_nursery() as nursery:
+        side = await side_of(node)
         brake = Brake(node)
-        config = town.config(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
+        config = configure(Role.DRAFTER, draft=drafter(1), host=None, peers=(str(node.address),))
         guest = await Guest.arrive(nursery, config)
         await node.wait_for(Role.DRAFTER)
         await page.open(side.page)
         await page.until("document.querySelectorAll('#nodes li').length === 2")
         assert "key" not in await page.js("location.href")
-        brake.stop(40)
+        brake.stop(0)
         await page.ask("Count.")
+        await brake.until(lambda: any(isinstance(event.message, Propose) for event in brake.seen))
+        brake.go(40)
         await brake.stopped()
         await page.until("document.querySelector('.answer.open .who-1')")
         await guest.leave()
@@ -111,7 +118,7 @@ async def test_a_chat_in_colours_goes_on_when_a_drafter_dies(town: Town, chromiu
         assert "% drafted by " in await page.js("document.querySelector('.answer footer').textContent")
         # It is kept, colours and all, and can go on.
         await page.load_anew(side.address)
-        await page.until("document.querySelector('.answer .who-1')")
+        await page.until(f"{ENDED} && {LAST}?.querySelector('.who-1')")
         assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
         assert await page.js("document.querySelectorAll('.answer .who-1').length") > 0
         await page.ask("More.", 20)
@@ -245,7 +252,7 @@ async def test_a_machine_is_let_in(town: Town, tmp_path: Path, chromium: Browser
         await page.until("document.getElementById('invitation-text').textContent === 'laptop has joined.'")
 
 
-@in_trio
+@pytest.mark.trio
 async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
     town: Town, tmp_path: Path, chromium: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -259,7 +266,7 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
             await page.open(side.page)
             await page.until("document.getElementById('model').textContent")
             await page.js("document.getElementById('model').click()")
-            await page.until("!document.getElementById('fetch').hidden")
+            await page.until("!document.getElementById('fetch').hidden && document.querySelector('#models li')")
             assert await page.js(ROWS) == [f"{TARGET}Selected"]
             await page.js("document.querySelector('#suggested button:last-child').click()")
             assert await page.js("document.getElementById('fetch-name').value") == "smollm2-1.7b"
@@ -275,7 +282,7 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
             # Under `dsdp up` it is used, or made the cluster's model, with a click.
             apis = {"two": "http://192.0.2.2:7180/v1", "three": "http://127.0.0.1:7180/v1", "four": None}
             node.upkeep = kept = Kept(TARGET, ["acme/tiny"], dict(apis))
-            await page.until(f"{ROWS}[1].includes('loads on demand')")
+            await page.until(f"{ROWS}[1]?.includes('loads on demand')")
             assert await page.js(TEXT % "quorum-text") == "Try to continue if a machine fails"
             assert await page.js(TEXT % "quorum-needs") == "No other machine has the model."
             asked = "import('/page/settings.js').then(({ settings }) => settings().model)"
@@ -289,6 +296,7 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
                 kept.trouble,
                 "Continue if a machine fails",
             ]
+            await page.until("document.getElementById('target').value === ''")
             kept.model = TARGET  # as another machine wishes it; the page has no choice of its own any more
             await page.until(f"{TEXT % 'model'} === {json.dumps(TARGET)}")
             assert await page.js(asked) == TARGET

@@ -70,12 +70,13 @@ def fits(text: str | None, schema: dict[str, Any]) -> bool:
 
 
 @pytest.mark.model
-@in_trio
+@pytest.mark.timeout(900)
+@pytest.mark.trio
 async def test_answers_fit(tmp_path: Path) -> None:
     """One node for all, since starting it takes longer than asking."""
     town = Town.found(tmp_path)
-    config = town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=MODEL)
-    async with open_node(config) as node, client_of(await side_of(node)) as client:
+    config = town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=MODEL, heartbeat_ms=60_000)
+    async with open_node(config) as node, client_of(await side_of(node)).with_options(timeout=None) as client:
         await trio.to_thread.run_sync(_without_http, town, str(node.address))
         await _schemas(client)
         await _calls(client)
@@ -85,13 +86,13 @@ async def test_answers_fit(tmp_path: Path) -> None:
 
 
 def _without_http(town: Town, address: str) -> None:
-    with dsdp.connect(address, home=town.home, name=town.identity().name, mdns=False) as cluster:
+    with dsdp.connect(address, home=town.home, name=town.identity().name, mdns=False, wait=900) as cluster:
         said = cluster.stream("What will the weather be in Oslo?", schema=Forecast, max_tokens=150).read()
     assert Forecast.model_validate_json(said)
     schema = town.home / "schema.json"
     schema.write_text(json.dumps(Forecast.model_json_schema()))
     place = ["--peer", address, "--home", str(town.home), "--name", town.identity().name, "--no-mdns"]
-    words = ["run", "What will the weather be in Oslo?", "--schema", str(schema), "--json", *place]
+    words = ["run", "What will the weather be in Oslo?", "--schema", str(schema), "--json", "--wait", "900", *place]
     command = [sys.executable, "-m", "reference_nodes.cli.main", *words]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -26,6 +26,7 @@ import pytest
 from dsdplab.bench.chromium import Browser, found
 from tests.http.test_http import said
 from tests.live import TARGET, Town, drafter
+from tests.support.guest_page import GREEDY
 from tests.support.releases import unpack
 
 SECONDS = float(os.environ.get("DSDP_SOAK_SECONDS", "3600"))
@@ -154,6 +155,7 @@ def begin(page: Browser, address: str) -> None:
     page.visit("about:blank")
     page.visit(address)
     page.until("document.querySelectorAll('#nodes li').length > 2")
+    page.js(GREEDY)
     page.js(f"document.getElementById('longest').value = {TOKENS}")
     page.js("document.getElementById('quorum').checked || document.getElementById('quorum').click()")
 

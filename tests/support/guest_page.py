@@ -17,6 +17,13 @@ TEMPLATE = "{% for message in messages %}{{ message.content }}\n{% endfor %}"
 DRAFTS = "This device is ready to draft"
 ANDROID = "Mozilla/5.0 (Linux; Android 10; K) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0 Mobile Safari/537.36"
 ENDED = "document.querySelector('#now > .answer:last-child:not(.open)')"
+GREEDY = """for (const id of ["temperature", "top_k", "top_p", "repeat_penalty"]) {
+    const field = document.getElementById(id);
+    if (!field) continue;
+    field.value = id === "temperature" ? 0 : "";
+    field.dispatchEvent(new Event("input"));
+}"""
+"""Selects greedy decoding without a penalty, also in older web UIs."""
 
 
 def write_model(directory: Path, wide: int = 128) -> Path:
@@ -83,8 +90,9 @@ class Person:
 
     def ask(self, question: str, tokens: int = 40, **settings: Any) -> None:
         """In a new chat. ``settings``: by the ids of their fields."""
-        fields = {"question": question, "longest": tokens, "temperature": 0, "seed": "", "drafts": True, **settings}
+        fields = {"question": question, "longest": tokens, "seed": "", "drafts": True, **settings}
         self.click("New chat")
+        self.browser.js(GREEDY)
         self.browser.js(f"""for (const [id, value] of Object.entries({json.dumps(fields)}))
             document.getElementById(id)[typeof value === "boolean" ? "checked" : "value"] = value""")
         self.click("Send")

@@ -12,16 +12,18 @@ A unit is a fragment of rendered Markdown, such as a paragraph or a table row. E
 
 from __future__ import annotations
 
-from dataclasses import replace
+from contextlib import suppress
+from dataclasses import asdict, replace
 from functools import partial
 
 import trio
 from starlette.requests import Request as Http
-from starlette.responses import Response
+from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from dsdproto.registry import MAX_RETENTION_S
+from reference_nodes.http._listing import describe_model
 from reference_nodes.http.answering import QUIET_SECONDS, Answering
 from reference_nodes.http.api import Api
 from reference_nodes.http.chat._attachments import read_file
@@ -37,8 +39,10 @@ from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.http.requests import read_chat
 from reference_nodes.http.service import Service
 from reference_nodes.text._callers import OWNER, current_caller
+from reference_nodes.text._chat_sampling import chat_sampling
 from reference_nodes.text.answer import Answer
 from reference_nodes.text.catalogue import Target
+from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Request
 
 MOST_TEXTS = 256
@@ -169,10 +173,20 @@ class _MarkdownEndpoint:
             await response(scope, receive, send)
 
 
+async def _sampling(service: Service, http: Http) -> Response:
+    """Return the default chat settings for ``?model=``, without loading it."""
+    service.access.check(http.headers)
+    target = None
+    with suppress(RequestError):  # The web UI asks again when the model becomes available.
+        target = (await describe_model(service, http.query_params.get("model"))).target
+    return JSONResponse(asdict(chat_sampling(target.vocabulary.files.path if target else None)))
+
+
 def chat_routes(service: Service) -> list[Route]:
     """Return the routes of the web UI's chat."""
     answers = Answers(service.node)
-    return routes_of(service, answers, Chatting(service, answers))
+    sampling = Route("/dsdp/sampling", partial(_sampling, service), methods=["GET"])
+    return [*routes_of(service, answers, Chatting(service, answers)), sampling]
 
 
 def routes_of(service: Service, answers: Answers, chatting: Chatting) -> list[Route]:

@@ -8,6 +8,7 @@ import { brought } from "./keys.js";
 import { showOnly } from "./models.js";
 import { nameProposers } from "./proposers.js";
 import { inBrowser } from "./remembered.js";
+import { recommend } from "./settings.js";
 
 const [KEY, ID] = ["dsdp.guest.key", "dsdp.guest.id"];
 const SCAN = "Ask the server's owner for a new QR code, and scan it.";
@@ -83,6 +84,7 @@ export function showGuest(guest) {
   if (guest.name !== known?.name && document.activeElement !== name) name.value = guest.name;
   known = guest;
   showOnly(guest.model);
+  if (guest.sampling) recommend(guest.sampling);
   byId("lost").hidden = true;
   followGuest({ ...guest, key: keys[0] });
 }

@@ -14,6 +14,10 @@ let picked = ""; // the user's explicit choice; without one, the picker shows it
 // Returns the model for the next message. Without an explicit choice, this follows the cluster's default.
 export const chosen = () => target.value || up?.model || "";
 
+// Registers a listener for changes of the chosen model or its availability.
+const listeners = [];
+export const onModelChange = (listener) => listeners.push(listener);
+
 // Returns that model's context length in tokens, if it is known.
 export const contextLength = () => listed.find(({ id }) => id === chosen())?.max_input_tokens;
 
@@ -31,8 +35,13 @@ export async function followModels(event) {
   if (up && before) names.add(before); // Keep the choice while its machine is offline, rather than silently switching models.
   target.replaceChildren(...usual, ...[...names].map((name) => element("option", { value: name, selected: name === before }, name)));
   byId("targets").hidden = names.size < 2;
-  showChosen();
+  modelChanged();
   if (byId("models").open) list();
+}
+
+function modelChanged() {
+  showChosen();
+  for (const listener of listeners) listener(chosen());
 }
 
 // The organization prefix is hidden on phones, for lack of space.
@@ -49,7 +58,7 @@ export function showOnly(model) {
 
 function pick(name) {
   target.value = picked = name;
-  showChosen();
+  modelChanged();
 }
 target.addEventListener("change", () => pick(target.value));
 

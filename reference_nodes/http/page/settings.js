@@ -1,13 +1,14 @@
 // The settings panel: persists its fields in the browser and converts them to request parameters.
 
 import { byId } from "./element.js";
-import { chosen } from "./models.js";
+import { ask } from "./events.js";
+import { chosen, onModelChange } from "./models.js";
 import { inBrowser } from "./remembered.js";
 
 const NAME = "dsdp.settings";
 // These fields have the same names as in the API. Empty ones are not sent.
-const SAMPLER = ["top_k", "top_p", "min_p", "repeat_penalty", "frequency_penalty", "presence_penalty", "seed"];
-const FIELDS = ["system", "schema", "temperature", "longest", ...SAMPLER, "drafts", "quorum", "colours"];
+const SAMPLER = ["temperature", "top_k", "top_p", "min_p", "repeat_penalty", "frequency_penalty", "presence_penalty", "seed"];
+const FIELDS = ["system", "schema", "longest", ...SAMPLER, "drafts", "quorum", "colours"];
 const kept = JSON.parse(inBrowser.get(NAME) ?? "{}");
 
 for (const id of FIELDS) {
@@ -16,9 +17,46 @@ for (const id of FIELDS) {
   if (id in kept) field[value] = kept[id];
   field.addEventListener("input", () => {
     kept[id] = field[value];
-    inBrowser.set(NAME, JSON.stringify(kept));
+    if (SAMPLER.includes(id)) for (const other of SAMPLER) kept[other] = byId(other).value;
+    save();
   });
 }
+
+// The sampling fields follow the model's recommendation until the user changes one. Then all of them are saved.
+const isCustom = () => SAMPLER.some((id) => id in kept);
+let recommended = Object.fromEntries(SAMPLER.map((id) => [id, byId(id).defaultValue]));
+
+function save() {
+  inBrowser.set(NAME, JSON.stringify(kept));
+  byId("reset-sampling").hidden = !isCustom();
+}
+
+function showSampling() {
+  // Versions up to 0.5.0 saved only the changed fields, and the others were neutral.
+  for (const id of SAMPLER) byId(id).value = isCustom() ? (kept[id] ?? "") : recommended[id] || "";
+  byId("reset-sampling").hidden = !isCustom();
+}
+showSampling();
+
+export function recommend(values) {
+  recommended = values;
+  if (!isCustom()) showSampling();
+}
+
+onModelChange(async (model) => {
+  try {
+    const values = await (await ask(`/dsdp/sampling?${new URLSearchParams({ model })}`)).json();
+    if (model === chosen()) recommend(values);
+  } catch {
+    // The status stream reports a lost server.
+  }
+});
+
+byId("reset-sampling").addEventListener("click", () => {
+  for (const id of SAMPLER) delete kept[id];
+  save();
+  showSampling();
+});
 
 const colours = byId("colours");
 const show = () => byId("talk").classList.toggle("colours", colours.checked);
