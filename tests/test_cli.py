@@ -88,7 +88,6 @@ def test_the_overview_names_every_command(capsys: pytest.CaptureFixture[str], mo
 @pytest.mark.parametrize(
     ("argv", "said"),
     [
-        ([], "COMMAND"),
         (["dance"], "invalid choice: 'dance'"),
         (["run", "hello", "--peer", "nowhere"], "use HOST:PORT"),
         (["run", "hello", "--peer", "::1:80"], "use HOST:PORT, [IPV6]:PORT"),

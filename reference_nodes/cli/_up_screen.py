@@ -7,6 +7,7 @@ import shutil
 import sys
 import textwrap
 
+from dsdpmodels.engines import OWN
 from dsdpsystem._processes import quoted
 from reference_nodes.cli._advertise import print_vpn_hint, unused_vpns
 from reference_nodes.cli._context import context_text
@@ -53,7 +54,7 @@ def tell_ready(
     rows: dict[str, str],
     guest_url: str | None,
 ) -> None:
-    """Print the start screen, or the ``ready`` event. Apart from URLs and the token, it should fit 80 by 24.
+    """Print the start screen, or the ``ready`` event. With the join token, it should fit 80 by 24.
 
     :param side: the running HTTP server, if any.
     :param place: this machine's membership; ``place.cluster`` is set only if it holds the certificate authority.
@@ -87,6 +88,9 @@ def tell_ready(
         )
         return
     print_update(part, False)
+    engine, _, why = rows.get("engine", "").partition(": ")
+    if engine == OWN:
+        rows = rows | {"engine": f"built-in: {why}" if "gpu" in rows else "built-in, on the CPU"}
     for name, text in rows.items():
         print_row({"gpu": "GPU", "promise": "note"}.get(name, name), text)
     if context := context_text(node):
@@ -106,8 +110,12 @@ def tell_ready(
         print_row("API", side.api)
     if guest_url is not None:
         home = "" if args.home is None else f" --home {quoted(str(args.home))}"
-        print_row("phone", guest_url)
-        print_row("", f"to show this as a QR code, run: dsdp qr{named}{home}")
+        hint = f"to show a QR code, run: dsdp qr{named}{home}"
+        if sys.stdout.isatty():
+            print_row("phone", hint)
+        else:
+            print_row("phone", guest_url)
+            print_row("", hint)
     if all(map(is_loopback, where)):
         say("note: listening on loopback only, so other machines cannot connect")
     for vpn, used in unused_vpns(where) if place.cluster and not args.interface else ():

@@ -43,7 +43,7 @@ async def issue_join_tokens(place: Place, args: argparse.Namespace, node: Node, 
             why = ["This machine's address changed, so the previous token is invalid."] if moved else []
             echo("", *why, "To add a machine, run this on it:", f"  dsdp up {text}")
             if last is None:
-                echo(*f"To install dsdp there, {install}".split("\n"), stop_hint(args), "")
+                echo(*f"To install dsdp there, {install}".split("\n"), stop_hint(args))
             elif page is not None:
                 print_row("web UI", page)
         last = token

@@ -32,6 +32,12 @@ def tell_stall(stall: Stall) -> None:
         say(f"note: the response resumed after {stall.seconds:.2f} s")
 
 
+def report_cutoff(num_tokens: int, max_tokens: int | None) -> None:
+    """Say on stderr which limit cut a response off."""
+    why = "raise --max-tokens for more" if num_tokens == max_tokens else "the model's context is full"
+    say(f"note: the response was cut off after {num_tokens} tokens; {why}")
+
+
 class Shower:
     """Decodes committed tokens and prints them immediately, unless ``painter`` is None.
 
@@ -114,7 +120,6 @@ def summary_text(
         "proposed": f"{done.drafted} tokens, of which {done.accepted} accepted ({percent(report['acceptance_rate'])})",
         "per round": f"{shown(report['mean_acceptance_length'])} tokens; "
         f"{shown(report['target_forwards_per_token'])} target forward passes per token",
-        "delivery": f"{shown(report['delivery_bytes_per_committed_token'])} bytes per token between leader and client",
     }
     if not done.drafted:
         del rows["speedup"], rows["proposed"]
@@ -122,7 +127,7 @@ def summary_text(
         rows["with or without drafts"] = NOT_IDENTICAL
     if done.stalls:
         # A voter that takes over reports neither token origins nor statistics (clause Q-54).
-        rows = {name: text for name, text in rows.items() if name not in ("proposed", "per round", "delivery")}
+        rows = {name: text for name, text in rows.items() if name not in ("proposed", "per round")}
         stalls = ", ".join(f"{stall.seconds or 0:.2f} s" for stall in done.stalls)
         why = "another node took over" if any(stall.view for stall in done.stalls) else "the connection was down"
         rows["stalled"] = f"{stalls}, while {why}"

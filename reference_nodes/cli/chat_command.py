@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import re
+import shutil
 import sys
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterator, Sequence
@@ -15,25 +15,30 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 from dsdproto.registry import MAX_RETENTION_S
 from reference_nodes._display.overview import share_text
 from reference_nodes.cli._details import with_details
+from reference_nodes.cli.answer_text import report_cutoff
 from reference_nodes.cli.commands import COMMANDS
-from reference_nodes.cli.options import add_command, home_of, sampling_of
+from reference_nodes.cli.options import add_command, home_of, sampling_of, was_given
 from reference_nodes.cli.output import Painter, WholeAnswer, say
 from reference_nodes.cli.question import add_question, request_of
+from reference_nodes.cli.runner import run_trio
 from reference_nodes.textfiles import decode, lines, typed
 
 if TYPE_CHECKING:
     from reference_nodes.embedded import Answer, Cluster
+    from reference_nodes.text.request import Request
 
 PROMPT = "> "
-COMMAND = re.compile(r"/[a-z]+")
+COMMAND = re.compile(r"/([a-z]+|\?)")
 FENCE = '"""'
 HELP = f"""\
-/help           show this help
+/help, /?       show this help
 /system TEXT    set the system prompt for later messages; omit TEXT to clear it
 /again          regenerate the last response
 /clear          clear the chat history
 /quit           exit (or press Ctrl-D)
 {FENCE}             start or end a multi-line message
+Alt-Enter       start a new line
+Up, Ctrl-R      recall or search earlier messages
 Ctrl-C          stop the current response"""
 
 
@@ -43,8 +48,8 @@ def add(parsers: Any) -> None:
         "chat",
         run,
         COMMANDS["chat"],
-        "Chat with the cluster's model. The history is kept until /clear. Words that a drafter proposed are colored. "
-        "If stdin is a pipe, each line is one message.",
+        "Chat with the cluster's model. The oldest messages are dropped when the context is full. Words that a "
+        "drafter proposed are colored. If stdin is a pipe, each line is one message.",
         'dsdp chat\ndsdp chat "What is a quorum?"\ndsdp chat --system "Answer in one sentence." --temperature 0.8\n'
         "dsdp chat --quiet < questions.txt",
     )
@@ -54,9 +59,12 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    from reference_nodes.cli._preflight import reject_model_as_prompt, require_running_node
     from reference_nodes.embedded import connect
 
     sampling_of(args)  # Reject invalid options before connecting.
+    reject_model_as_prompt(args, args.question)
+    run_trio(require_running_node, args)
     cluster = connect(
         *args.peer,
         model=args.model,
@@ -66,17 +74,13 @@ def run(args: argparse.Namespace) -> int:
         mdns=not args.no_mdns,
         wait=args.wait,
     )
-    terminal = sys.stdin.isatty()
-    if terminal:
-        with contextlib.suppress(ImportError):
-            import readline  # noqa: F401  (gives input() line editing and history)
     with cluster:
-        if terminal and not args.quiet:
+        if sys.stdin.isatty() and not args.quiet:
             say("Type /help for commands, or press Ctrl-D to exit.")
         chat = Chat(args, cluster)
         if args.question is not None and not chat.take(typed(args.question, "the question").strip()):
             return 0
-        read = _typed if terminal else _piped()
+        read = _reader(args)
         while (text := question(read)) is not None and chat.take(text):
             continue
     return 1 if chat.unanswered else 0
@@ -94,14 +98,20 @@ def question(read: Callable[[str], str]) -> str | None:
         return "\n".join(lines).removesuffix(FENCE).strip()
     except EOFError:
         return None
-
-
-def _typed(prompt: str) -> str:
-    try:
-        return input(prompt)
     except KeyboardInterrupt:
-        print()
-        return ""  # drops the line, as shells do
+        if not sys.stdin.isatty():
+            raise
+        return ""  # Discard the message, as shells do.
+
+
+def _reader(args: argparse.Namespace) -> Callable[[str], str]:
+    if not sys.stdin.isatty():
+        return _piped()
+    if not sys.stdout.isatty():
+        return input
+    from reference_nodes.cli._line_editor import line_editor
+
+    return line_editor(home_of(args))
 
 
 def _piped() -> Callable[[str], str]:
@@ -135,6 +145,7 @@ class Chat:
     def __init__(self, args: argparse.Namespace, cluster: Cluster) -> None:
         self._args, self._cluster = args, cluster
         self._painter = Painter()
+        self._num_truncated = 0
         self.system = None if args.system is None else typed(args.system, "--system")
         self.messages: list[dict[str, str]] = []
         self.unanswered = 0
@@ -148,7 +159,7 @@ class Chat:
                 self._ask([*self.messages, {"role": "user", "content": line}])
             return True
         match command:
-            case "/help":
+            case "/help" | "/?":
                 say(HELP)
             case "/system":
                 self.system = rest.strip() or None
@@ -164,17 +175,28 @@ class Chat:
                 say(f"unknown command {command}; type /help for a list")
         return True
 
+    def _request(self, messages: Sequence[dict[str, str]]) -> Request:
+        args = self._args
+        system = [] if self.system is None else [{"role": "system", "content": self.system}]
+        request = replace(request_of(args, [*system, *messages]), retention_s=MAX_RETENTION_S, truncate=True)
+        if not sys.stdin.isatty():
+            return request
+        if not was_given(args, "max_tokens"):
+            request = replace(request, max_tokens=None)
+        if not was_given(args, "temperature", "top_p", "top_k", "seed"):
+            request = replace(request, chat_defaults=True, seed=None)
+        return request
+
     def _ask(self, messages: Sequence[dict[str, str]], again: bool = False) -> None:
         from dsdproto.errors import DsdpError
         from reference_nodes.text.parsing import Kind
         from reference_nodes.text.pieces import pieces_of
 
-        args = self._args
-        system = [] if self.system is None else [{"role": "system", "content": self.system}]
-        request = replace(request_of(args, [*system, *messages]), retention_s=MAX_RETENTION_S)
+        request = self._request(messages)
+        width = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0
         answer = self._cluster.ask(replace(request, seed=None) if again else request)
         try:
-            with WholeAnswer(self._painter) as shown:
+            with WholeAnswer(self._painter, width) as shown:
                 try:
                     for parts in answer.parts():
                         shown.think(pieces_of(parts, Kind.THOUGHT))
@@ -186,7 +208,19 @@ class Chat:
             self.unanswered += 1
             return
         self.messages = [*messages, {"role": "assistant", "content": answer.text}]
-        if sys.stderr.isatty() and not args.quiet:
+        self._report(answer, request)
+
+    def _report(self, answer: Answer, request: Request) -> None:
+        usage = answer.usage
+        if usage is not None:
+            if usage.truncated_messages > self._num_truncated:
+                say(f"warning: dropped the first {usage.truncated_messages} messages to fit the context")
+            self._num_truncated = usage.truncated_messages
+        if self._args.quiet:
+            return
+        if usage is not None and answer.finish == "length":
+            report_cutoff(usage.completion_tokens, request.max_tokens)
+        if sys.stderr.isatty():
             say(Painter(sys.stderr).dim(_figures(answer)))
 
 
@@ -194,8 +228,7 @@ def _figures(answer: Answer) -> str:
     usage = answer.usage
     if usage is None:
         return "stopped"
-    cut = ", cut by --max-tokens" if answer.finish == "length" else ""
     tokens = max(usage.completion_tokens, sum(answer.drafted_by.values()))
     shares = [f"{share_text(count / tokens)} by {machine}" for machine, count in answer.drafted_by.items()]
     drafted = f"drafted: {', '.join(shares) or 'nothing'}"
-    return f"{drafted}; {usage.completion_tokens} tokens, {usage.tokens_per_second:.0f} tokens/s{cut}"
+    return f"{drafted}; {usage.completion_tokens} tokens, {usage.tokens_per_second:.0f} tokens/s"

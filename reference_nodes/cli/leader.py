@@ -25,7 +25,7 @@ from reference_nodes._display.fetching import read_vocabulary
 from reference_nodes._display.names import drafter_names, peer_status
 from reference_nodes._display.overview import tokenizer_advice
 from reference_nodes._display.status_view import StatusView
-from reference_nodes.cli.answer_text import document, summary_text, tell_stall, wire_bytes
+from reference_nodes.cli.answer_text import document, report_cutoff, summary_text, tell_stall, wire_bytes
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import CLIENT_NAME, Prompt, UsageError, client_name
 from reference_nodes.cli.output import Painter, WholeAnswer, say
@@ -110,6 +110,8 @@ class Leader:
             await tell_passed(link)
         report = document(done, done.text, delivery) | {"speedup_estimated": speedup}
         if not args.json and not args.quiet:
+            if answer.finish == "length":
+                report_cutoff(answer.tokens, args.max_tokens)
             machines = await drafter_names(self.node, done.drafters)
             summary = summary_text(done, report, Painter(sys.stderr), machines)
             echo("", *map(Styled, summary.split("\n")), stream=sys.stderr)

@@ -35,6 +35,7 @@ environment:
   DSDP_TOKEN      join token
   DSDP_API_KEY    API key that HTTP requests must send
   DSDP_DRAFT_KEY  API key of a draft server (--draft-model http://...)
+  DSDP_NO_HISTORY do not save the terminal chat's input history
   NO_COLOR        disable colors
   SSLKEYLOGFILE   log TLS secrets to this file, for debugging
 
@@ -86,7 +87,7 @@ def make_parser(commands: Iterable[str] = COMMANDS) -> argparse.ArgumentParser:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command; returns the exit code. Never raises for what a user can do wrong."""
     try:
-        return _run(list(sys.argv[1:] if argv is None else argv))
+        return _run(list(sys.argv[1:] if argv is None else argv) or ["--help"])
     except KeyboardInterrupt:  # also while another fault is being told
         print("\ninterrupted", file=sys.stderr)
         return 130

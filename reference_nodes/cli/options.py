@@ -53,6 +53,19 @@ class _Omitted(str):
     """A default that can be told apart from the same value on the command line."""
 
 
+class StoreGiven(argparse.Action):
+    """Store an option's value, and record for :func:`was_given` that it is not a default."""
+
+    def __call__(self, parser: Any, namespace: argparse.Namespace, values: Any, option_string: Any = None) -> None:
+        setattr(namespace, self.dest, values)
+        namespace.given = (*getattr(namespace, "given", ()), self.dest)
+
+
+def was_given(args: argparse.Namespace, *names: str) -> bool:
+    """Return whether any of these :class:`StoreGiven` options is on the command line."""
+    return any(name in getattr(args, "given", ()) for name in names)
+
+
 def add_node(parser: argparse._ActionsContainer, *, client: bool = False) -> None:
     """Which identity to use."""
     parser.add_argument(
@@ -280,6 +293,7 @@ def add_sampling(parser: argparse._ActionsContainer, *, max_tokens: int, tempera
     parser.add_argument(
         "--max-tokens",
         "-n",
+        action=StoreGiven,
         type=count(1),
         default=max_tokens,
         metavar="N",
@@ -288,6 +302,7 @@ def add_sampling(parser: argparse._ActionsContainer, *, max_tokens: int, tempera
     parser.add_argument(
         "--temperature",
         "-t",
+        action=StoreGiven,
         type=float,
         default=temperature,
         metavar="T",
@@ -295,6 +310,7 @@ def add_sampling(parser: argparse._ActionsContainer, *, max_tokens: int, tempera
     )
     parser.add_argument(
         "--top-p",
+        action=StoreGiven,
         type=float,
         default=1.0,
         metavar="P",
@@ -303,13 +319,19 @@ def add_sampling(parser: argparse._ActionsContainer, *, max_tokens: int, tempera
     )
     parser.add_argument(
         "--top-k",
+        action=StoreGiven,
         type=count(0),
         default=0,
         metavar="K",
         help="sample from the K most likely tokens (default: 0, disabled)",
     )
     parser.add_argument(
-        "--seed", type=count(0, SEED_MAX + 1), default=0, metavar="S", help="random seed for sampling (default: 0)"
+        "--seed",
+        action=StoreGiven,
+        type=count(0, SEED_MAX + 1),
+        default=0,
+        metavar="S",
+        help="random seed for sampling (default: 0)",
     )
 
 

@@ -80,9 +80,16 @@ class WholeAnswer:
     """A context manager: one answer on stdout, and the end of its last line.
 
     What is written to ``sys.stderr`` meanwhile never erases or splits it: see :class:`Screen`.
+
+    :param width: wrap words at this many columns; 0 leaves the text unchanged.
     """
 
-    def __init__(self, painter: Painter | None = None) -> None:
+    def __init__(self, painter: Painter | None = None, width: int = 0) -> None:
+        self._wrapper = None
+        if width:
+            from reference_nodes.cli._word_wrap import WordWrapper  # Other commands start faster without it.
+
+            self._wrapper = WordWrapper(width)
         self._painter = painter or Painter()
         self._screen = Screen(self._painter.stream, sys.stderr)
         self._stack = ExitStack()
@@ -96,20 +103,25 @@ class WholeAnswer:
     def say(self, pieces: Sequence[tuple[str, int]]) -> None:
         """More of it, as :meth:`Painter.say`."""
         if pieces and self._thought:
-            self._screen.answer("\n" if self._thought.endswith("\n") else "\n\n")
+            self._write("\n" if self._thought.endswith("\n") else "\n\n")
             self._thought = ""
-        self._screen.answer(self._painter.pieces(pieces))
+        self._write(self._painter.pieces(pieces))
 
     def think(self, pieces: Sequence[tuple[str, int]]) -> None:
         """More of a thought. A terminal shows it dimly before the answer; a file or a program gets the answer alone."""
         if pieces and self._painter.stream.isatty():
             self._thought = plain("".join(text for text, _ in pieces))
-            self._screen.answer(self._painter.dim(self._thought))
+            self._write(self._painter.dim(self._thought))
+
+    def _write(self, text: str) -> None:
+        self._screen.answer(self._wrapper.push(text) if self._wrapper else text)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         with self._stack:
+            if self._wrapper:
+                self._screen.answer(self._wrapper.flush())
             self._screen.end(line_end=self._screen.begun or error is None)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from dsdproto.registry import MAX_FOLLOWERS
-from reference_nodes.cli.options import add_network, add_node, add_sampling, count, sampling_of, seconds
+from reference_nodes.cli.options import StoreGiven, add_network, add_node, add_sampling, count, sampling_of, seconds
 from reference_nodes.text._voters import GATHER_SECONDS as GATHER_SECONDS
 from reference_nodes.text._voters import VOTERS as VOTERS
 from reference_nodes.text._voters import gather_voters as gather_voters
@@ -28,7 +28,12 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
     parser.add_argument(
         "--quiet", "-q", action="store_true", help="print only the response, without statistics or notes"
     )
-    sampling = parser.add_argument_group("sampling")
+    sampling = parser.add_argument_group(
+        "sampling",
+        "These defaults are for scripts. On a terminal, a single response has up to\n"
+        "1024 tokens. A chat there has no limit, and samples as the model recommends\n"
+        "unless you give --temperature, --top-p, --top-k or --seed.",
+    )
     add_sampling(sampling, max_tokens=max_tokens)
     sampling.add_argument(
         "--stop",
@@ -73,6 +78,7 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
     network = parser.add_argument_group("networking")
     network.add_argument(
         "--wait",
+        action=StoreGiven,
         type=seconds,
         default=10.0,
         metavar="SECONDS",

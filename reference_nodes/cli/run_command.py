@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dsdpsystem._stdin import has_unread_input
 from reference_nodes.cli.answer_text import Shower as Shower
 from reference_nodes.cli.answer_text import document as document
 from reference_nodes.cli.answer_text import legend as legend
@@ -25,8 +26,9 @@ from reference_nodes.cli.options import (
     add_json,
     read_prompts,
     sampling_of,
+    was_given,
 )
-from reference_nodes.cli.output import Painter
+from reference_nodes.cli.output import Painter, say
 from reference_nodes.cli.question import GATHER_SECONDS as GATHER_SECONDS
 from reference_nodes.cli.question import VOTERS as VOTERS
 from reference_nodes.cli.question import add_question
@@ -37,6 +39,8 @@ from reference_nodes.textfiles import decode, read, typed
 
 if TYPE_CHECKING:
     from reference_nodes.text.shapes import Shape
+
+TERMINAL_MAX_TOKENS = 1024
 
 
 def add(parsers: Any) -> None:
@@ -56,15 +60,16 @@ def add(parsers: Any) -> None:
         'dsdp run "Say hi" --system "Answer in French." --stop . --quiet\n'
         "dsdp run --prompts questions.csv --json > answers.jsonl\n"
         "dsdp run - < question.txt\n"
+        'dsdp run "Answer briefly:" - < question.txt\n'
         "dsdp run                                      start a chat, like `dsdp chat`",
     )
-    parser.usage = "%(prog)s [OPTIONS] [PROMPT]"
-    parser.add_argument(
-        "prompt",
-        nargs="?",
-        metavar="PROMPT",
-        help="the prompt; - reads it from stdin; omit it in a terminal to start a chat",
+    parser.usage = "%(prog)s [OPTIONS] [PROMPT] [-]"
+    prompt = parser.add_argument(
+        "prompt", metavar="PROMPT", help="the prompt; - reads it from stdin; omit it in a terminal to start a chat"
     )
+    dash = parser.add_argument("dash", metavar="-", help="append stdin to the prompt")
+    # With nargs="?", argparse would reject options between the two.
+    prompt.required = dash.required = False
     add_question(parser, max_tokens=256)
     parser.add_argument(
         "--prompts",
@@ -84,6 +89,9 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    from reference_nodes.cli._preflight import reject_model_as_prompt
+
+    reject_model_as_prompt(args, args.prompt)
     if args.prompt is None and args.prompts is None and sys.stdin.isatty():
         from reference_nodes.cli.chat_command import run as chat
 
@@ -96,7 +104,13 @@ def run(args: argparse.Namespace) -> int:
         _check_receipt(args)
     prompts = _prompts(args)
     args.shape = None if args.schema is None else read_shape(args.schema)
-    return run_trio(_run, args, prompts)
+    if sys.stdout.isatty() and not args.json and not was_given(args, "max_tokens", "seed"):
+        args.max_tokens = TERMINAL_MAX_TOKENS
+    status = run_trio(_run, args, prompts)
+    # Checking last gives a slow writer time. Reading would take the input of a `while read` loop.
+    if args.prompt is not None and has_unread_input():
+        say("warning: standard input was ignored; add - after the prompt to include it")
+    return status
 
 
 def _check_receipt(args: argparse.Namespace) -> None:
@@ -121,6 +135,8 @@ def read_shape(path: Path) -> Shape:
 
 def _prompts(args: argparse.Namespace) -> list[Prompt]:
     """What is asked. Raises :class:`UsageError`, TextError."""
+    if args.dash not in (None, "-"):
+        raise UsageError(f"unexpected argument {args.dash!r}: quote the whole prompt, and name a model with --model")
     if args.raw and args.system is not None:
         raise UsageError("--system needs the chat template, which --raw disables")
     if args.prompts is not None:
@@ -129,6 +145,8 @@ def _prompts(args: argparse.Namespace) -> list[Prompt]:
         prompts = read_prompts(args.prompts)
     else:
         text = read_stdin() if args.prompt in ("-", None) else typed(args.prompt, "the prompt")
+        if args.dash:
+            text = "\n\n".join(filter(None, (text, read_stdin())))
         if not text:
             raise UsageError("the prompt is empty")
         prompts = [Prompt(text)]
@@ -143,8 +161,10 @@ def _with(prompt: Prompt, system: str | None, raw: bool) -> Prompt:
 
 
 async def _run(args: argparse.Namespace, prompts: list[Prompt]) -> int:
+    from reference_nodes.cli._preflight import require_running_node
     from reference_nodes.cli.leader import open_leader
 
+    await require_running_node(args)
     async with open_leader(args) as leader:
         for number, prompt in enumerate(prompts):
             if len(prompts) > 1 and not args.json:

@@ -42,6 +42,8 @@ class Usage:
     first_token_seconds: float
     cached_tokens: int = 0
     """Number of prompt tokens that were cached and needed no prefill."""
+    truncated_messages: int = 0
+    """Number of old messages that were dropped to fit the context, if the request allowed that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +173,7 @@ class Answer:
                         if isinstance(item, Said) and item.parts:
                             self._mailbox.put(item.parts)
                     receipt = _receipt(thread.node, answer) if self._request.receipt else None
-                    usage = _usage(answer.usage(), answer.timings())
+                    usage = _usage(answer.usage(), answer.timings(), answer.left_out)
                     drafted_by = await _drafted_by(thread.node, answer)
                     last = _End(target.name, answer.finish or "", usage, receipt, answer.calls, drafted_by)
         except trio.Cancelled:
@@ -198,7 +200,7 @@ def _receipt(node: Node, answer: Reading) -> dict[str, Any]:
     return receipt_of(answer.session, None if node.identity is None else node.identity.authority).document()
 
 
-def _usage(usage: dict[str, Any], timings: dict[str, Any]) -> Usage:
+def _usage(usage: dict[str, Any], timings: dict[str, Any], truncated_messages: int) -> Usage:
     return Usage(
         usage["prompt_tokens"],
         usage["completion_tokens"],
@@ -206,4 +208,5 @@ def _usage(usage: dict[str, Any], timings: dict[str, Any]) -> Usage:
         timings["predicted_per_second"],
         timings["prompt_ms"] / 1000,
         timings["cache_n"],
+        truncated_messages,
     )

@@ -107,6 +107,8 @@ class _Dialed:
     """of a known one: the ``dns:`` peer that has this address"""
     failures: int = 0
     error: str = ""
+    down: bool = False
+    """whether the last attempt showed that nothing listens there"""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
@@ -274,6 +276,10 @@ class Peers:
         """All links whose peer is known, including those of the state plane and those that are closing."""
         return [link for link in self._open if link.peer is not None]
 
+    def all_down(self) -> bool:
+        """Return whether there is no link, and every dialed address refused the connection or is unreachable."""
+        return not self._open and all(entry.down for entry in self._dialed.values())
+
     def dialing(self) -> list[dict[str, Any]]:
         """For status: what is dialed and has no link now. A node that serves leaves out known addresses that have not
         answered in this run; a client has nothing else to tell why it found nobody.
@@ -394,7 +400,9 @@ class Peers:
                 loud = error.code not in (*AWAY, WrongNode.code) or (entry.static and entry.failures >= PATIENT)
                 stale = entry.known and (not entry.name or error.code in AWAY)
                 self._tell(entry.label, f"dialing {entry.label}: {error}", loud and not stale)
-                entry.error = str(error)
+                entry.down = error.code in ("refused", "unreachable")
+                # The advice to start a node would be repeated for each address.
+                entry.error = error.text if error.code == "refused" else str(error)
                 remaining.remove(address)
                 raise
 

@@ -132,6 +132,21 @@ async def test_the_cluster_gets_what_was_typed(served: Serve, capsys: pytest.Cap
             capsys.readouterr()
 
 
+@in_trio
+async def test_only_chats_without_sampling_options_get_chat_defaults(served: Serve) -> None:
+    async with served() as asked:
+        for words in (["run"], ["chat", "Hi"], ["chat", "Hi", "--seed", "0"], ["run", "Hi"]):
+            assert await asked.command(*words, "--stop", " ") == 0
+        first, second, seeded, single = (came.contract for came in asked.opens)
+    for chat in (first, second):
+        assert (chat.sampling.temperature, chat.sampling.top_k) == (45875, 40)
+        assert chat.parameters is not None and chat.max_tokens > 1024
+    assert first.sampling.seed != second.sampling.seed
+    for script in (seeded, single):
+        assert (script.sampling.temperature, script.sampling.seed, script.parameters) == (0, 0, None)
+    assert single.max_tokens == 256
+
+
 @pytest.mark.parametrize(("voters", "profile"), [(1, CommitProfile.SOLO), (3, CommitProfile.QUORUM)])
 @in_trio
 async def test_auto_takes_a_quorum_where_there_are_three_voters(served: Serve, voters: int, profile: int) -> None:

@@ -40,10 +40,10 @@ def test_the_start_screen_fits_and_its_commands_work(tmp_path):
             while not lines or not lines[-1].startswith("Press Ctrl-C"):
                 lines.append(output.readline().rstrip())
             screen = "\n".join(lines)
-            counted = [line for line in lines if not re.search(r"^(web UI|API|phone) |dsdp-join-", line)]
-            assert sum(max(1, math.ceil(len(line) / 80)) for line in counted) <= 24
+            assert sum(max(1, math.ceil(len(line) / 80)) for line in lines) <= 24, screen
             assert "dsdp-join-" in screen and "run: dsdp qr" in screen
-            assert run("qr").strip() == re.search(r"(?m)^phone +(\S+)", screen)[1]
+            assert run("qr").startswith("https://chat.example/")
+            assert re.search(r"(?m)^engine +built-in", screen)
             assert re.search(r"(?m)^tiny .* verifier ", run("ps", "--no-mdns"))
             run("stop", "tiny", "--no-mdns")
             assert node.wait() == 0

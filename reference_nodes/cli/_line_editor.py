@@ -1,0 +1,40 @@
+"""The input line of ``dsdp chat``: editing, multi-line paste and history."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from prompt_toolkit import PromptSession
+from prompt_toolkit.history import FileHistory
+from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
+
+HISTORY_FILE = "chat-history"
+
+
+class _PrivateHistory(FileHistory):
+    """A history file that only its owner can read. If it is unusable, the history stays in memory."""
+
+    def load_history_strings(self) -> Iterable[str]:
+        with suppress(OSError):
+            yield from super().load_history_strings()
+
+    def store_string(self, string: str) -> None:
+        with suppress(OSError, UnicodeError):
+            os.close(os.open(self.filename, os.O_CREAT | os.O_WRONLY, 0o600))
+            super().store_string(string)
+
+
+def line_editor(home: Path) -> Callable[[str], str]:
+    """Return a replacement for :func:`input` that saves its history in the data directory ``home``."""
+    keys = KeyBindings()
+
+    @keys.add("escape", "enter")
+    def insert_newline(event: KeyPressEvent) -> None:
+        event.current_buffer.insert_text("\n")
+
+    history = None if os.environ.get("DSDP_NO_HISTORY") else _PrivateHistory(home / HISTORY_FILE)
+    session: PromptSession[str] = PromptSession(history=history, key_bindings=keys, enable_suspend=True)
+    return session.prompt
