@@ -40,6 +40,7 @@ _SECTIONS = {
     "prefill": "14.11",
     "guesses": "14.12",
     "retention": "14.13",
+    "weights": "5.6",
     ADVICE: "15.4 17.7",
 }
 """The sections with clauses of each document in spec/; a test compares this with the files."""

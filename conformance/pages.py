@@ -243,7 +243,7 @@ def _specs_of(role: Role) -> list[Spec]:
         for cls in wire_classes()
         if (spec := SPECS[cls]).type is not None
         and (not receivers(spec) or name in receivers(spec) or role in spec.senders)
-        and spec.plane != "join"
+        and spec.plane not in ("join", "weights")
     ]
     for spec in found:  # The list grows during iteration, because records may contain records.
         for each in spec.fields:

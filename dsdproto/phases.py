@@ -89,7 +89,7 @@ PLANES_OF = {ALPN_STATE: frozenset(("any", "connection", "state"))}
 def speaks(alpn: str, kind: type) -> bool:
     """Whether messages of a kind occur on connections of that protocol; elsewhere nobody knows their type."""
     plane = SPECS[kind].plane
-    return plane in PLANES_OF[alpn] if alpn in PLANES_OF else plane != "state"
+    return plane in PLANES_OF[alpn] if alpn in PLANES_OF else plane not in ("state", "weights")
 
 
 @dataclass(slots=True)

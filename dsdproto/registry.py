@@ -14,6 +14,7 @@ from enum import IntEnum
 ALPN = "dsdp/1"
 ALPN_JOIN = "dsdp-join/1"
 ALPN_STATE = "dsdp-state/1"
+ALPN_WEIGHTS = "dsdp-weights/1"
 TUNNEL_PROTOCOL = "dsdp.tls.1"
 GUEST_PROTOCOL = "dsdp.guest.1"
 ROLE_URI = "dsdp:role:"
@@ -80,6 +81,9 @@ MAX_LOCAL_MODELS = 128
 """Models in one PEER_REPORT. A full report then fits the smallest ``max_payload``."""
 MAX_REASON = 256
 """Bytes of the reason why a model could not be loaded."""
+CHUNK_BYTES = 1 << 19
+"""Size of the chunks in which a model's files are transferred and verified."""
+MAX_FILE_BYTES = 1 << 40
 FIRST_MANDATORY_PRIVATE_KEY = 64
 """Map keys 64 and above are for private use; the parity rule applies to them too."""
 
@@ -168,6 +172,11 @@ class MessageType(IntEnum):
     PASSED = 0xA6
     VACATE = 0xA8
     KEPT = 0xAA
+    # weights plane, ALPN dsdp-weights/1
+    MANIFEST_REQUEST = 0xB0
+    MANIFEST = 0xB2
+    RANGE_REQUEST = 0xB4
+    RANGE = 0xB6
 
 
 RESERVED_TYPES = range(0x5C, 0x70)
@@ -223,6 +232,8 @@ class Feature(IntEnum):
     """Clients may ask for longer cache retention: ``retention_s`` of OPEN, ATTACH and ASSIGN."""
     RESTORE = 41
     """Stages import the KV state of a cached prefix: ``restore`` of ROWS."""
+    WEIGHTS = 43
+    """The sender accepts connections on which peers fetch a model's files."""
 
 
 class ModelState(IntEnum):

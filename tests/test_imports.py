@@ -55,7 +55,7 @@ dsdproto.old_paths dsdproto.registry
 dsdproto.errors
 dsdproto.wire
 dsdproto.channels dsdproto.effects dsdproto.grease dsdproto.identity dsdproto.phases dsdproto.prefix dsdproto.sampling
-    dsdproto.versions dsdproto._placement
+    dsdproto.versions dsdproto._placement dsdproto._weights
 dsdproto.connection dsdproto.madeup dsdproto.session dsdproto.testmodel dsdproto.trie_types
 dsdproto.commit dsdproto.node dsdproto.state dsdproto.trie
 dsdproto.policy

@@ -101,7 +101,8 @@ def test_another_persons_question_never_reaches_a_guest() -> None:
 @pytest.mark.slow
 @some_cases(0, 78)
 def test_the_example_alone_passes_rung_3(part: slice) -> None:
-    """Its own links and store, on asyncio. It lacks the extensions state, roles, placement, websocket and guests."""
-    lacks = ("the feature STATE", "the feature ROLES", "feature PLACEMENT", "accepts no WebSocket", "support welcome")
+    """Its own links and store, on asyncio. It lacks some extensions."""
+    features = [f"feature {name}" for name in ("STATE", "ROLES", "PLACEMENT", "WEIGHTS")]
+    lacks = (*features, "accepts no WebSocket", "support welcome")
     found = faults(judged_exec(EXAMPLE, part=part))
     assert [fault for fault in found if not any(each in fault for each in lacks)] == []

@@ -84,7 +84,7 @@ def _table() -> dict[str, Any]:
             path = f"{record}.{field['name']}"
             field |= {key: of[path] for key, of in (("names", ENUM_FIELDS), ("record", EMBEDDED_RECORDS)) if path in of}
     return {
-        "alpn": [registry.ALPN, registry.ALPN_JOIN, registry.ALPN_STATE],
+        "alpn": [registry.ALPN, registry.ALPN_JOIN, registry.ALPN_STATE, registry.ALPN_WEIGHTS],
         "ports": PORTS,
         "max_depth": registry.MAX_DEPTH,
         "grease_keys": dict.fromkeys(registry.GREASE_KEYS, True),

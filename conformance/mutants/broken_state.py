@@ -53,7 +53,7 @@ MUTANTS = (
     _one("first-block-first", "sends blocks in another order than it was asked for them", "ST-7", "credit", HOLDER,
          "        self._next += 1\n        self._blocks.append(memoryview(data))\n", "        self._next += 1\n        self._blocks.appendleft(memoryview(data))\n"),
     _one("on-any-connection", "answers FETCH on the connections of the other planes", "ST-13", "elsewhere", PHASES,
-         'return plane in PLANES_OF[alpn] if alpn in PLANES_OF else plane != "state"', "return plane in PLANES_OF[alpn] if alpn in PLANES_OF else True"),
+         'return plane in PLANES_OF[alpn] if alpn in PLANES_OF else plane not in ("state", "weights")', "return plane in PLANES_OF[alpn] if alpn in PLANES_OF else True"),
     # ---------------------------------------------------------------- taker
     _one("any-digest", "uses blocks whose digest is another one", "ST-7", "damaged", TAKER, Unchecked("ST-7", about="digest")),
     _one("no-seam", "goes on from fetched state without computing its last position again", "ST-10", "false", TM1,

@@ -34,6 +34,7 @@ LATER = {
     **dict.fromkeys(("DesiredModel", "MemoryFit", "LocalModel", "LeaderLoad"), ()),
     **dict.fromkeys(("FETCH", "HELD", "PART", "GRANT", "DONE"), ()),
     **dict.fromkeys(("SEAT", "SEATED", "ROWS", "PASSED", "VACATE", "KEPT"), ()),
+    **dict.fromkeys(("MANIFEST_REQUEST", "MANIFEST", "ManifestEntry", "RANGE_REQUEST", "RANGE"), ()),
 }
 """Optional fields, and messages of features, that came after 0.1.0: who does not know them is right to ignore them, so
 no vector of `messages` has them. Their keys and types are none that a vector holds to be unknown."""

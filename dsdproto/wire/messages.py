@@ -12,9 +12,11 @@ ids for vocabularies above 255, and checked with one comparison. A *digest* is t
 from __future__ import annotations
 
 from dsdproto.registry import (
+    CHUNK_BYTES,
     DEFAULT_RETENTION_S,
     DIGEST_BYTES,
     MAX_BLOCKS,
+    MAX_FILE_BYTES,
     MAX_FOLLOWERS,
     MAX_FORCED,
     MAX_GROUP,
@@ -879,6 +881,54 @@ class Kept:
 @message(MessageType.VACATE, plane="layers", senders=(Role.VERIFIER, Role.STAGE))
 class Vacate:
     """Closes the channel: the head needs the layers no more, or the stage gives the place up."""
+
+
+# ---------------------------------------------------------------- weights plane
+
+
+@message(MessageType.MANIFEST_REQUEST, plane="weights", senders=ANY)
+class ManifestRequest:
+    """Request the list of a model's files (clause WT-2)."""
+
+    model: str = tstr(1, max=128)
+    weights: int = uint(2, max=1)
+    """0: only the tokenizer and the configuration are wanted"""
+
+
+@record
+class ManifestEntry:
+    """One file of a model."""
+
+    name: str = tstr(1, max=255)
+    size: int = uint(2, max=MAX_FILE_BYTES)
+    digest: bytes = bstr(3, size=DIGEST_BYTES)
+    chunks: bytes = bstr(4, size=DIGEST_BYTES)
+    """SHA-256 of the concatenated digests of its chunks"""
+
+
+@message(MessageType.MANIFEST, plane="weights", senders=ANY)
+class Manifest:
+    """The files of a model that the receiver may fetch (clause WT-3)."""
+
+    model: str = tstr(1, max=128)
+    files: tuple[ManifestEntry, ...] = array(2, ManifestEntry, max_items=1024)
+
+
+@message(MessageType.RANGE_REQUEST, plane="weights", senders=ANY)
+class RangeRequest:
+    """Request bytes of a file, or of its chunk list (clause WT-4)."""
+
+    model: str = tstr(1, max=128)
+    digest: bytes = bstr(2, size=DIGEST_BYTES)
+    offset: int = uint(3, max=MAX_FILE_BYTES)
+    length: int = uint(4, min=1, max=CHUNK_BYTES)
+
+
+@message(MessageType.RANGE, plane="weights", senders=ANY)
+class Range:
+    """The response to the oldest unanswered RANGE_REQUEST."""
+
+    data: bytes = bstr(1, min=1, max=CHUNK_BYTES)
 
 
 # ---------------------------------------------------------------- join plane

@@ -74,7 +74,9 @@ class Node:
             instance=os.urandom(8),
             roles=tuple(sorted(int(role) for role in roles)),
             cluster=cluster_of(identity["authority"]),
-            features=tuple(sorted(map(int, set(Feature) - {Feature.STATE, Feature.ROLES, Feature.PLACEMENT}))),
+            features=tuple(
+                sorted(map(int, set(Feature) - {Feature.STATE, Feature.ROLES, Feature.PLACEMENT, Feature.WEIGHTS}))
+            ),
             limits=Limits(max_payload=1 << 20, max_channels=64, heartbeat_ms=config.get("heartbeat_ms", 1000)),
             models=tuple(offers.values()),
             nonce=os.urandom(16),

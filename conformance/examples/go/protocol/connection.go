@@ -168,6 +168,8 @@ func (c *Connection) withoutFeature(info *wire.Info) bool {
 		return !c.Features.Has(wire.FeatureProgress)
 	case "FETCH", "HELD", "PART", "GRANT", "DONE":
 		return true // these use separate connections (ST-13)
+	case "MANIFEST_REQUEST", "MANIFEST", "RANGE_REQUEST", "RANGE":
+		return true // and so do these (WT-1)
 	case "FOLLOW", "FOLLOWED":
 		return !c.Features.Has(wire.FeatureFollowers)
 	case "RENEW", "RENEWED":

@@ -43,6 +43,7 @@ const (
 	FeatureAssist      uint64 = 37
 	FeatureRetention   uint64 = 39
 	FeatureRestore     uint64 = 41
+	FeatureWeights     uint64 = 43
 )
 
 // Verification methods (20.6).
@@ -238,6 +239,14 @@ type LocalModel struct {
 	Name   string  `dsdp:"1,0..128"`
 	State  uint64  `dsdp:"2,0..65535"`
 	Reason *string `dsdp:"3,0..256,optional"`
+}
+
+// ManifestEntry is the record of that name.
+type ManifestEntry struct {
+	Name   string `dsdp:"1,0..255"`
+	Size   uint64 `dsdp:"2,0..1099511627776"`
+	Digest []byte `dsdp:"3,32..32"`
+	Chunks []byte `dsdp:"4,32..32"`
 }
 
 // MemoryFit is the record of that name.
@@ -737,6 +746,31 @@ type Kept struct {
 type Vacate struct {
 }
 
+// ManifestRequest is the message MANIFEST_REQUEST.
+type ManifestRequest struct {
+	Model   string `dsdp:"1,0..128"`
+	Weights uint64 `dsdp:"2,0..1"`
+}
+
+// Manifest is the message MANIFEST.
+type Manifest struct {
+	Model string          `dsdp:"1,0..128"`
+	Files []ManifestEntry `dsdp:"2,0..1024"`
+}
+
+// RangeRequest is the message RANGE_REQUEST.
+type RangeRequest struct {
+	Model  string `dsdp:"1,0..128"`
+	Digest []byte `dsdp:"2,32..32"`
+	Offset uint64 `dsdp:"3,0..1099511627776"`
+	Length uint64 `dsdp:"4,1..524288"`
+}
+
+// Range is the message RANGE.
+type Range struct {
+	Data []byte `dsdp:"1,1..524288"`
+}
+
 // Join is the message JOIN.
 type Join struct {
 	SecretID    []byte `dsdp:"1,8..8"`
@@ -863,6 +897,14 @@ var Messages = map[byte]*Info{
 		Senders: []Role{RoleStage}, Receivers: []Role{RoleVerifier}, sample: Kept{}},
 	0xa8: {Type: 0xa8, Name: "VACATE", Plane: "layers", Opens: false,
 		Senders: []Role{RoleVerifier, RoleStage}, Receivers: []Role{RoleVerifier, RoleStage}, sample: Vacate{}},
+	0xb0: {Type: 0xb0, Name: "MANIFEST_REQUEST", Plane: "weights", Opens: false,
+		Senders: everyone, Receivers: []Role{}, sample: ManifestRequest{}},
+	0xb2: {Type: 0xb2, Name: "MANIFEST", Plane: "weights", Opens: false,
+		Senders: everyone, Receivers: []Role{}, sample: Manifest{}},
+	0xb4: {Type: 0xb4, Name: "RANGE_REQUEST", Plane: "weights", Opens: false,
+		Senders: everyone, Receivers: []Role{}, sample: RangeRequest{}},
+	0xb6: {Type: 0xb6, Name: "RANGE", Plane: "weights", Opens: false,
+		Senders: everyone, Receivers: []Role{}, sample: Range{}},
 	0x70: {Type: 0x70, Name: "JOIN", Plane: "join", Opens: false,
 		Senders: everyone, Receivers: []Role{}, sample: Join{}},
 	0x72: {Type: 0x72, Name: "JOINED", Plane: "join", Opens: false,
