@@ -33,6 +33,8 @@ class Translation:
         """The ignored fields, by the client's names."""
         self.plain = False
         """Whether this is a text completion rather than a chat."""
+        self.logprobs = False
+        """Whether the API can return logprobs."""
         self._chat: dict[str, Any] = {}
         self._names: dict[str, str] = {}
 
@@ -109,7 +111,7 @@ class Translation:
         if self.tools:
             self._chat["tools"] = self.tools
         try:
-            request = (read_completion if self.plain else read_chat)(self._chat)
+            request = (read_completion if self.plain else read_chat)(self._chat, self.logprobs)
         except ApiError as error:
             raise self.named(error) from error
         return replace(request, ignored=(*request.ignored, *self.ignored))

@@ -162,7 +162,14 @@ class Catalogue:
         return found.pop() if len(found) == 1 else None
 
     async def served_name(self, name: str | None) -> str | None:
-        """Return the served name for a path that `dsdp models` lists, or else ``name``. Raises RequestError."""
+        """Return the served name for a path that `dsdp models` lists, or else ``name``. Raises RequestError.
+
+        Ollama's default tag is dropped unless it is part of the name, since its clients send it to every API.
+        """
+        if name and (untagged := name.removesuffix(":latest")) != name:
+            known = [*self.offers(), *self._seen, *await self.loadable()]
+            if name not in known and meant(untagged, known):
+                return untagged
         try:
             return await trio.to_thread.run_sync(alias, name) if name and os.path.isabs(name) else name
         except ModelError as error:

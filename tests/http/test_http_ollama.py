@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import httpx
 import ollama
 import pytest
 from hypothesis import given, settings
@@ -67,6 +68,18 @@ def test_a_call_and_its_result(client: ollama.Client) -> None:
     talk = [HELLO, answer.message, {"role": "tool", "tool_name": "weather", "content": "rain"}]
     pieces = list(client.chat(**ASKED | {"messages": talk}, tools=[WEATHER], stream=True))
     assert [call.function.name for piece in pieces for call in piece.message.tool_calls or ()] == ["weather"]
+
+
+def test_logprobs_cover_the_text(client):
+    fields = {"options": {"temperature": 0, "num_predict": 3}, "logprobs": True, "top_logprobs": 2}
+    stream = client.chat("parrot", [HELLO], stream=True, **fields)
+    for chunks in (stream, [client.generate("parrot", "hello\n", raw=True, **fields)]):
+        entries = [entry for chunk in chunks for entry in chunk.logprobs or ()]
+        assert [(entry.token, len(entry.top_logprobs)) for entry in entries] == [(each, 2) for each in PIECES[:3]]
+
+
+def test_the_default_tag_works_in_the_openai_api(side):
+    assert httpx.get(f"{side.api}/models/parrot:latest", timeout=60).json()["id"] == "parrot"
 
 
 def test_a_single_prompt(client: ollama.Client) -> None:

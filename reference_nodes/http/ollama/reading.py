@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from reference_nodes.http.fields import Fields
+from reference_nodes.http.logprobs import read_logprobs
 from reference_nodes.http.refusals import invalid
 from reference_nodes.http.translation import Translation
 from reference_nodes.text.shapes import STRICT
@@ -32,6 +33,7 @@ def translate(body: Translation) -> None:
     stream = fields.take("stream", bool)
     body.put("stream", stream is not False, "stream")
     body.drop("shift")
+    body.logprobs = True
     _options(body, Fields(fields.raw("options") or {}, "options"))
     form = fields.raw("format")
     if form == "json":
@@ -89,6 +91,7 @@ def translate_prompt(body: Translation) -> bool:
     if fields.take("raw", bool) or fields.left.get("suffix"):
         body.plain = True
         body.put("prompt", prompt, "prompt")
+        body.put("logprobs", read_logprobs(fields, chat=True), "logprobs")
         body.ignored += ["system"] if system else []
         return bool(prompt or fields.left.get("suffix"))
     if system:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
 from reference_nodes.http.api import Writer
 from reference_nodes.http.exchange import compact
+from reference_nodes.http.logprobs import of_chat
 from reference_nodes.http.tools import Call, verbatim
 from reference_nodes.text.answer import Answer
 
@@ -23,6 +25,11 @@ def piece(model: str, text: str, chat: bool) -> dict[str, Any]:
     return {"model": model, "created_at": datetime.now(UTC).isoformat(), **said}
 
 
+def _tool_call(index: int, call: Call) -> dict[str, Any]:
+    function = {"index": index, "name": call.name, "arguments": verbatim(call)}
+    return {"id": f"call_{secrets.token_hex(12)}", "function": function}
+
+
 class LineWriter(Writer):
     """Writes one response.
 
@@ -34,6 +41,7 @@ class LineWriter(Writer):
 
     def __init__(self, answer: Answer, chat: bool) -> None:
         self._answer, self._chat = answer, chat
+        self._num_logprobs_sent = 0
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
         return self._thinking(self._last(text, calls), thought)
@@ -58,8 +66,11 @@ class LineWriter(Writer):
     def _piece(self, text: str, calls: Sequence[Call], done: bool) -> dict[str, Any]:
         found = piece(self._answer.target.name, text, self._chat)
         # Ollama's arguments are a JSON object, so a truncated call cannot be sent.
-        if listed := [{"function": {"name": call.name, "arguments": verbatim(call)}} for call in calls if not call.cut]:
+        if listed := [_tool_call(index, call) for index, call in enumerate(calls) if not call.cut]:
             found["message"]["tool_calls"] = listed
+        if logprobs := self._answer.judged(self._num_logprobs_sent):
+            self._num_logprobs_sent += len(logprobs)
+            found["logprobs"] = of_chat(logprobs, self._answer.target.vocabulary)["content"]
         return {**found, "done": done}
 
     def _thinking(self, document: dict[str, Any], thought: str) -> dict[str, Any]:
