@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import gc
 import os
+import shutil
 import subprocess
 import sys
+import tempfile
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -26,6 +30,12 @@ _USER_OFFLINE = os.environ.setdefault("DSDP_TESTS_USER_OFFLINE", os.environ.get(
 _OUTSIDE = os.environ | {"HF_HUB_OFFLINE": _USER_OFFLINE}
 os.environ["HF_HUB_OFFLINE"] = "1"
 os.environ["DSDP_NO_GPU"] = "1"  # tests expect the CPU's engines and bits, on a machine with a GPU too
+
+# Nodes register the models that they serve, so each run has its own data directory. Its workers inherit it.
+if "DSDP_TESTS_USER_HOME" not in os.environ:
+    os.environ["DSDP_TESTS_USER_HOME"] = os.environ.get("DSDP_HOME", "")
+    os.environ["DSDP_HOME"] = os.path.realpath(tempfile.mkdtemp(prefix="dsdp-tests-"))
+    atexit.register(shutil.rmtree, os.environ["DSDP_HOME"], ignore_errors=True)
 
 # No test fails by the clock: on a fresh machine the first draw of a text builds Hypothesis's tables of Unicode.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -108,16 +118,28 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 
 def _fetch(config: pytest.Config) -> str:
-    """Empty if the model is there now, else why not."""
-    from dsdpmodels.files.models_store import ModelError, locate
+    """Link the model into this run's data directory. Return why that is impossible, or an empty string."""
+    import platformdirs
 
-    try:
-        locate(MODEL)
-        return ""
-    except ModelError:
-        pass  # not pulled yet
-    capture = config.pluginmanager.getplugin("capturemanager")
-    command = [sys.executable, "-m", "reference_nodes.cli.main", "pull", MODEL]
-    with contextlib.nullcontext() if capture is None else capture.global_and_fixture_disabled():
-        done = subprocess.run(command, env=_OUTSIDE, stderr=subprocess.PIPE, text=True)
-    return f"the weights of {MODEL} cannot be fetched: {done.stderr.strip()}" if done.returncode else ""
+    cache = platformdirs.user_cache_dir("dsdp-tests", appauthor=False)
+    source = _model_in(os.environ["DSDP_TESTS_USER_HOME"]) or _model_in(cache)
+    if source is None:
+        capture = config.pluginmanager.getplugin("capturemanager")
+        command = [sys.executable, "-m", "reference_nodes.cli.main", "pull", MODEL]
+        with contextlib.nullcontext() if capture is None else capture.global_and_fixture_disabled():
+            done = subprocess.run(command, env=_OUTSIDE | {"DSDP_HOME": cache}, stderr=subprocess.PIPE, text=True)
+        if (source := _model_in(cache)) is None:
+            return f"the weights of {MODEL} cannot be fetched: {done.stderr.strip()}"
+    link = Path(os.environ["DSDP_HOME"], "models", source.name)
+    link.parent.mkdir(exist_ok=True)
+    with contextlib.suppress(FileExistsError):  # Another worker was faster.
+        (shutil.copytree if sys.platform == "win32" else os.symlink)(source, link)
+    return ""
+
+
+def _model_in(home: str) -> Path | None:
+    from dsdpmodels.files._store import resolve
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DSDP_HOME", home)
+        return resolve(MODEL).path

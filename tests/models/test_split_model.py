@@ -125,7 +125,7 @@ def test_the_test_model(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["smollm2", "smollm2:q4"])
 def test_smollm2(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("DSDP_HOME")
+    monkeypatch.undo()  # The model is in the data directory of the test run.
     files = locate(name)
     whole, group = load_target(files, cache_tokens=512, compute=ONE_THREAD), Group(files, (11, 21), 30, 512)
     assert group.target.profile == whole.profile
