@@ -57,7 +57,7 @@ vllm: $(VLLM)/.made ## vLLM's CPU build in an environment of its own (2.5 GB), a
 	PYTHONPATH=$(VLLM)/next $(VLLM)/bin/python -m pytest -n 0 -m '' tests/nodes/test_vllm_plugin.py tests/nodes/test_vllm_release.py
 
 programs: $(PROGRAMS)/.made ## other people's clients and agents, in an environment of their own, against a node
-	$(PROGRAMS)/bin/python -m pytest -n 0 -m programs tests/http/test_programs.py tests/http/test_agents.py $(ARGS)
+	$(PROGRAMS)/bin/python -m pytest -n 0 -m programs tests/http/test_programs.py tests/http/test_rag.py tests/http/test_agents.py $(ARGS)
 
 platforms: $(VENV)/.tests ## ARM, old x86, Windows, newer Pythons and GPUs under emulators, in half an hour (as root; ARGS="-k arm")
 	for each in arm64 windows pythons vulkan actionlint; do tests/platforms/setup/$$each.sh || exit; done

@@ -96,6 +96,17 @@ async def ask_to_end(process: trio.Process) -> None:
         process.terminate()
 
 
+def lower_priority() -> None:
+    """Let other processes go first. On Linux this affects the calling thread, and the threads that it starts later."""
+    if sys.platform == "win32":
+        import psutil
+
+        psutil.Process().nice(psutil.BELOW_NORMAL_PRIORITY_CLASS)
+    else:
+        with contextlib.suppress(OSError):
+            os.nice(10)
+
+
 def place() -> str:
     """Return an id of this boot and PID namespace. Processes with the same id can refer to each other by PID."""
     try:

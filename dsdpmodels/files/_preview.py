@@ -9,6 +9,7 @@ from pathlib import Path
 
 from dsdpmodels.base import UnsupportedModel
 
+from ._embedding import EmbeddingOnly
 from ._hub_requests import Remote
 from .converted import set_mark
 from .gguf_files import Progress, describe
@@ -28,6 +29,8 @@ def previewed(name: HubName, file: str, listing: Listing, progress: Progress = q
     with scratch(cache_folder(name).parent) as work:
         try:
             yield _download_preview(work, name, file, listing, progress)
+        except EmbeddingOnly:
+            raise
         except UnsupportedModel as error:  # the temporary path means nothing to the user
             raise UnsupportedModel(str(error).replace(str(work), name.repository)) from error
 

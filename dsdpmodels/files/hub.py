@@ -20,6 +20,7 @@ import numpy as np
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpsystem._files import extend, remove, replace
 
+from ._embedding import EmbeddingOnly, is_embedding
 from ._hub_requests import Remote, has_digest, reason, without_secrets
 from ._hub_requests import place_of as place_of
 from .converted import describe_into, is_described
@@ -223,7 +224,9 @@ def read_head(name: HubName, file: str, listing: Listing, folder: Path, progress
         try:
             with np.errstate(all="ignore"):
                 gguf = GgufFile(head, alone=True)
-        except UnsupportedModel:
+        except UnsupportedModel as error:
+            if is_embedding(head):
+                raise EmbeddingOnly(name) from error
             if count >= size or count == HEADS[-1]:
                 raise
             continue

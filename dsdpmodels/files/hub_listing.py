@@ -13,6 +13,7 @@ from typing import Any
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import from_json
 
+from ._embedding import module_files
 from ._hub_requests import NOT_A_HUB_MESSAGE, PLAIN_NAME, Remote, UnexpectedResponse, with_retries
 from ._k_quants import K_QUANTS
 from .dense import FAMILIES, IN_GGUF
@@ -128,6 +129,7 @@ def files_of(
     if "tokenizer.json" not in sizes:
         raise UnsupportedModel(f"{name}: the repository has no tokenizer.json")
     templates = [file for file in sizes if file.startswith(f"{TEMPLATES}/") and file.endswith(".jinja")]
+    weights += module_files(sizes)
     return [*([] if text_only else weights), *templates, *(file for file in TEXT if file in sizes)]
 
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
 
+from ._embedding import EmbeddingOnly, is_embedding
 from ._stacks import STACK_ARCHITECTURES
 from ._store import PULLABLE, Manifest, Origin, resolve, resolve_hub
 from .converted import FORMAT, build, is_pulled, mark_of, open_gguf
@@ -43,7 +44,8 @@ class ModelFiles:
 
     kind: str
     """"llama": the own engine computes it; "gguf" and "hf": another engine has to, from a .gguf file or a Hugging Face
-    directory; "draft": the own format of drafters; "tm-1"; "ngram"; "server": its address is in ``options`` """
+    directory; "draft": the own format of drafters; "tm-1"; "ngram"; "server": its address is in ``options``;
+    "embedding": only from `locate_any`, and ``path`` may be a .gguf file"""
     name: str  # short name for people and announcements
     path: Path | None = None
     """its directory; None where the model has no files. Of a .gguf file: config.json and the tokenizer; weights (kind
@@ -95,7 +97,7 @@ def pull(name: str, progress: Progress = quiet, say: Say = silent, look: Look | 
         from .hub import fetch, unseen
 
         fetch(hub, progress, say, look or unseen)
-        return locate(name)
+        return locate_any(name)
     source = PULLABLE[name]
     target = home() / "models" / source.directory
     if not is_pulled(target, source.sha256):
@@ -174,6 +176,16 @@ def locate(name_or_path: str) -> ModelFiles:
         "that Ollama has pulled; a .gguf file; or a folder with config.json, *.safetensors and tokenizer.json. "
         f"For drafts there are also {', '.join(sorted(SHIPPED))} and ngram"
     )
+
+
+def locate_any(name: str) -> ModelFiles:
+    """Like `locate`, but also accept an embedding model."""
+    try:
+        return locate(name)
+    except EmbeddingOnly:
+        if (manifest := resolve(name)) is None:
+            raise
+        return ModelFiles("embedding", manifest.served_name, manifest.path)
 
 
 def _ollama_has(name: str) -> bool:
@@ -274,8 +286,15 @@ def meant(text: str, names: Iterable[str]) -> str | None:
 def _files(path: Path, name: str) -> ModelFiles:
     """A directory with config.json, or a .gguf file."""
     if is_gguf(path):
-        directory, why = open_gguf(path, home() / "models")
+        try:
+            directory, why = open_gguf(path, home() / "models")
+        except UnsupportedModel as error:
+            if is_embedding(path):
+                raise EmbeddingOnly(name) from error
+            raise
         return judged(ModelFiles("gguf", name, directory, gguf=path), why)
+    if is_embedding(path):
+        raise EmbeddingOnly(name)
     if "dsdp_draft" in read_json(path / "config.json"):
         return ModelFiles("draft", name, path)
     files = judged(ModelFiles("hf", name, path))

@@ -44,6 +44,8 @@ def run(args: argparse.Namespace) -> int:
     from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
     from dsdpmodels.choice import served_by
     from dsdpmodels.compute import Compute
+    from dsdpmodels.embedding import EmbeddingModel
+    from dsdpmodels.files._embedding import MODULES, EmbeddingOnly
     from dsdpmodels.files.models_store import pull
     from dsdpmodels.obtaining import judge_download
 
@@ -54,9 +56,13 @@ def run(args: argparse.Namespace) -> int:
         except UnsupportedModel as error:
             raise UnsupportedModel(f"{str(error).rstrip('.')}. Use --force to download it anyway") from error
 
+    def look(hub: Any, names: Any, listing: Any) -> None:
+        if not args.force and MODULES not in names:
+            with suppress(EmbeddingOnly):
+                judge_download(args.model, judge)(hub, names, listing)
+
     progress = Progress()
     try:
-        look = None if args.force else judge_download(args.model, judge)
         files = _register(args.model) or pull(args.model, progress, say, look)
     finally:
         progress.finish()
@@ -66,7 +72,11 @@ def run(args: argparse.Namespace) -> int:
         return 0
     print(f"{files.name} is in {place}")
     try:
-        served_by(files, Compute())
+        if files.kind == "embedding" and (model := EmbeddingModel.at(files.name, files.directory)):
+            say("This is an embedding model. A node on this machine serves it at /v1/embeddings and /api/embed.")
+            model.check_engine()
+        else:
+            served_by(files, Compute())
     except (ModelError, BackendError) as error:
         say(f"note: {error}")  # better now than when it is to be served
     return 0
@@ -76,16 +86,18 @@ def _register(model: str) -> ModelFiles | None:
     """Return the user's own model of this path or name, and record where it is; None: it is no such model."""
     from dsdpmodels.files import served
     from dsdpmodels.files._store import register, resolve
-    from dsdpmodels.files.models_store import Q4, locate
+    from dsdpmodels.files.models_store import Q4, locate_any
     from dsdpmodels.files.tokens import vocabulary_of
     from dsdpmodels.obtaining import can_be_fetched
 
     manifest = None if can_be_fetched(model) else resolve(model.removesuffix(Q4))
     if manifest is None:
         return None
-    files = locate(manifest.name)
+    files = locate_any(manifest.name)
     if manifest.is_ready():
         register(manifest)
-    if files.kind != "draft" and served.recall(files.name, digest := vocabulary_of(files)[1]) is None:
+    if files.kind in ("draft", "embedding"):
+        return files
+    if served.recall(files.name, digest := vocabulary_of(files)[1]) is None:
         served.remember(files.name, digest, files)
     return files

@@ -11,8 +11,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+import trio
+
 from dsdpmodels import shelf
 from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.embedding import EmbeddingModel, stored_models
 from dsdpmodels.files.models_store import Q4, locate, meant
 from dsdpmodels.files.served import served_name
 from reference_nodes.draft_models.sizes import FOUR_BITS, size_of, size_of_files
@@ -33,6 +36,7 @@ class ListedModel:
     target: Target | None
     """None if the model is not loaded and this node has not read its tokenizer."""
     loaded: bool
+    embedding: EmbeddingModel | None = None
 
 
 def is_loaded(service: Service, target: Target) -> bool:
@@ -52,6 +56,14 @@ async def listed(service: Service) -> list[ListedModel]:
     return sorted(found.values(), key=lambda model: model.name != first)
 
 
+async def all_models(service: Service) -> list[ListedModel]:
+    """Return :func:`listed`, then this machine's embedding models. ``dsdp serve`` lists only loaded ones."""
+    loaded = service.embeddings.loaded()
+    stored = [] if service.node.upkeep is None else await trio.to_thread.run_sync(stored_models)
+    embedding = {each.name: ListedModel(each.name, None, each in loaded, each) for each in (*stored, *loaded)}
+    return [*await listed(service), *embedding.values()]
+
+
 async def describe_model(service: Service, name: str | None) -> ListedModel:
     """Return the model that a request with this name would get. Raises :class:`RequestError`."""
     name = await service.catalogue.served_name(name) or await cluster_model(service.node)
@@ -60,6 +72,8 @@ async def describe_model(service: Service, name: str | None) -> ListedModel:
     except RequestError:
         if name and (known := meant(name, await service.catalogue.loadable())):
             return ListedModel(known, await in_lane(Lane.LONG, partial(_from_disk, known)), False)
+        if name and (model := await service.embeddings.find(name)):
+            return ListedModel(model.name, None, model in service.embeddings.loaded(), model)
         raise
     return ListedModel(target.name, target, is_loaded(service, target))
 
@@ -84,6 +98,8 @@ def weight_bytes(models: Iterable[ListedModel]) -> list[int]:
     stored = {served_name(each.name): each.name for each in shelf.stored()}
 
     def bytes_of(model: ListedModel) -> int:
+        if model.embedding is not None:
+            return model.embedding.size
         if model.target is not None:
             size = size_of_files(model.target.vocabulary.files)
         else:

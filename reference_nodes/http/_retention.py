@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from math import inf
 
 from dsdproto.registry import MAX_RETENTION_S
 from reference_nodes.text.request import Request
@@ -17,17 +18,23 @@ DEFAULT_POLICIES = ("in_memory", "in-memory")
 """OpenAI's names for the default retention."""
 
 
-def parse_retention(value: object) -> int | None:
-    """Return the seconds, up to a day, of a number or a Go duration such as ``1h30m``. Return None for anything else.
+def parse_duration(value: object) -> float | None:
+    """Return the seconds of a number or a Go duration such as ``1h30m``. Return None for anything else.
 
-    A negative value means "as long as possible", as in Ollama.
+    A negative value means forever (infinity), as in Ollama.
     """
     if isinstance(value, str) and len(value) <= MAX_DURATION_CHARACTERS and DURATION.fullmatch(value):
         seconds = sum(float(number) * UNIT_SECONDS[unit or "s"] for number, unit in TERM.findall(value))
         value = -seconds if value.startswith("-") else seconds
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
-    return int(value) if 0 <= value < MAX_RETENTION_S else MAX_RETENTION_S
+    return value if 0 <= value < 1 << 31 else inf
+
+
+def parse_retention(value: object) -> int | None:
+    """Like :func:`parse_duration`, in whole seconds up to a day."""
+    seconds = parse_duration(value)
+    return None if seconds is None else int(min(seconds, MAX_RETENTION_S))
 
 
 def with_retention(request: Request, field: str, value: object) -> Request:

@@ -19,8 +19,9 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from reference_nodes.http._alternates import LinkHeaderMiddleware
+from reference_nodes.http._embeddings import embedding_routes
 from reference_nodes.http._infill import Infilling
-from reference_nodes.http._listing import ListedModel, describe_model, listed
+from reference_nodes.http._listing import ListedModel, all_models, describe_model
 from reference_nodes.http.answering import IGNORED, TRUNCATED, Answering, write_chat, write_completion
 from reference_nodes.http.api import Api, Plain
 from reference_nodes.http.chat import chat_routes
@@ -40,7 +41,7 @@ from reference_nodes.http.service import Service
 from reference_nodes.http.static import page_routes
 from reference_nodes.text.errors import RequestError
 
-BARE = ("/chat/completions", "/completions", "/responses", "/models")
+BARE = ("/chat/completions", "/completions", "/responses", "/embeddings", "/models")
 """Paths that clients request when their base URL lacks the ``/v1`` suffix."""
 TWICE = re.compile("/v1(?=/(v1|api)/)")
 """Matches a redundant ``/v1``, from clients that append the full path to a base URL that already has it."""
@@ -62,6 +63,7 @@ def make_app(service: Service, guests: Reception | None = None) -> Starlette:
             Route("/v1/messages/count_tokens", Counting(service, Counted), methods=["POST"]),
             Route("/api/chat", OllamaAnswering(service, Ollama), methods=["POST"]),
             Route("/api/generate", OllamaAnswering(service, OllamaPrompt), methods=["POST"]),
+            *embedding_routes(service),
             *model_routes(service),
             Route("/v1/models", _models),
             Route("/v1/models/{name:path}", _model),
@@ -159,7 +161,7 @@ async def _metrics(http: Http) -> Response:
 async def _models(http: Http) -> Response:
     service: Service = http.app.state.service
     service.access.check(http.headers)
-    found = [_entry(service, model) for model in await listed(service)]
+    found = [_entry(service, model) for model in await all_models(service)]
     ends = {"first_id": found[0]["id"], "last_id": found[-1]["id"]} if found else {"first_id": None, "last_id": None}
     # Some versions of Codex also require `models`, which may be empty.
     return JSONResponse({"object": "list", "data": found, "has_more": False, **ends, "models": []})
@@ -184,5 +186,6 @@ def _entry(service: Service, model: ListedModel) -> dict[str, Any]:
         "display_name": model.name,
         "created_at": datetime.fromtimestamp(service.started, UTC).isoformat(),
         **known,
+        **({"embedding": True} if model.embedding else {}),
         "status": {"value": "loaded" if model.loaded else "unloaded"},
     }

@@ -8,6 +8,7 @@ from starlette.responses import JSONResponse, Response
 
 from dsdpmodels import shelf
 from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.files._embedding import is_embedding
 from dsdpmodels.files.models_store import meant
 from reference_nodes.http._listing import listed, served_as
 from reference_nodes.http.exchange import ClientGone, read_body
@@ -35,8 +36,10 @@ async def list_models(http: Http) -> Response:
     except ApiError:
         return JSONResponse({"served": served, "loadable": loadable, "here": None, "suggested": []})
     stored = [model for model in await trio.to_thread.run_sync(shelf.stored) if model.ready or model.in_part]
+    embedding = await trio.to_thread.run_sync(lambda: [model for model in stored if is_embedding(model.path)])
     here = [
         {"name": model.name, "bytes": model.size, "listed": served_as(model.name, loadable)}
+        | ({"embedding": True} if model in embedding else {})
         for model in stored
         if served_as(model.name, served) is None
     ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass, field
 
+from reference_nodes.http._embedding_pool import EmbeddingPool
 from reference_nodes.http.access import Access
 from reference_nodes.http.metrics import Metrics
 from reference_nodes.http.options import HttpOptions
@@ -23,3 +24,7 @@ class Service:
     metrics: Metrics
     started: int = field(default_factory=lambda: int(time.time()))
     """Unix time at which the server started."""
+    embeddings: EmbeddingPool = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "embeddings", EmbeddingPool(self.node.nursery, self.node.config.compute))

@@ -84,7 +84,7 @@ async def test_addresses_as_programs_put_them_together(town: Town) -> None:
         body = {"messages": [HELLO], "max_tokens": 2}
         assert (await ask(side, "POST", "/chat/completions", body))[0] == 200
         for method, path, status, text in (
-            ("POST", "/v1/embeddings", 404, "endpoints: /v1/chat/completions, /v1/completions, /v1/models, /health"),
+            ("POST", "/v1/moderations", 404, "endpoints: /v1/chat/completions, /v1/completions, /v1/models, /health"),
             ("GET", CHAT, 405, "accepts POST, not GET"),
             ("GET", "/v2", 404, "GET /v2 is not served here"),
         ):

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.files import hub_cache
+from dsdpmodels.files._embedding import is_embedding
 from dsdpmodels.files.converted import mark_of
 from dsdpmodels.files.hub_cache import Q4, HubName, cache_folder, parse_name
 from dsdpmodels.files.ollama_models import PREFIX
@@ -128,7 +129,8 @@ def _scan_repository(repository: HubName) -> Iterator[_Entry]:
         path = models.get(file)
         manifest = Manifest(str(HubName(repository.repository, file)), Origin.HUB, path)
         unfinished = any(map(_hub_files.written_by_dsdp, paths)) and not manifest.is_ready()
-        yield _Entry(manifest, paths, unfinished or (path is not None and hub_cache.is_generative(path)))
+        usable = path is not None and (hub_cache.is_generative(path) or is_embedding(path))
+        yield _Entry(manifest, paths, unfinished or usable)
 
 
 def _manifest_of(name: str) -> Manifest:

@@ -11,7 +11,7 @@ from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from reference_nodes.http._listing import ListedModel, describe_model, listed, weight_bytes
+from reference_nodes.http._listing import ListedModel, all_models, describe_model, listed, weight_bytes
 from reference_nodes.http.exchange import ClientGone, read_body
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.ollama.reading import LATEST
@@ -30,7 +30,7 @@ def model_routes(service: Service) -> list[Route]:
 
     async def tags(http: Http) -> Response:
         service.access.check(http.headers)
-        return JSONResponse({"models": await _entries(service, await listed(service))})
+        return JSONResponse({"models": await _entries(service, await all_models(service))})
 
     async def running(http: Http) -> Response:
         service.access.check(http.headers)
@@ -54,11 +54,12 @@ def model_routes(service: Service) -> list[Route]:
         model = await describe_model(service, await listed_name(service, name))
         entry, target = _entry(service, model, 0), model.target
         context = {"dsdp.context_length": target.max_context} if target and model.loaded else {}
+        purpose = "embedding" if model.embedding else "completion"
         return JSONResponse({
             "details": entry["details"],
             "modified_at": entry["modified_at"],
             "model_info": {"general.architecture": "dsdp", "general.basename": model.name, **context},
-            "capabilities": ["completion", *(_abilities(target.vocabulary) if target else ())],
+            "capabilities": [purpose, *(_abilities(target.vocabulary) if target else ())],
         })  # fmt: skip
 
     return [

@@ -1,0 +1,7 @@
+"""Text embeddings, computed in a worker process: by llama.cpp for GGUF files, and by PyTorch for folders. Internal."""
+
+from ._base import Embeddings, InputError
+from ._models import EmbeddingModel, find_model, stored_models
+from ._process import EncoderProcess
+
+__all__ = ["EmbeddingModel", "Embeddings", "EncoderProcess", "InputError", "find_model", "stored_models"]

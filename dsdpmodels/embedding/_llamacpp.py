@@ -1,0 +1,81 @@
+"""Run a GGUF embedding model with llama.cpp, which also tokenizes and pools."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from dsdpmodels.base import BackendError, UnsupportedModel
+from dsdpmodels.compute import Compute
+from dsdpmodels.cores import usual_threads
+from dsdpmodels.llamacpp.devices import choose_device
+from dsdpmodels.llamacpp.library import complaint, load_library
+from dsdpmodels.llamacpp.structs import BOOL, FLOAT, INT, POINTER, Batch
+
+from ._base import MAX_CONTEXT
+
+ALL_LAYERS = 1 << 16
+
+
+class LlamaCppEncoder:
+    """An `Encoder` that computes one text per forward pass. Its memory is freed when the process exits."""
+
+    normalize: bool | None = None
+
+    def __init__(self, path: Path, compute: Compute) -> None:
+        """Raises UnsupportedModel and BackendError."""
+        library = self._library = load_library()
+        device = choose_device(library, compute.device)
+        devices = (POINTER * 2)(device.handle, None)
+        params = library.llama_model_default_params()
+        params.devices = ctypes.cast(devices, POINTER)
+        params.n_gpu_layers = ALL_LAYERS if device.handle else 0
+        model = library.llama_model_load_from_file(bytes(path), params)
+        if not model:
+            raise UnsupportedModel(f"llama.cpp cannot load it: {complaint()}")
+        self.max_tokens: int = min(library.llama_model_n_ctx_train(model), MAX_CONTEXT)
+
+        params = library.llama_context_default_params()
+        params.embeddings = True
+        params.n_ctx = params.n_batch = params.n_ubatch = self.max_tokens  # An encoder cannot prefill in chunks.
+        params.n_threads = params.n_threads_batch = compute.threads or usual_threads()
+        params.offload_kqv = params.op_offload = device.handle is not None
+        self._context = library.llama_init_from_model(model, params)
+        if not self._context:
+            raise BackendError(f"llama.cpp cannot allocate {self.max_tokens} positions: {complaint()}")
+
+        width = "llama_model_n_embd_out" if hasattr(library, "llama_model_n_embd_out") else "llama_model_n_embd"
+        self._width = self._declare(width, INT, POINTER)(model)
+        self._pooled = self._declare("llama_get_embeddings_seq", ctypes.POINTER(FLOAT), POINTER, INT)
+        self._tokenize = self._declare("llama_tokenize", INT, POINTER, ctypes.c_char_p, INT, POINTER, INT, BOOL, BOOL)
+        self._vocabulary = library.llama_model_get_vocab(model)
+        self._special_tokens = self.tokenize("", truncate=False)
+
+    def _declare(self, name: str, result: Any, *arguments: Any) -> Any:
+        return ctypes.CFUNCTYPE(result, *arguments)((name, self._library))
+
+    def tokenize(self, text: str, truncate: bool) -> list[int]:
+        data = text.encode()
+        count = -self._tokenize(self._vocabulary, data, len(data), None, 0, True, True)
+        buffer = (INT * count)()
+        self._tokenize(self._vocabulary, data, len(data), buffer, count, True, True)
+        tokens = list(buffer)
+        if truncate and count > self.max_tokens:
+            suffix = tokens[-1:] if tokens[-1] in self._special_tokens else []
+            return tokens[: self.max_tokens - len(suffix)] + suffix
+        return tokens
+
+    def forward(self, batch: Sequence[list[int]]) -> np.ndarray:
+        return np.stack([self._forward_one(tokens) for tokens in batch])
+
+    def _forward_one(self, tokens: list[int]) -> np.ndarray:
+        library = self._library
+        if cache := library.llama_get_memory(self._context):
+            library.llama_memory_clear(cache, False)
+        if library.llama_decode(self._context, Batch(n_tokens=len(tokens), token=(INT * len(tokens))(*tokens))):
+            raise BackendError(f"llama.cpp failed to compute {len(tokens)} tokens: {complaint()}")
+        return np.ctypeslib.as_array(self._pooled(self._context, 0), (self._width,)).copy()

@@ -1,0 +1,117 @@
+"""The embedding endpoints, with a tiny GGUF model in a real worker process."""
+
+import json
+from contextlib import suppress
+
+import httpx
+import numpy as np
+import pytest
+from huggingface_hub import constants
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dsdpmodels.embedding import _models
+from dsdpsystem._install import install_command
+from reference_nodes.cli.main import main
+from reference_nodes.http._embeddings import MAX_TEXTS, Endpoint, parse_request
+from reference_nodes.http.refusals import ApiError
+from tests.support.embedding_models import CONTEXT, WIDTH, WORDS, write_bert_gguf
+from tests.support.http_side import JSON, living
+
+pytest.importorskip("xllamacpp")
+
+OVERLONG = " ".join(WORDS)
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("embeddings")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DSDP_HOME", str(folder / "home"))
+        patch.setattr(constants, "HF_HUB_CACHE", str(folder / "cache"))
+        assert main(["pull", str(write_bert_gguf(folder / "bert.gguf"))]) == 0
+        headers = {"Authorization": "Bearer " + "k" * 32}
+        with (
+            living(folder / "node", "tm-1", api_key="k" * 32) as side,
+            httpx.Client(base_url=side.address, headers=headers, timeout=120, trust_env=False) as client,
+        ):
+            yield client
+
+
+def post(client, path, status=200, **body):
+    response = client.post(path, json={"model": "bert", **body})
+    assert response.status_code == status, response.text
+    return response.json()
+
+
+def embed(client, texts, **body):
+    return np.array(post(client, "/api/embed", input=texts, **body)["embeddings"])
+
+
+def test_batch_keeps_its_order(client):
+    texts = ["a", "b c d", "", "e f"]
+    single = np.concatenate([embed(client, [text]) for text in texts])
+    assert len(np.unique(single[:, 0])) == len(texts)
+    np.testing.assert_allclose(embed(client, texts * 20), np.tile(single, (20, 1)), atol=1e-6)
+    np.testing.assert_allclose(np.linalg.norm(single, axis=1), 1, atol=1e-6)
+
+
+def test_endpoints_agree(client):
+    import openai
+
+    raw = np.array(post(client, "/api/embeddings", prompt="a b")["embedding"])
+    assert np.linalg.norm(raw) > 2
+    np.testing.assert_allclose(embed(client, "a b", model="bert:latest")[0], raw / np.linalg.norm(raw), atol=1e-6)
+    with openai.OpenAI(base_url=str(client.base_url.join("/v1")), api_key="k" * 32) as api:
+        response = api.embeddings.create(model="bert", input="a b", dimensions=8)  # The client asks for base64.
+    np.testing.assert_allclose(response.data[0].embedding, raw[:8] / np.linalg.norm(raw[:8]), atol=1e-6)
+    assert response.usage.prompt_tokens == 4
+
+
+def test_truncation_keeps_the_final_special_token(client):
+    np.testing.assert_array_equal(embed(client, OVERLONG), embed(client, " ".join(WORDS[: CONTEXT - 2])))
+    assert "28 tokens" in post(client, "/api/embed", 400, input=OVERLONG, truncate=False)["error"]
+
+
+@pytest.mark.parametrize(
+    ("body", "status", "param", "code"),
+    [
+        ({"input": ["a", OVERLONG]}, 400, "input[1]", "context_length_exceeded"),
+        ({"input": []}, 400, "input", "invalid_value"),
+        ({"input": [[1, 2]]}, 400, "input", "unsupported_value"),
+        ({"input": ["a", None]}, 400, "input[1]", "invalid_type"),
+        ({"input": ["a"] * (MAX_TEXTS + 1)}, 400, "input", "too_large"),
+        ({"dimensions": WIDTH + 1}, 400, "dimensions", "invalid_value"),
+        ({"model": "none"}, 404, "model", "model_not_found"),
+    ],
+)
+def test_invalid_requests(client, body, status, param, code):
+    error = post(client, "/v1/embeddings", status, **{"input": "a", **body})["error"]
+    assert (error["param"], error["code"]) == (param, code)
+
+
+def test_api_key_is_required(client):
+    for endpoint in Endpoint:
+        assert client.post(endpoint.value, headers={"Authorization": "Bearer wrong"}).status_code == 401
+
+
+def test_path_needs_pull_and_overwritten_file_is_reloaded(client, tmp_path, monkeypatch):
+    path = str(write_bert_gguf(tmp_path / "other.gguf", seed=1))
+    post(client, "/api/embed", 404, model=path, input="a")
+    assert main(["pull", path]) == 0
+    with monkeypatch.context() as patch:
+        patch.setattr(_models, "is_installed", lambda engine: False)
+        assert install_command("gguf") in post(client, "/api/embed", 503, model=path, input="a")["error"]
+    assert not np.allclose(embed(client, "a", model=path), embed(client, "a"))
+    write_bert_gguf(path, seed=0)
+    np.testing.assert_array_equal(embed(client, "a", model="other"), embed(client, "a"))
+
+
+FIELDS = ["input", "prompt", "dimensions", "truncate", "encoding_format", "keep_alive", "options"]
+
+
+@given(st.sampled_from(Endpoint), st.dictionaries(st.sampled_from(FIELDS), JSON, max_size=2))
+def test_any_body_is_parsed_or_rejected(endpoint, body):
+    with suppress(ApiError):
+        request = parse_request(endpoint, json.dumps({"model": "m", "input": "a", **body}).encode())
+        assert all(isinstance(text, str) for text in request.texts)
