@@ -27,7 +27,7 @@ export async function followModels(event) {
   const verifiers = event.cluster?.nodes.filter((node) => node.roles.includes("verifier")).map((node) => node.models);
   const now = JSON.stringify([verifiers, event.offered, up?.model, up?.loadable]);
   if (now === seen) return;
-  listed = (await (await ask("/v1/models")).json()).data;
+  listed = (await (await ask("/v1/models")).json()).data.filter(({ embedding }) => !embedding);
   seen = now;
   const before = up ? picked : target.value;
   const usual = up?.model ? [element("option", { value: "" }, "Default")] : [];
@@ -107,7 +107,10 @@ function others(here) {
   if (!here) return [];
   const rows = here
     .filter(({ listed }) => !listed)
-    .map(({ name, bytes }) => element("li", {}, element("span", {}, name, element("small", {}, size(bytes))), up ? wishing(name) : command(name)));
+    .map(({ name, bytes, embedding }) => {
+      const action = embedding ? element("small", {}, "For the embeddings API") : up ? wishing(name) : command(name);
+      return element("li", {}, element("span", {}, name, element("small", {}, size(bytes))), action);
+    });
   if (!rows.length) return [element("p", { class: "hint" }, "No other models are on this machine.")];
   const how = up ? "" : " To use one, copy its command, stop this node and run the command.";
   return [element("p", { class: "hint" }, `Also on this machine.${how}`), element("ul", {}, ...rows)];
