@@ -119,7 +119,7 @@ def test_a_question_without_an_answer_is_a_failure(address: str) -> None:
 
 def test_run_without_a_prompt_is_a_chat_on_a_terminal(address: str) -> None:
     keyboard, terminal = pty.openpty()
-    command = [*DSDP, "run", "-n", str(LENGTH), "--peer", address]
+    command = [*DSDP, "run", "-t", "0", "-n", str(LENGTH), "--peer", address]
     with subprocess.Popen(command, stdin=terminal, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as chat:
         os.close(terminal)
         os.write(keyboard, b"Hi\n/quit\n")
