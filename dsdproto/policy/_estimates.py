@@ -238,6 +238,8 @@ class DrafterCosts:
     """of the rounds in which it drafted"""
     added: Finding = Finding.UNKNOWN
     """whether these were faster than the rounds of the verifier's own drafter"""
+    prepared: HitRate = field(default_factory=HitRate)
+    """how often it already had drafts for the next round when its first choice was wrong"""
 
     def observe_rtt(self, seconds: float) -> None:
         """Record a round-trip time. Low samples dominate, because the others include time spent on prefill."""

@@ -131,7 +131,10 @@ class DraftPlanner:
             step += costs.prefill_seconds(forward, sessions - 1)
         if option.mode is Mode.TURNS:
             return plan_sequential(rounds, [acceptance] * MAX_DEPTH, step, second).speedup
-        speedup = plan_concurrent(rounds, acceptance, step, costs.rtt, second).speedup
+        # Only a drafter that has time to spare during a pass prepares other outcomes.
+        spare = max(1.0 - (costs.rtt + 2.0 * step) / rounds[0], 0.0)
+        prepared = min(costs.prepared.estimate(0.0), spare)
+        speedup = plan_concurrent(rounds, acceptance, step, costs.rtt, second, prepared).speedup
         if option.mode is Mode.REMOTE:
             return speedup / self.forward.slowdown(Contender.REMOTE, -sigmas)
         # Concurrent drafting has to prove itself, so uncertainty counts against it except in choosing a trial.

@@ -59,16 +59,24 @@ def plan_sequential(rounds: Sequence[float], acceptance: Sequence[float], step: 
 
 
 def plan_concurrent(
-    rounds: Sequence[float], acceptance: float, step: float, rtt: float = 0.0, second: float = 0.0
+    rounds: Sequence[float],
+    acceptance: float,
+    step: float,
+    rtt: float = 0.0,
+    second: float = 0.0,
+    prepared: float = 0.0,
 ) -> Plan:
     """Plan for a drafter that runs ahead while the target verifies.
 
     After a rejection its drafts are lost. The target then waits for new ones, or decodes alone until the drafter is
     ahead again, whichever is faster.
+
+    :param prepared: probability that it has drafts for the outcome of a rejection too.
     """
     best, alone = NO_DRAFTS, rounds[0]
     for depth, tokens, seconds in _trees(rounds, [acceptance] * MAX_DEPTH, second):
-        missed, restart = 1.0 - acceptance ** (depth + 1), rtt + depth * step
+        missed = (1.0 - acceptance ** (depth + 1)) * (1.0 - prepared)
+        restart = rtt + depth * step
         steady = max(seconds, (depth + 1) * step)
         rate = tokens / ((1.0 - missed) * steady + missed * (restart + seconds))
         if 0.01 < acceptance < 1.0 and restart < MAX_ROUNDS_BEHIND * (alone - step):

@@ -12,6 +12,7 @@ from dsdproto.policy._estimates import DrafterCosts, Duration, Finding, HitRate,
 from dsdproto.policy._forward_time import ChunkTime, ForwardTime
 from dsdproto.policy._pipelining import Helper, HelperCosts, PrefillCosts
 from dsdproto.policy._planner import DraftPlanner, Mode, Option
+from dsdproto.policy._speedup import plan_concurrent, plan_sequential
 
 SEED = 7
 
@@ -186,3 +187,10 @@ def test_a_duration_follows_a_lasting_change_and_drifts_back():
 def test_nodes_with_the_same_draft_model_share_its_acceptance(remote, own, pooled):
     remote, own = DrafterCosts(HitRate(*remote)), DrafterCosts(HitRate(*own))
     assert (remote.pooled_with(own).acceptance == own.pooled_with(remote).acceptance) == pooled
+
+
+def test_a_drafter_that_prepares_every_outcome_costs_no_time():
+    rounds = [0.1, 0.11, 0.12, 0.14]
+    free = plan_sequential(rounds, [0.7] * 3, 0.0).speedup
+    never, sometimes, always = [plan_concurrent(rounds, 0.7, 0.01, 0.005, prepared=p).speedup for p in (0.0, 0.5, 1.0)]
+    assert never < sometimes < always == pytest.approx(free)

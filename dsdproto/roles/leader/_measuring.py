@@ -38,6 +38,7 @@ def verified(session: Session, tokens: Sequence[int]) -> None:
     # `seat.known` maps the trie nodes that a drafter proposed to (its node number, score, whether first choice).
     for seat in session.drafters.values():
         children, unread = session.trie.children(None), len(tokens)
+        rejected = False
         for token in tokens:
             own = [node for node in children.values() if node.id in seat.known]
             if not own:
@@ -50,7 +51,10 @@ def verified(session: Session, tokens: Sequence[int]) -> None:
             right = [node.token == token for node in sorted(own, key=lambda node: seat.known[node.id][0])]
             seat.costs.acceptance.observe(right[0])
             if not right[0]:
+                rejected = True
                 seat.costs.second.observe(any(right[1:2]))
             children = children[token].children if token in children else {}
+        if rejected and not seat.rests and not seat.takes_turns:
+            seat.costs.prepared.observe(any(node.id in seat.known for node in children.values()))
         # A drafter that is paused or waits for its turn will have to prefill the tokens that it did not draft.
         seat.unread = seat.unread + unread if seat.rests or seat.takes_turns else 0
