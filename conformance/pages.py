@@ -145,7 +145,7 @@ def extract(markdown: str, role: Role, wanted: Collection[str]) -> str:
     rest, _ = _chapters(text, role, frozenset(wanted) - shown, records - soon, shown, always=True)
     case = f"`dsdp-conformance run --dial HOST:PORT --role {name} --case {FIRST[role]}` passes with this part alone."
     out = [f"# DSDP for {name}s", NOTE, _way(role, wanted), f"# {TO_BEGIN[role]}\n", f"{case}\n", *first]
-    out += ["# To pass the suite\n", *rest]
+    out += ["# Pass the suite\n", *rest]
     page = re.sub(r"\n{3,}", "\n\n", "\n".join(out))
     return page.replace("](#", "](../SPEC.md#").replace("](spec/", "](")  # The page lies in spec/.
 
@@ -346,7 +346,7 @@ def pages(markdown: str) -> dict[str, str]:
 def roles_table(made: dict[str, str], cases: Collection[Case]) -> str:
     """Return the roles table for the top of SPEC.md."""
     lines = [
-        "| you build a | read | clauses | words | the suite's first command that should pass |",
+        "| role | page | clauses | words | first test to pass |",
         "|---|---|---|---|---|",
     ]
     for role, first in FIRST.items():

@@ -1,10 +1,12 @@
 """Assembles SPEC.md and the sections that live in separate files into one text.
 
-A section of SPEC.md that lives in another file has a one-line pointer, and that file repeats the heading::
+A table in Appendix C of SPEC.md lists those sections, and each file repeats the heading. A message or record names the
+section that it belongs to, and a heading without a link only groups others::
 
-    ### 16.5 Promises
-
-    Stands in [spec/quorum.md](spec/quorum.md#165-promises).
+    | heading | within | document |
+    |---|---|---|
+    | [RENEW (0x13)](spec/cluster.md#renew-0x13) | 9.4 | cluster |
+    | [16.5 Promises](spec/quorum.md#165-promises) | | quorum |
 
 An extension lists the fields that it adds to core messages in its own table, whose first column names the message or
 record. In the assembled text those fields appear in the table of that message.
@@ -21,20 +23,43 @@ from pathlib import Path
 
 SPEC = Path(__file__).parents[1] / "SPEC.md"
 POINTER = re.compile(
-    r"^(?P<heading>#+ (?P<title>[^\n]+))\n\nStands in \[(?P<file>spec/[\w-]+\.md)\]\([^)\n]+\)\.\n", re.M
+    r"^(?P<heading>#+ (?P<title>[^\n]+))\n\n(?:See|Stands in) \[(?P<file>spec/[\w-]+\.md)\]\([^)\n]+\)\.\n", re.M
 )
+"""A heading whose text is in another file. Up to draft 5, SPEC.md had these itself, worded "Stands in"."""
 ADDED = re.compile(r"^\| in \| key \|.*\n.*\n((?:\|.*\n)+)", re.M)
+_INDEX = re.compile(r"^\| heading \| within \|.*\n.*\n((?:\|.*\n)+)", re.M)
+_LINK = re.compile(r"\[(?P<title>.+)\]\((?P<target>(?P<file>[^#]+)#.+)\)")
+_NUMBERED_HEADING = re.compile(r"^#{2,3} (\d[\d.]*|Appendix [A-Z])", re.M)
+_LEGACY_ANCHOR = re.compile(r'<a id="[^"]+"></a>(?:\n\n)?')
+"""Keeps links to a moved or renamed heading working."""
+
+
+def with_pointers(spec: Path = SPEC) -> str:
+    """Return SPEC.md without HTML anchors, and with a :data:`POINTER` in place for each row of Appendix C."""
+    text = _LEGACY_ANCHOR.sub("", spec.read_text("utf-8"))
+    for row in "".join(_INDEX.findall(text)).splitlines():
+        title, within = (cell.strip() for cell in row.split("|")[1:3])
+        body = ""
+        if link := _LINK.fullmatch(title):
+            title = link["title"]
+            body = f"See [{link['file']}]({link['target']}).\n\n"
+        key = _section_key(within or title)
+        depth = 4 if within else 1 + len(key)
+        later = (match.start() for match in _NUMBERED_HEADING.finditer(text) if _section_key(match[1]) > key)
+        offset = next(later, len(text))
+        text = f"{text[:offset]}{'#' * depth} {title}\n\n{body}{text[offset:]}"
+    return text
 
 
 def files(spec: Path = SPEC) -> list[Path]:
     """Return the path of SPEC.md, followed by the files that it points to, in order."""
-    names = dict.fromkeys(match["file"] for match in POINTER.finditer(spec.read_text("utf-8")))
+    names = dict.fromkeys(match["file"] for match in POINTER.finditer(with_pointers(spec)))
     return [spec, *(spec.parent / name for name in names)]
 
 
 def whole(spec: Path = SPEC) -> str:
     """Return the text with each pointer expanded. Raise ValueError if the target file lacks the heading."""
-    text = POINTER.sub(lambda match: _there(spec, match), spec.read_text("utf-8"))
+    text = POINTER.sub(lambda match: _there(spec, match), with_pointers(spec))
     for path in files(spec):
         for table in ADDED.findall(path.read_text("utf-8")):
             for row in table.splitlines():
@@ -48,15 +73,22 @@ def anchor(title: str) -> str:
 
 
 def direct(links: str, spec: Path = SPEC) -> str:
-    """Rewrite links to SPEC.md headings, in a page under spec/, to point to the files that hold those sections."""
-    for match in POINTER.finditer(spec.read_text("utf-8")):
-        mark = anchor(match["title"])
-        links = links.replace(f"../SPEC.md#{mark})", f"{match['file'].removeprefix('spec/')}#{mark})")
+    """Rewrite links to numbered sections, in a page under spec/, to point to the files that hold them."""
+    for path in files(spec)[1:]:
+        for title in re.findall(r"^#+ (\d.+)$", path.read_text("utf-8"), re.M):
+            mark = anchor(title)
+            links = links.replace(f"../SPEC.md#{mark})", f"{path.name}#{mark})")
     return links
 
 
+def _section_key(title: str) -> tuple[int, ...]:
+    """Return the sort key of a heading. Appendices follow the numbered sections."""
+    number = title.removeprefix("Appendix ").split()[0]
+    return (ord(number[0]),) if title.startswith("Appendix ") else tuple(map(int, number.split(".")))
+
+
 def _there(spec: Path, pointer: re.Match[str]) -> str:
-    text = (spec.parent / pointer["file"]).read_text("utf-8")
+    text = _LEGACY_ANCHOR.sub("", (spec.parent / pointer["file"]).read_text("utf-8"))
     found = re.search(rf"^(#+) {re.escape(pointer['title'])}\n", text, re.M)
     if found is None:
         raise ValueError(f"{pointer['file']} has no heading {pointer['title']!r}, which {spec.name} points to")

@@ -31,10 +31,13 @@ FIRST = {
 }  # fmt: skip
 """The live case that a new node of a role should pass first."""
 TO_BEGIN = {
-    Role.CLIENT: "To the first stream", Role.LEADER: "To the first stream that is served",
-    Role.DRAFTER: "To the first accepted draft", Role.VERIFIER: "To the first verdict", Role.VOTER: "To the first vote",
-    Role.STAGE: "To the first rows",
-}  # fmt: skip
+    Role.CLIENT: "Receive a first stream",
+    Role.LEADER: "Serve a first stream",
+    Role.DRAFTER: "Get a first draft accepted",
+    Role.VERIFIER: "Send a first verdict",
+    Role.VOTER: "Cast a first vote",
+    Role.STAGE: "Compute the first rows",
+}
 """The heading of the first part of each role's page."""
 EARLY: dict[Role | None, str] = {
     None: "F-1 F-2 F-4 B-1 B-2 B-3 B-4 B-7 B-8 B-9 T-1 T-2 T-4 T-6 T-7 C-1 C-3 C-5 C-6 C-7 C-8 CH-1 CH-2 CH-3 CH-6 "

@@ -60,7 +60,7 @@ def check_clauses(text: str) -> None:
 
 def check_key_words(text: str) -> None:
     """Key words of BCP 14 stand in clauses only; the sections that define and explain them are the exception."""
-    rest = text.replace(section(text, "2.1 Words"), "").replace(section(text, "2.2 Clauses"), "")
+    rest = text.replace(section(text, "2.1 Terminology"), "").replace(section(text, "2.2 Clauses"), "")
     for level, body in clauses(rest).values():
         rest = rest.replace(f"({level}) {body}", "")
     for match in re.finditer(r"^.*\b(MUST|SHOULD|MAY)\b.*$", rest, re.M):
@@ -345,9 +345,9 @@ def check_times(text: str) -> None:
     assert found == {
         "suspicion time": f"{voter.suspect_after:g} s, times d",
         "back-off": f"doubles, up to {voter.max_back_off:g} s",
-        "vote patience": f"{leader.vote_patience:g} s",
+        "vote timeout": f"{leader.vote_patience:g} s",
         "resignation time": f"{leader.resign_after:g} s",
-        "verifier patience": f"{leader.verifier_patience:g} s",
+        "verifier timeout": f"{leader.verifier_patience:g} s",
         "retention": f"{voter.retention:g} s",
         "heartbeats": f"{connection.SILENT_HEARTBEATS} intervals (H-3)",
     }
@@ -369,7 +369,7 @@ def check_turns(text: str) -> None:
 
 
 def check_role_numbers(text: str) -> None:
-    named = dict(re.findall(r"^\| (\w+) \((\d)\) \|", section(text, "3 Roles, and what each gets to see"), re.M))
+    named = dict(re.findall(r"^\| (\w+) \((\d)\) \|", section(text, "3 Roles and data visibility"), re.M))
     assert named == {role.name.lower(): str(int(role)) for role in Role}
 
 
@@ -396,7 +396,7 @@ def check_small_examples(text: str) -> None:
     assert f"TM-1 with v = 8: `{digest([str(i).encode() for i in range(8)]).hex()}`" in vocabulary
     model = TestModel.parse("tm-1:v=4096,s=7")
     profile = hashlib.sha256(example.profile_text(model).encode()).hexdigest()
-    profiles = prose(text, "11.6 Numeric profiles: when may bytes be compared")
+    profiles = prose(text, "11.6 Numeric profiles")
     assert f"For N = `{model.name}` the digest is `{profile}`" in profiles
 
 
@@ -445,12 +445,12 @@ def test_spec(check: Callable[[str], None]) -> None:
 
 
 MISTAKES: list[tuple[Callable[[str], None], str, str]] = [
-    (check_clauses, "**S-3** (MUST) A drafter", "**S-2** (MUST) A drafter"),
-    (check_clauses, "**S-3** (MUST) A drafter", "**S-3.** A drafter"),
+    (check_clauses, "**S-3** (MUST) *Vocabulary", "**S-2** (MUST) *Vocabulary"),
+    (check_clauses, "**S-3** (MUST) *Vocabulary", "**S-3.** *Vocabulary"),
     (check_clauses, "**S-13** (SHOULD)", "**S-13** (MAY)"),
     (check_clauses, "A receiver MUST refuse a payload whose item", "A receiver refuses a payload whose item"),
-    (check_key_words, "It does not fix", "It MUST NOT fix"),
-    (check_references, "by S-9", "by S-99"),
+    (check_key_words, "It does not specify", "It MUST NOT specify"),
+    (check_references, "under S-9", "under S-99"),
     (check_links, "(#18-tm-1-the-test-model)", "(#18-tm-1)"),
     (check_links, "(section 17)", "(section 99)"),
     (check_code_citations, "**V-5** (MUST)", "**V-44** (MUST)"),

@@ -67,10 +67,10 @@ def test_quotes_of_cases_are_what_one_of_their_clauses_says() -> None:
 @pytest.mark.parametrize(
     ("source", "wrong"),
     [
-        ('# "A leader MUST check that\n    # before it uses any of it" (V-6)', 0),
+        ('# "A leader MUST check this\n    # before it uses any part" (V-6)', 0),
         ('"A VERDICT holds loosely together" (V-6)', 1),
-        ('"A VERDICT MUST hold together" (V-999)', 1),
-        ('"`accepted` is a node of the VERIFY or 0" (V-6)', 0),
+        ('"A VERDICT MUST be consistent" (V-999)', 1),
+        ('"`accepted` is a draft token of the VERIFY or 0" (V-6)', 0),
     ],
 )
 def test_wrong_quotes_are_noticed(source: str, wrong: int) -> None:

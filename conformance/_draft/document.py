@@ -14,7 +14,7 @@ from conformance._draft import blocks
 from conformance._draft.inline import Inline, plain
 from conformance._draft.references import reference
 from conformance.clauses import START
-from conformance.spec_files import POINTER, SPEC, anchor
+from conformance.spec_files import POINTER, SPEC, anchor, with_pointers
 
 NAME = "draft-dsdp-core-00"
 TITLE = "The Distributed Speculative Decoding Protocol (DSDP), Version 1"
@@ -58,7 +58,7 @@ class Section:
 
 def draft(spec: Path = SPEC) -> bytes:
     """Return the Internet-Draft as RFCXML. Raise ValueError, naming the content, if some cannot be represented."""
-    text = POINTER.sub(lambda pointer: _inline_file(spec, pointer), spec.read_text("utf-8"))
+    text = POINTER.sub(lambda pointer: _inline_file(spec, pointer), with_pointers(spec))
     top = _outline(SyntaxTreeNode(MarkdownIt("commonmark").enable("table").parse(text)))
     chapters = [each for each in top.sections if each.number.isdigit()]
     appendices = [each for each in top.sections if not each.number.isdigit()]

@@ -27,7 +27,7 @@ CROWD = 40
     "Other messages are refused on a joining connection",
     "J-2",
     bracket=True,
-    quote="other messages but ERROR not on this one",
+    quote="any other message except ERROR on this one",
 )
 async def other_messages(t: AuthorityTestee) -> None:
     token = await t.token()

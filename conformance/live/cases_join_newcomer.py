@@ -219,7 +219,7 @@ _no_node(
     "J-2",
     lambda t, join: encode_message(0, Ping(sequence=1)) + encode_message(0, t.answer(join)),
     "PING, then JOINED",
-    quote="other messages but ERROR not on this one",
+    quote="any other message except ERROR on this one",
 )
 _no_node(
     "other-channel",

@@ -32,7 +32,7 @@ def painted(text: str, colour: str, on: bool) -> str:
 
 def safe(text: str) -> str:
     """A testee's text without what a terminal would obey: "control characters, terminal escapes and markup in them MUST
-    NOT have an effect where they are shown to people" (SEC-3)."""
+    NOT take effect when they are displayed" (SEC-3)."""
     return "".join(char if char.isprintable() else "\N{REPLACEMENT CHARACTER}" for char in text)
 
 

@@ -18,7 +18,7 @@ def fixed(text: str) -> list[str]:
     """What may not change in a SPEC.md: each clause with its number of requirements, each message with its fields."""
     clauses = [each for each in read(text).values() if each.document == CORE]
     lines = [f"{each.id} r{each.revision} {each.level.name} {len(sentences(each))}" for each in clauses]
-    for heading, body in re.findall(r"^#### ([^\n]+)\n\n(?!Stands in)(.*?)(?=^#|^\*\*)", text, re.M | re.S):
+    for heading, body in re.findall(r"^#### ([^\n]+)\n\n(.*?)(?=^#|^\*\*)", text, re.M | re.S):
         fields = re.findall(r"^\| (\d+) \| (\w+) \| ([^|]+) \|", body, re.M)
         lines += [heading, *(f"  {' '.join(field)}" for field in fields)]
     return lines
@@ -34,9 +34,10 @@ def test_the_core_is_the_candidate() -> None:
 
 def test_words_may_change_and_nothing_else() -> None:
     text = SPEC.read_text("utf-8")
-    assert fixed(text.replace("whose item is no map", "whose item is not a map")) == frozen()
+    reworded = text.replace("whose item is not a map", "that is not a map")
+    assert reworded != text and fixed(reworded) == frozen()
     for old, new in (
-        ("whose item is no map.", "whose item is no map. It MUST say so."),
+        ("whose item is not a map.", "whose item is not a map. It MUST say so."),
         ("**B-8** (MUST)", "**B-8r2** (MUST)"),
         ("| 3 | base | bstr 16 |", "| 3 | base | bstr 32 |"),
         ("#### PING (0x06)", "#### PING (0x07)"),

@@ -16,7 +16,7 @@ from markdown_it import MarkdownIt
 from conformance._draft.document import draft
 from conformance._draft.figures import FOLDED, figure
 from conformance.clauses import CORE, known, read
-from conformance.spec_files import SPEC, whole
+from conformance.spec_files import SPEC, whole, with_pointers
 
 DIGEST = "0123456789abcdef" * 4
 SMALL = f"""# DSDP
@@ -98,7 +98,7 @@ def test_it_has_each_clause_of_the_core_and_no_other(core: Element) -> None:
 
 def test_each_paragraph_cell_and_figure_is_there(core: Element) -> None:
     body = re.search(r"^## 1 .*(?=^## \d+ References)", SPEC.read_text("utf-8"), re.M | re.S)[0]
-    body = re.sub(r"Stands in \[spec/schema.*", "", body)
+    body = re.sub(r"<a id=.*", "", body)
     ours, at = "".join("".join(map(unfolded, core.find("middle").itertext())).split()), 0
     for before, token in pairwise(MarkdownIt("commonmark").enable("table").parse(body)):
         if before.type not in ("heading_open", "th_open"):
@@ -147,7 +147,7 @@ def test_xml2rfc_takes_the_core(tmp_path: Path) -> None:
     text, html = rendered(tmp_path, SPEC)
     for clause in read(whole()).values():
         assert (f'id="{clause.id}"' in html) == (clause.document == CORE), clause.id
-    for number, name in re.findall(r"^#{2,3} (\d+(?:\.[1-9]\d*)?) `?(\w+)", SPEC.read_text("utf-8"), re.M):
+    for number, name in re.findall(r"^#{2,3} (\d+(?:\.[1-9]\d*)?) `?(\w+)", with_pointers(), re.M):
         assert re.search(rf"^{number}\.  {name}", text, re.M), number
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from conformance import pages
+from conformance import pages, versions
 from conformance.case import load
 from conformance.clauses import Level, read
 from conformance.spec_files import anchor, files, whole
@@ -92,6 +92,30 @@ def test_links_between_the_documents_lead_somewhere() -> None:
         for target, mark in re.findall(r"\]\(([\w./-]*)#?([^):]*)\)", path.read_text("utf-8")):
             text = (path.parent / target if target else path).read_text("utf-8")
             assert not mark or mark in map(anchor, re.findall(r"^#+ (.+)$", text, re.M)), (path.name, target, mark)
+
+
+def test_indexed_sections_are_assembled_in_numeric_order(tmp_path):
+    (tmp_path / "spec").mkdir()
+    (tmp_path / "spec" / "x.md").write_text("#### PING\n\nping\n\n### 1.10 Ten\n\nten\n\n# Appendix A: hex\n\nhex\n")
+    (tmp_path / "SPEC.md").write_text(
+        "## 1 One\n\n### 1.9 Nine\n\nnine\n\n## 10 Last\n\n## Appendix B: index\n\n"
+        "| heading | within | document |\n|---|---|---|\n"
+        "| [Appendix A: hex](spec/x.md#appendix-a-hex) | | x |\n"
+        '| <a id="110-ten"></a>[1.10 Ten](spec/x.md#110-ten) | | x |\n'
+        "| [PING](spec/x.md#ping) | 1.9 | x |\n"
+        "| 2 Group | | x |\n"
+    )
+    text = whole(tmp_path / "SPEC.md").partition("|")[0]
+    assert " ".join(text.split()) == (
+        "## 1 One ### 1.9 Nine nine #### PING ping ### 1.10 Ten ten ## 2 Group ## 10 Last "
+        "## Appendix A: hex hex ## Appendix B: index"
+    )
+
+
+def test_links_to_the_sections_of_draft_5_still_resolve():
+    text = (ROOT / "SPEC.md").read_text("utf-8")
+    anchors = {*map(anchor, re.findall(r"^#+ (.+)$", text, re.M)), *re.findall(r'<a id="(.+?)">', text)}
+    assert {clause.anchor for clause in versions.load("draft-5").clauses.values()} <= anchors
 
 
 def test_a_pointer_stands_for_the_text_that_it_names(tmp_path: Path) -> None:

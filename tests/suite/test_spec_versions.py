@@ -47,7 +47,7 @@ def test_changes_are_told_by_kind() -> None:
     clauses = dict(now.clauses)
     gone = clauses.pop("V-1")
     clauses["V-4"] = replace(clauses["V-4"], revision=9, text=clauses["V-4"].text + " One more.")
-    clauses["V-2"] = replace(clauses["V-2"], text=clauses["V-2"].text.replace("counts up", "rises"))
+    clauses["V-2"] = replace(clauses["V-2"], text=clauses["V-2"].text.replace("increases", "rises"))
     clauses["V-7"] = replace(clauses["V-7"], level=Level.MAY)
     registry = message_table()
     registry["finish"] = {**registry["finish"], "STOP_TOKEN": 7}
