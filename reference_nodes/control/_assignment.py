@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf
 
 from dsdproto.registry import Role
 from reference_nodes.control._draft_results import WORTH as WORTH
-from reference_nodes.control.placement._plan import FASTER as FASTER
-from reference_nodes.control.placement._plan import SLOWEST as SLOWEST
+from reference_nodes.control._roles import assign_roles
+from reference_nodes.control.placement import Machine, Reason, Room, plan
+from reference_nodes.control.placement._speed import MIN_FORWARD_S
 from reference_nodes.draft_models import MOST_DRAFTS as MOST_DRAFTS
 from reference_nodes.draft_models import DraftCost as DraftCost
 from reference_nodes.draft_models import speedup as speedup
@@ -19,7 +20,7 @@ CROWD = 0.2
 
 AS_ASKED = "as asked"
 """The reason recorded for roles that the user chose. Versions up to 0.4.0 compare this text, so it must not change."""
-FOUNDER = (Role.LEADER, Role.DRAFTER, Role.VERIFIER, Role.VOTER)
+FOUNDER = assign_roles([Role.DRAFTER, Role.VERIFIER], first=True, pinned=None)
 """The roles of the machine that creates a cluster."""
 
 
@@ -35,6 +36,8 @@ class Part:
     """the reason for the assignment, for display"""
     layers: str | None = None
     """the layers that it holds, as a ``--layers`` value; None means all"""
+    forward_s: float | None = field(default=None, compare=False)
+    """forecast of the target's forward pass time here, if a benchmark has just run; not saved"""
 
     @property
     def span(self) -> tuple[int, int] | None:
@@ -68,22 +71,28 @@ def gains_of(costs: Costs) -> Mapping[str, float]:
 
 
 def decide(model: str, costs: Costs) -> Part:
-    """Return the role assignment in which this machine helps most.
+    """Return the models that a joining machine starts with, according to :func:`~.placement.plan`.
 
-    Of two machines, the slower one drafts. A third adds its drafts to the existing ones, or becomes another verifier
-    if there are concurrent users. Every machine votes. Later assignments come from :mod:`.placement`.
-
-    A machine verifies if it beats the cluster's speed by the factor `FASTER`, and never if it is over `SLOWEST` times
-    slower. It drafts only for a speedup of at least `WORTH`.
+    It drafts for a speedup of at least `WORTH`. If it should also hold a standby copy of the target, it drafts first
+    and downloads the target in the background. Startup derives its final roles with :func:`assign_roles`.
     """
-    there, verifier = f"{_ms(costs.there)} in the cluster", (Role.VERIFIER, Role.VOTER)
-    able = costs.here <= SLOWEST * costs.there
+    forward_s = costs.here if costs.here < inf else None
+    holder = Machine("cluster", (0, 1), keeps=True, seconds=max(costs.there, MIN_FORWARD_S))
+    joining = Machine("joining", room=Room(whole=forward_s is not None), seconds=forward_s)
+    share = plan([holder, joining], 1).get(joining.id)
+    return replace(_first_assignment(model, costs, share.reason if share else None), forward_s=forward_s)
+
+
+def _first_assignment(model: str, costs: Costs, reason: Reason | None) -> Part:
+    """``reason`` is why the plan gives this machine the target, or None if it does not."""
+    there = f"{_ms(costs.there)} in the cluster"
+    verifier = (Role.VERIFIER, Role.VOTER)
     own = f"the target takes {_ms(costs.here)} per token here and {there}"
     if costs.here == inf:
         own = f"the target cannot run here, and takes {there}"
-    if costs.here * FASTER < costs.there:
+    if reason is Reason.FASTER:
         return Part(verifier, model, None, f"{own}: this machine verifies")
-    if able and costs.added and costs.crowd > CROWD:
+    if reason and costs.added and costs.crowd > CROWD:
         return Part(verifier, model, None, f"there are concurrent users, and {own}: this machine shares the load")
     gains = gains_of(costs)
     best = max(gains, key=lambda name: gains[name], default=None)
@@ -97,7 +106,7 @@ def decide(model: str, costs: Costs) -> Part:
         )
         return Part((Role.DRAFTER, Role.VOTER), model, best, why)
     tried = f"{_listed(list(costs.drafts))} would give no speedup" if costs.drafts else "no draft model runs here"
-    if able:
+    if reason:
         return Part(verifier, model, None, f"{tried}, and {own}: this machine shares the load")
     return Part((Role.VOTER,), None, None, f"{tried}, and {own}: this machine only votes")
 

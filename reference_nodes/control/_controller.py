@@ -170,7 +170,8 @@ class Controller:
             name for name, each in verifiers.items() if each.sessions or each.counters.forwards != before.get(name, 0)
         }
         head = head_report(verifiers.values())
-        return e.Observed(node.hello, node.reports.peers(), is_needed(node), frozenset(active), tuple(node.asks), head)
+        seen = e.Observed(node.hello, node.reports.peers(), is_needed(node), frozenset(active), tuple(node.asks), head)
+        return replace(seen, forward_s=self.runner.forward_times())
 
     def _refresh(self) -> None:
         if (seen := self._observe()) != self._reconciler.observed or trio.current_time() >= self._reconciler.deadline:

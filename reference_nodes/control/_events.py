@@ -8,7 +8,7 @@ models for one target, and `Memory` is the state that is saved for the next star
 from __future__ import annotations
 
 from collections.abc import Generator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from dsdproto.registry import Role
@@ -85,11 +85,12 @@ class ProbeMemory:
 
 
 @dataclass(frozen=True, eq=False)
-class MeasureSpeed:
-    """Result: seconds per forward pass, or None if there is not enough free memory to measure now."""
+class ForecastSpeed:
+    """Time dummy layers before the node opens. Result: seconds per forward pass, or None if the model cannot run."""
 
     location: str
-    name: str = ""
+    trusted: bool
+    """see :class:`ProbeMemory`"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -159,7 +160,7 @@ class Switch:
 
 
 Request = (
-    Identify | Restore | ChoosePart | ProbeMemory | MeasureSpeed | Fetch | EstimateSize | Load | ChooseDrafter
+    Identify | Restore | ChoosePart | ProbeMemory | ForecastSpeed | Fetch | EstimateSize | Load | ChooseDrafter
     | LoadDrafter | CompareDrafters | Switch
 )  # fmt: skip
 
@@ -232,6 +233,8 @@ class Observed:
     head: HeadReport | None = None
     """the state of the pipeline, if this node holds the first layers of a split model"""
     initial: tuple[Model, ...] = ()
+    forward_s: Mapping[str, float] = field(default_factory=dict)
+    """forward pass times of the loaded targets, by name, as this node's leader has measured them"""
 
 
 @dataclass(frozen=True, slots=True)

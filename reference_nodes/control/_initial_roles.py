@@ -7,25 +7,29 @@ A `Part` is a role assignment: roles, models and layers. `Found` holds the speed
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib import import_module
+from math import inf
 from typing import Any, TypeVar
 
 import trio
 
+from dsdpmodels.base import ModelError
 from dsdpmodels.own.portion import left_beside
 from dsdproto.registry import Role
 from reference_nodes._display.fetching import ensure_model, ensure_models
 from reference_nodes._display.progress import say
 from reference_nodes.control import _events as e
 from reference_nodes.control._assignment import FOUNDER, Part, chosen
+from reference_nodes.control._benchmark import forward_here
 from reference_nodes.control._draft_results import Found
 from reference_nodes.control._layer_assignment import missing_part, spare_part, told, whole_or_first
-from reference_nodes.control._local_models import source_at
+from reference_nodes.control._local_models import is_portable_name, source_at
 from reference_nodes.control._prefill_assist import helping, offer
 from reference_nodes.control._probing import _peers_in_reach, drafts_for, explore, first_draft, served_by_cluster
-from reference_nodes.control._roles import assign_roles
+from reference_nodes.control._runner import in_thread
 from reference_nodes.control._saved_state import Memory
 from reference_nodes.control._settings import DEFAULT_MODEL, UpSettings
 from reference_nodes.control._startup import LOAD_ERRORS, changed_options
@@ -80,6 +84,10 @@ class Preparation:
         match request:
             case e.Identify(location):
                 return await _blocking(source_at, location)
+            case e.ForecastSpeed(location, trusted) if trusted or is_portable_name(location):
+                with suppress(ModelError):
+                    forward = await in_thread(forward_here, location, self.settings.compute, say)
+                    return forward.seconds if forward.seconds < inf else None
             case e.Restore(part):
                 models = part.roles, part.model, part.draft_model, self.settings.compute
                 return await _blocking(ensure_models, *models, layers=part.layers)
@@ -106,7 +114,7 @@ class Preparation:
             except LOAD_ERRORS as error:  # Placement assigns the model again while the node runs.
                 say(f"note: this machine starts without {part.model}: {error}")
                 part = replace(part, roles=(), why="it could not download the model")
-        return replace(part, roles=assign_roles(part.roles, first=False, pinned=None)), found
+        return part, found
 
     async def _as_asked(self, default_model: str) -> tuple[Part, Found | None]:
         """Use the roles from ``--roles``, or those of a cluster's first machine, and choose models for them."""

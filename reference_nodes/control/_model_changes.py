@@ -83,6 +83,7 @@ def _update(state: NodeState, new: ModelRegister) -> None:
             keeps = state.saved.keeps and (state.settings.first or state.saved.pinned)
             state.saved = replace(state.saved, keeps=keeps, found=None)
             state.redraft = True
+            state.speed.seconds = None
     asked = state.saved.asked or {}
     if asked.get("model") and old.committed.stamp and new.committed != old.committed:
         state.saved = replace(state.saved, asked={**asked, "model": state.location(new.committed.model)})

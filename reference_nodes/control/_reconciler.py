@@ -33,8 +33,6 @@ RELINK_S = 2.0
 MEMORY_RECHECK_S = 10.0
 """Seconds between memory probes while the model is unavailable, since other programs may have exited."""
 COMPARE_INTERVAL_S = 30.0
-MIN_FORWARD_S = 0.001
-"""Below this, no machine counts as faster than another."""
 
 
 @dataclass(slots=True)
@@ -51,7 +49,7 @@ class Reconciler:
     :param me: the node's ID as text.
 
     After every event, the actual state is compared with the desired state. A difference starts a job in one of three
-    lanes: ``models`` changes what is loaded, ``fetch`` downloads, and ``probe`` measures the machine.
+    lanes: ``models`` changes what is loaded, ``fetch`` downloads, and ``probe`` checks free memory.
     """
 
     def __init__(self, me: str, settings: UpSettings, saved: Memory) -> None:
@@ -164,6 +162,7 @@ class Reconciler:
         state.failures = {name: x for name, x in state.failures.items() if name == pending or not state.reached(x[1])}
         self._bridge_relinks()
         _model_changes.reconcile(state)
+        self._update_speed()
         retries = state.startup_error and state.saved.pinned and state.model not in state.failures
         if retries and state.location(state.model or "") == state.part.model:
             state.holds = state.holds or state.part.span  # The plan assigns no layers to a pinned machine.
@@ -179,7 +178,7 @@ class Reconciler:
             state.urgent = state.urgent and not (change is None and (whole or answers(machines, layers)))
         self._resume_jobs()
         generation, goal = state.generation, self._goal()
-        if "probe" not in self._jobs and (probe := self._next_probe(answers(machines, layers), len(machines))):
+        if "probe" not in self._jobs and (probe := self._next_probe(answers(machines, layers))):
             self._start("probe", probe, lambda: state.generation == generation)
         if "fetch" not in self._jobs and state.holds != state.loaded_span() and self._fetched != goal:
             self._start("fetch", self._fetch(), lambda: self._goal() == goal)
@@ -257,7 +256,7 @@ class Reconciler:
 
     # ------------------------------------------------------------ measuring
 
-    def _next_probe(self, up: bool, machines: int) -> Steps[None] | None:
+    def _next_probe(self, up: bool) -> Steps[None] | None:
         state = self.state
         if state.model is None:
             return None
@@ -265,9 +264,6 @@ class Reconciler:
             return self._probe_memory(state.model)
         if state.unfit and state.holds is None and state.reached(self._probed + _targets.LOAD_BACKOFF_S[1]):
             return self._probe_memory(state.model)  # The hub may have been unreachable.
-        idle = state.quiet() and not self._jobs
-        if machines > 1 and state.room.whole and not state.saved.pinned and idle and state.reached(state.speed.due):
-            return self._measure_speed(state.model)
         return None
 
     def _probe_memory(self, name: str) -> Steps[None]:
@@ -287,15 +283,13 @@ class Reconciler:
                     state.say(f"note: this machine cannot serve {name}: {error}")
         state.room, state.layers, state.stored, state.unfit = room, layers, stored, unfit
 
-    def _measure_speed(self, name: str) -> Steps[None]:
+    def _update_speed(self) -> None:
         state = self.state
-        try:
-            if (seconds := (yield e.MeasureSpeed(state.location(name), name))) is None:
-                state.speed.due = state.now + MEMORY_RECHECK_S
-            else:
-                state.speed.measured(max(seconds, MIN_FORWARD_S), state.now)
-        except ModelError:
-            state.speed.due = inf
+        if state.loaded_span() == ALL and (seconds := state.seen.forward_s.get(state.model or "")):
+            state.speed.measured(seconds)
+        (_, *peers), layers = state.machines()
+        if times := [each.seconds for each in peers if each.seconds and each.ready and each.holds == (0, layers)]:
+            state.speed.compare(min(times))
 
     # ------------------------------------------------------------ state for the next start
 

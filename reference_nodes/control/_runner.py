@@ -11,7 +11,6 @@ from typing import Any, TypeVar
 
 import trio
 
-from dsdpmodels import memory
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import served
@@ -22,7 +21,6 @@ from dsdpmodels.own.portion import left_beside
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes.control import _events as e
-from reference_nodes.control._benchmark import seconds_here
 from reference_nodes.control._draft_monitor import _better_drafter
 from reference_nodes.control._draft_results import Found
 from reference_nodes.control._drafting import FALLBACK_DRAFTER
@@ -48,8 +46,6 @@ from reference_nodes.runtime.offers import load_drafter, load_verifier
 log = logging.getLogger("dsdp.up")
 
 T = TypeVar("T")
-BYTES_TO_MEASURE = 512 << 20
-"""Free memory needed to benchmark dummy layers with random weights."""
 
 
 async def in_thread(function: Callable[..., T], *arguments: object) -> T:
@@ -83,11 +79,6 @@ class Runner:
             match request:
                 case e.ProbeMemory(location, trusted):
                     return await in_thread(self._probe, location, trusted)
-                case e.MeasureSpeed(location, name):
-                    if seconds := self._measured_forward(name):
-                        return seconds
-                    enough = memory.free_bytes() >= BYTES_TO_MEASURE
-                    return await in_thread(seconds_here, location, compute) if enough else None
                 case e.EstimateSize(location):
                     return await in_thread(lambda: (bytes_of(locate(location), compute), capacity(), left_beside()))
                 case e.Fetch():
@@ -108,14 +99,16 @@ class Runner:
         finally:
             self.activities.pop(request, None)
 
-    def _measured_forward(self, name: str) -> float:
-        """Return the seconds of a forward pass of a loaded target as this node's leader has timed it, or else 0."""
+    def forward_times(self) -> dict[str, float]:
+        """Return the seconds per forward pass of the loaded targets that this node's leader has timed."""
         leader = self._node.host.machine.roles.get(Role.LEADER)
-        planner = leader.planners.get((self._node.node_id, name)) if isinstance(leader, Leader) else None
-        if planner is None or name not in self.models.verifiers or planner.times.best_pass == inf:
-            return 0.0
+        planners = leader.planners if isinstance(leader, Leader) else {}
         # The scheduler avoids a busy machine within seconds. Placement must not also move gigabytes for that.
-        return planner.times.best_pass
+        return {
+            name: planner.times.best_pass
+            for (node, name), planner in planners.items()
+            if node == self._node.node_id and name in self.models.verifiers and planner.times.best_pass < inf
+        }
 
     def describe(self, loaded: Loaded, location: str) -> e.Model:
         """Return what the Reconciler needs to know of a loaded model. Blocks."""

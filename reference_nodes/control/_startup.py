@@ -14,7 +14,7 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdproto.registry import Role
 from reference_nodes.control._assignment import AS_ASKED, FOUNDER, Part
 from reference_nodes.control._draft_results import WORTH
-from reference_nodes.control._events import ChoosePart, Identify, ModelRequested, Restore, Source, Steps
+from reference_nodes.control._events import ChoosePart, ForecastSpeed, Identify, ModelRequested, Restore, Source, Steps
 from reference_nodes.control._model_register import DEFAULT_STAMP, RECOVERED_STAMP, DesiredModel, ModelRegister
 from reference_nodes.control._roles import HOLDING, MODEL_ROLES, assign_roles
 from reference_nodes.control._saved_state import Memory
@@ -82,6 +82,12 @@ def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
             yield Restore(part)
         except LOAD_ERRORS as error:
             open_without_models(state, error)
+    forward_s = part.forward_s
+    if resumes and state.model and not (holds or state.saved.pinned or state.startup_error):
+        # Once the node is open, a benchmark could slow down a response.
+        forward_s = yield ForecastSpeed(state.location(state.model), state.model in state.saved.sources)
+    if forward_s:
+        state.speed.measured(forward_s)
     typed = settings.model if "model" in settings.typed else None
     state.save(replace(state.saved, asked=settings.saved_form() | {"model": model}, typed_model=typed))
     state.prepared = True
@@ -121,7 +127,8 @@ def _choose(state: NodeState, model: str | None) -> Steps[None]:
         state.saved = replace(state.saved, part=part, found=None)
         open_without_models(state, error)
     else:
-        state.saved = replace(state.saved, part=part, found=found)
+        roles = assign_roles(part.roles, first=settings.first, pinned=settings.roles)
+        state.saved = replace(state.saved, part=replace(part, roles=roles), found=found)
 
 
 def _record_model(state: NodeState, location: str, chosen: bool, unix_time: float) -> Steps[None]:

@@ -61,6 +61,7 @@ class NodeState:
         """whether a draft model has yet to be chosen for a new desired model"""
         self.generation = 0
         """counts desired models, so that jobs for an earlier one can be cancelled"""
+        self.speed = Speed()
         self.reset()
 
     def reset(self) -> None:
@@ -75,8 +76,8 @@ class NodeState:
         """how much of the model fits in its memory; None until probed"""
         self.unfit = ""
         """why it cannot run the model at all"""
-        self.layers, self.speed, self.steward = 1, Speed(), Steward(self.me)
-        """the model's layer count, this machine's measured speed, and the controller that decides its share"""
+        self.layers, self.steward = 1, Steward(self.me)
+        """the model's layer count, and the controller that decides its share"""
         self.serving_since: float | None = None
         self.failed_loads = 0
         """consecutive failures to download or load its share"""
@@ -167,7 +168,7 @@ class NodeState:
         """Return this machine's input to the placement policy."""
         pinned, drafts = self.saved.pinned, self.redraft or self.draft_model is not None
         room, ready = Room() if self.model in self.failures else self.room, self.holds == self.loaded_span()
-        seconds = 0.0 if pinned else self.speed.seconds
+        seconds = self.speed.seconds or (0.0 if pinned else None)
         return Machine(self.me, self.holds, ready, room, self.saved.keeps, pinned, drafts, self.stored, seconds)
 
     def report(self) -> m.NodeReport:
@@ -249,10 +250,11 @@ class NodeState:
         return self.model in self.offers() and answers(*self.machines())
 
     def measured_reason(self) -> Reason | None:
-        """Return why this machine holds the whole model, or None until all holders have measured their speed."""
+        """Return why this machine holds the whole model, or None until its speed can be compared with all holders."""
         if self.holds != ALL:
             return None
         machines, layers = self.machines()
         share = plan(machines, layers).get(self.me)
-        measured = all(each.seconds is not None for each in machines if each.holds == (0, layers))
+        times = [each.seconds for each in machines if each.holds == (0, layers)]
+        measured = len(times) > 1 and None not in times
         return share.reason if share is not None and measured else None

@@ -104,7 +104,7 @@ def why(state: NodeState) -> str:
     what = state.model if state.holds == ALL else f"{said(*state.holds)} of {state.model}"
     return {
         Reason.OWN: "the first machine does everything" if state.settings.first else f"it is dedicated to {what}",
-        Reason.FASTER: f"a token takes {1000 * (state.speed.seconds or 0):.0f} ms here, less than on any other machine",
+        Reason.FASTER: f"a token takes {1000 * (state.speed.seconds or 0):.0f} ms here, so responses finish sooner",
         Reason.IDLE: "it has no useful draft model, so it shares the load",
         Reason.STANDS_IN: f"the cluster lacked {what}",
         Reason.STANDS_BY: "it takes over if the other machine with the model fails; it also shares the load",

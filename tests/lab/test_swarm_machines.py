@@ -15,16 +15,16 @@ from reference_nodes.cli.main import main
 CAUGHT = {
     "lost-layers-are-not-taken": (2, "answers"),
     "everybody-has-room": (1, "room"),
-    "nobody-stands-by": (6, "second-copy"),
-    "any-machine-may-die": (1, "survives"),
+    "nobody-stands-by": (44, "second-copy"),
+    "any-machine-may-die": (27, "survives"),
     "plan-forgets-who-has-the-model": (207, "flap"),
     "one-measurement-is-believed": (130, "flap"),
-    "every-change-is-urgent": (82, "mid-answer"),
-    "default-creates-a-version": (11, "model"),
-    "only-the-requester-rolls-back": (17, "model"),
+    "every-change-is-urgent": (9, "mid-answer"),
+    "default-creates-a-version": (15, "model"),
+    "only-the-requester-rolls-back": (43, "model"),
     "rollback-creates-a-version": (9, "model"),
-    "failed-option-write-is-forgotten": (74, "model"),
-    "stamps-omit-sleep": (159, "model"),
+    "failed-option-write-is-forgotten": (120, "model"),
+    "stamps-omit-sleep": (15, "model"),
 }
 """Planted bugs, a seed that catches each, and the check."""
 

@@ -40,51 +40,31 @@ def machine(name: str, holds: Span | None = None, room: Room | None = BIG, **mor
 
 FIRST = machine("a", ALL, keeps=True)
 QUICK = replace(FIRST, seconds=0.01)
+UNMEASURED = replace(FIRST, seconds=None)
 HEAD, STAGE = machine("a", (0, 6), HALF, keeps=True), machine("b", (6, 12), HALF, keeps=True)
 CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
     "nobody": ([], {}),
     "the first machine takes the model": ([machine("a", keeps=True)], {"a": (ALL, OWN)}),
     "the second drafts, and loads the model too": ([FIRST, machine("b")], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
-    "further ones only if they have the files": (
-        [FIRST, machine("b", ALL, stored=True), machine("c"), machine("d", stored=True)],
-        {"a": (ALL, OWN), "b": (ALL, STANDS_BY), "d": (ALL, STANDS_BY)},
+    "every equal machine loads it": (
+        [FIRST, machine("b", ALL), machine("c")],
+        {"a": (ALL, OWN), "b": (ALL, STANDS_BY), "c": (ALL, STANDS_BY)},
     ),
-    "but not a quick one": (
-        [QUICK, machine("b", stored=True, seconds=0.01)],
-        {"a": (ALL, OWN)},
-    ),
-    "nor if it is too slow to help": ([FIRST, machine("b", stored=True, seconds=5.0)], {"a": (ALL, OWN)}),
-    "nor while another machine may turn out much faster": (
-        [FIRST, machine("b", stored=True), machine("c", holds=ALL, drafts=False, seconds=None)],
-        {"a": (ALL, OWN), "c": (ALL, IDLE)},
-    ),
-    "it keeps the model just below the threshold": (
-        [replace(FIRST, seconds=0.023), machine("b", holds=ALL, stored=True, seconds=0.023)],
-        {"a": (ALL, OWN), "b": (ALL, STANDS_BY)},
-    ),
-    "or takes the model if it is clearly faster": (
-        [FIRST, machine("b", seconds=0.7)],
-        {"a": (ALL, OWN), "b": (ALL, FASTER)},
-    ),
-    "but not while another may turn out faster still": (
-        [FIRST, machine("b", seconds=0.7), machine("c", ALL, seconds=None)],
-        {"a": (ALL, OWN), "c": (ALL, STANDS_BY)},
-    ),
-    "a little faster is not enough to take it": ([QUICK, machine("b", seconds=0.0085)], {"a": (ALL, OWN)}),
-    "but enough to keep it": ([FIRST, machine("b", ALL, seconds=0.85)], {"a": (ALL, OWN), "b": (ALL, FASTER)}),
-    "one that was measured badly gives it back": ([QUICK, machine("b", ALL, seconds=0.01)], {"a": (ALL, OWN)}),
-    "but not before its speed is known": (
-        [FIRST, machine("b", ALL, seconds=None)],
-        {"a": (ALL, OWN), "b": (ALL, STANDS_BY)},
-    ),
+    "small model": ([QUICK, machine("b", seconds=0.01)], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
+    "slower, but useful under load": ([FIRST, machine("b", seconds=3.0)], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
+    "too slow to get sessions": ([FIRST, machine("b", stored=True, seconds=8.0)], {"a": (ALL, OWN)}),
+    "a busy holder keeps it": ([FIRST, machine("b", ALL, seconds=50.0)], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
+    "faster": ([FIRST, machine("b", seconds=0.7)], {"a": (ALL, OWN), "b": (ALL, FASTER)}),
+    "no forecast": ([FIRST, machine("b", seconds=None)], {"a": (ALL, OWN), "b": (ALL, STANDS_BY)}),
+    "the holder is not measured yet": ([UNMEASURED, machine("b")], {"a": (ALL, OWN)}),
     "one without drafts shares the load": ([FIRST, machine("b", drafts=False)], {"a": (ALL, OWN), "b": (ALL, IDLE)}),
-    "unless it is far slower": ([FIRST, machine("b", drafts=False, seconds=5.0)], {"a": (ALL, OWN)}),
+    "unless it is far slower": ([FIRST, machine("b", drafts=False, seconds=8.0)], {"a": (ALL, OWN)}),
     "of three, the one with the files stands by": (
-        [FIRST, machine("b"), machine("c", stored=True)],
+        [UNMEASURED, machine("b"), machine("c", stored=True)],
         {"a": (ALL, OWN), "c": (ALL, STANDS_BY)},
     ),
     "or one without drafts, which would take the model once it is measured": (
-        [FIRST, machine("b", stored=True, seconds=None), machine("c", drafts=False, seconds=None)],
+        [UNMEASURED, machine("b", stored=True, seconds=None), machine("c", drafts=False, seconds=None)],
         {"a": (ALL, OWN), "c": (ALL, STANDS_BY)},
     ),
     "it stays when a faster one comes": (
@@ -243,11 +223,8 @@ def test_a_machine_that_does_not_know_its_room_is_waited_for_but_not_for_ever() 
     assert first_change(Steward("c"), [machine("c", room=None, keeps=True)]) is None
 
 
-def test_speed_is_what_two_measurements_agree_on() -> None:
-    speed, seen = Speed(), []
-    for seconds in (3.0, 1.0, 1.02, 0.97, 4.0, 1.01, 1.03, 2.0, 2.1):
-        speed.measured(seconds, 0.0)
-        seen.append((speed.seconds, speed.due))
-    soon, late = 20.0, 3600.0
-    assert seen[:4] == [(None, soon), (None, soon), (1.0, late), (1.0, late)]
-    assert seen[4:] == [(1.0, soon), (1.0, soon), (1.0, late), (1.0, soon), (2.0, late)]
+def test_reported_speed_ignores_noise() -> None:
+    speed = Speed()
+    for seconds, reported in ((3.0, 3.0), (1.0, 1.0), (1.1, 1.0), (0.9, 1.0), (2.0, 2.0)):
+        speed.measured(seconds)
+        assert speed.seconds == reported

@@ -265,7 +265,7 @@ def test_thirty_machines_settle_and_are_quiet(machine) -> None:
 
     def settled() -> bool:
         views = [each.status()["up"] for each in machines]
-        return all(len(up["elsewhere"]) == 29 and up["facts"]["seconds"] and up["survival"]["safe"] for up in views)
+        return all(len(up["elsewhere"]) == 29 and up["facts"]["holds"] and up["survival"]["safe"] for up in views)
 
     until(settled, 240)
     time.sleep(40)  # Longer than any machine waits before it acts on a plan.
@@ -278,4 +278,4 @@ def test_thirty_machines_settle_and_are_quiet(machine) -> None:
         for key, link in before.items()
     ]
     print(f"{changed} changes of roles; at most {max(rates):.0f} bytes a second on a link")
-    assert max(rates) < 300 and sum(map(holds_model, machines)) == 2 and machines[0].answer()
+    assert max(rates) < 300 and sum(map(holds_model, machines)) == 30 and machines[0].answer()

@@ -22,8 +22,7 @@ from reference_nodes.control._local_models import identify
 from reference_nodes.control._model_request import write_request
 from reference_nodes.control._options import read_options
 from reference_nodes.control._saved_state import recall
-from reference_nodes.control.placement import AGREE, GRACE, SETTLE, Room, _plan
-from reference_nodes.control.placement._plan import MIN_SHARED_FORWARD_S
+from reference_nodes.control.placement import AGREE, GRACE, SETTLE, Room
 from reference_nodes.network._legacy_reports import to_facts
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.text.catalogue import Catalogue
@@ -47,7 +46,7 @@ async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm
     one, two = await swarm.up(), await swarm.up(room=Room())
     await trio.sleep(GRACE + AGREE)
     assert not two.parts and "requires three machines" in one.controller.document()["survival"]["text"]
-    three = await swarm.up(seconds=(0.9,))
+    three = await swarm.up(seconds=0.9)
     await swarm.until(lambda: one.safe and two.safe, HEALS + AGREE)
     assert three.roles == set(FOUNDER) and "if the other machine with the model fails" in three.parts[0].why
     await swarm.ask(three, quorum=True)
@@ -65,10 +64,10 @@ async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm
 
 
 @in_swarm
-async def test_a_drafter_that_has_the_files_loads_the_target_too(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_plan, "MIN_SHARED_FORWARD_S", MIN_SHARED_FORWARD_S)
-    one, two = await swarm.up(), await swarm.up()
+async def test_equal_machine_loads_the_target_and_keeps_it_while_busy(swarm: Swarm) -> None:
+    one, two = await swarm.up(seconds=0.1), await swarm.up(seconds=0.1)
     await swarm.until(lambda: two.parts, 60)
+    two.seconds = 2.0
     await trio.sleep(SETTLE + AGREE)
     assert two.roles == set(FOUNDER) and two.serves == {TARGET} and len(two.parts) == 1
     assert one.node.host.machine.roles[Role.LEADER].preferred == (one.node.node_id, two.node.node_id)
@@ -121,25 +120,32 @@ async def test_a_head_begins_anew_with_a_stage_that_has_less_room_for_texts(swar
 
 
 @in_swarm
-async def test_a_disturbed_measurement_is_made_again(swarm: Swarm) -> None:
-    await swarm.up(seconds=(0.5, 0.1))
-    two = await swarm.up(VERIFIER, found=Found.of(TARGET, [("ngram", 1.5)], tried=True))
-    await swarm.until(lambda: two.parts, 60 + SETTLE)
-    assert two.roles == set(DRAFTER) and len(two.parts) == 1
+async def test_slow_machine_is_benchmarked_only_before_it_opens(swarm: Swarm) -> None:
+    one, two = await swarm.up(seconds=0.1), await swarm.up(seconds=2.0)
+    await trio.sleep(GRACE + AGREE)
+    await one.controller.wish(OTHER)
+    one.seconds = 1.0
+    await trio.sleep(GRACE)
+    assert two.state.speed.seconds == pytest.approx(20.0)
+    assert two.roles == set(DRAFTER) and swarm.forecasts == 1
+    await swarm.kill(two)
+    two.seconds = 1.0
+    await swarm.again(two)
+    await swarm.until(lambda: two.serves == {OTHER}, HEALS)
 
 
 @in_swarm
 async def test_a_third_machine_that_was_taken_for_faster_stands_by_and_drafts(swarm: Swarm) -> None:
-    await swarm.up()
+    await swarm.up(seconds=0.1)
     await swarm.up(room=Room())
-    three = await swarm.up(VERIFIER, found=Found.of(TARGET, [("ngram", 1.5)], tried=True))
+    three = await swarm.up(VERIFIER, seconds=0.1, found=Found.of(TARGET, [("ngram", 1.5)], tried=True))
     await trio.sleep(60)
     assert [(part.roles, part.why[:16]) for part in three.parts] == [(FOUNDER, "it takes over if")]
 
 
 @in_swarm
 async def test_a_faster_machine_takes_the_model_but_not_in_mid_answer(swarm: Swarm) -> None:
-    one, two = await swarm.up(), await swarm.up(seconds=(0.01,))
+    one, two = await swarm.up(seconds=0.1), await swarm.up(seconds=0.01)
     await swarm.until(lambda: two.state.speed.seconds and one.state.speed.seconds, 30)
     async with open_session(one.node, contract()):
         await trio.sleep(SETTLE)

@@ -17,14 +17,15 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from dsdpmodels.compute import Compute
 from dsdproto.registry import CommitProfile, Role
 from reference_nodes.client import make_contract, open_session
-from reference_nodes.control import _runner
+from reference_nodes.control import _initial_roles, _runner
 from reference_nodes.control._assignment import AS_ASKED, FOUNDER, Part
 from reference_nodes.control._controller import Controller, with_part
 from reference_nodes.control._initial_roles import Preparation
 from reference_nodes.control._model_register import DesiredModel
 from reference_nodes.control._saved_state import Memory, keep
 from reference_nodes.control._settings import UpSettings
-from reference_nodes.control.placement import Room, _plan
+from reference_nodes.control.placement import Room
+from reference_nodes.draft_models import Forward
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import NodeIdentity
 from tests.live import PROMPT, TARGET, Town, alone, vocabulary
@@ -43,8 +44,8 @@ class Member:
     identity: NodeIdentity
     first: bool
     room: Room
-    seconds: list[float]
-    """what its measurements give, one after the other; the last one for ever"""
+    seconds: float | None
+    """its forward pass time; None if it is never measured, so that no machine loads the model for speed"""
     compute: Compute = field(default_factory=Compute)
     parts: list[Part] = field(default_factory=list)
     """that it has changed to"""
@@ -82,9 +83,9 @@ class Swarm:
         self.town, self.nursery = Town.found(home), nursery
         self.living: list[Member] = []
         monkeypatch.setattr(_runner, "room_for", self._room)
-        monkeypatch.setattr(_runner, "seconds_here", self._seconds)
-        # TM-1 is on every disk, so each drafter would load it. Most tests are about machines that have to fetch it.
-        monkeypatch.setattr(_plan, "MIN_SHARED_FORWARD_S", inf)
+        self.forecasts = 0
+        monkeypatch.setattr(_initial_roles, "forward_here", self._forecast)
+        monkeypatch.setattr(_runner.Runner, "forward_times", lambda runner: self._forward_times(runner))
 
     def _of(self, compute: Compute) -> Member:
         return next(each for each in self.living if each.compute is compute)
@@ -93,9 +94,13 @@ class Swarm:
         room = self._of(compute).room
         return room, 1 if room.whole else LAYERS
 
-    def _seconds(self, model: str, compute: Compute) -> float:
-        seconds = self._of(compute).seconds
-        return seconds.pop(0) if len(seconds) > 1 else seconds[0]
+    def _forecast(self, model, compute, say) -> Forward:
+        self.forecasts += 1
+        return Forward(self._starting.seconds or inf, ())
+
+    def _forward_times(self, runner) -> dict[str, float]:
+        seconds = self._of(runner._compute).seconds
+        return dict.fromkeys(runner.models.verifiers, seconds) if seconds else {}
 
     async def up(
         self,
@@ -103,13 +108,13 @@ class Swarm:
         *,
         room: Room = WHOLE,
         layers: str | None = None,
-        seconds: tuple[float, ...] = (0.1,),
+        seconds: float | None = None,
         why: str = "its trial says so",
         **more: Any,
     ) -> Member:
         """A new machine with this first part. ``more``: other fields of its memory."""
         first = not self.town.made
-        member = Member(self.town.identity(), first, room, list(seconds))
+        member = Member(self.town.identity(), first, room, seconds)
         part = Part(FOUNDER if first else roles, TARGET, None, why, layers)
         part = replace(part, draft_model="ngram" if Role.DRAFTER in part.roles else None)
         keeps = first or layers is not None or (why == AS_ASKED and Role.VERIFIER in roles)
@@ -120,6 +125,7 @@ class Swarm:
 
     async def again(self, member: Member) -> None:
         """Start it with what it remembers."""
+        self._starting = member
         await self.nursery.start(self._live, member)
 
     async def kill(self, member: Member) -> None:

@@ -37,6 +37,7 @@ class Member:
     has_memory: bool = True
     command: str | None = None
     """the ``--model`` on its command line, which a service repeats at every start"""
+    forward_s: float = 0.01
     running: bool = False
     asleep: bool = False
     cut_off: bool = False
@@ -131,7 +132,8 @@ class Member:
     def _observe(self, peers: tuple[Peer, ...]) -> None:
         seen = self.reconciler.observed
         if seen is None or (seen.hello, seen.peers) != (self._hello, peers) or self.now >= self.reconciler.deadline:
-            self.handle(e.Observed(self._hello, peers))
+            times = {model.source.name: self.forward_s for model in self._models}
+            self.handle(e.Observed(self._hello, peers, forward_s=times))
 
     def _finish(self, request: e.Request) -> e.Done:
         del self._requests[request]
@@ -150,7 +152,7 @@ class Member:
             case e.ChoosePart(_, model):
                 if self._served is None:
                     raise NoLeader("no leader was found.")
-                return Part((Role.DRAFTER, Role.VOTER), model or self._served, "ngram", "it drafts"), None
+                return Part((Role.DRAFTER,), model or self._served, "ngram", "it drafts", None, self.forward_s), None
             case e.Restore(part) if part.model and Role.VERIFIER in part.roles:
                 self._download(part.model)
             case e.Fetch(location):
@@ -161,8 +163,8 @@ class Member:
                 return _target(name)
             case e.ProbeMemory(location):
                 return Room(self.has_memory), 1, location in self.stored, ""
-            case e.MeasureSpeed():
-                return 0.01
+            case e.ForecastSpeed():
+                return self.forward_s
             case e.EstimateSize():
                 return 0, 0, 0
             case e.ChooseDrafter(target):

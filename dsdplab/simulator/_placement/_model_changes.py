@@ -42,6 +42,7 @@ class ModelChangeScenario:
             first = not self._members
             named = self._choices[0] != DEFAULT_MODEL and (first or rng.random() < 0.6)
             member = Member(name, rng, first, first or rng.random() < 0.7, self._choices[0] if named else None)
+            member.forward_s *= 1 if first else rng.choice((1, 10, 10))
             self._members.append(member)
             self._start(member)
             member.command = rng.choice((member.command, None))

@@ -39,7 +39,7 @@ OBSERVE_S = 0.5
 PROBE_S = 8.0
 """Maximum time that a machine takes to find out how many layers fit in its memory."""
 NOISE, OUTLIER_FRACTION = 0.03, 0.15
-"""Relative error of a speed measurement, and the fraction of measurements that other load slows by up to 5x."""
+"""Relative error of a speed measurement, and the fraction of forecasts that other load slows by up to 5x."""
 DRAFTER = "ngram"
 
 
@@ -47,7 +47,7 @@ class Observer(Protocol):
     """Callbacks through which the scenario observes and checks the machines."""
 
     def changes(self, computer: Computer) -> None: ...
-    def measured(self, computer: Computer) -> None: ...
+    def measured(self, computer: Computer, before: float | None) -> None: ...
     def loads(self, seconds: float) -> None: ...
     def cooldown(self, computer: Computer) -> None: ...
     def before_roles(self, computer: Computer) -> float: ...
@@ -133,7 +133,7 @@ class Computer:
     """Incremented at each death, so that actions scheduled before it are dropped."""
     _waking: bool = False
     _alarm: float = inf
-    _disturbed: bool = False
+    _forward_s: dict[str, float] = field(default_factory=dict)
 
     @property
     def name(self) -> str:
@@ -164,9 +164,10 @@ class Computer:
                 case e.Restore(part) if self.fails and HOLDING & set(part.roles) and not self.said.keeps:
                     self.fails = False
                     actions += self.reconciler.handle(e.Done(action, error=ModelError("a file is damaged")), site.now)
-                case e.Identify() | e.Restore() | e.ChoosePart():
+                case e.Identify() | e.Restore() | e.ChoosePart() | e.ForecastSpeed():
                     actions += self.reconciler.handle(e.Done(action, self._result(action)), site.now)
         part = self.state.opening
+        self._forward_s = {}
         self.runs = (part.span or WHOLE) if HOLDING & set(part.roles) else None
         self._roles, self._drafts = frozenset({Role.CLIENT, *part.roles}), part.draft_model is not None
         self._heard, self._requests, self._waking, self._alarm = {}, set(), False, inf
@@ -181,6 +182,16 @@ class Computer:
         roles |= set() if holds is None else {Role.STAGE} if holds[0] else {Role.LEADER, Role.VERIFIER}
         layers = None if holds is None or holds == WHOLE else f"{holds[0]}:{holds[1]}"
         return Part(tuple(sorted(roles)), MODEL, DRAFTER if drafts else None, "it joins so", layers)
+
+    def _forecast(self) -> float | None:
+        rng = self.site.rng
+        error = rng.uniform(1.3, 5.0) if rng.random() < OUTLIER_FRACTION else rng.uniform(1 - NOISE, 1 + NOISE)
+        return self.seconds * error if self.room.whole and not self.said.fixed else None
+
+    def measure(self) -> None:
+        """Time a loaded target, as a leader does during and after a response."""
+        if self.runs == WHOLE:
+            self._forward_s = {MODEL: self.seconds * self.site.rng.uniform(1 - NOISE, 1 + NOISE)}
 
     def die(self, silent: bool) -> None:
         """:param silent: simulate a power loss, which does not close the links."""
@@ -233,7 +244,8 @@ class Computer:
         machine = site.lan.nodes[self.name].machine
         hello = replace(machine.hello, roles=tuple(sorted(self._roles)))
         head = head_report(filter(None, [site.lan.head(self.name)]))
-        return e.Observed(hello, (*self._heard.values(), *site.limited), self._busy(), head=head)
+        peers = *self._heard.values(), *site.limited
+        return e.Observed(hello, peers, self._busy(), head=head, forward_s=self._forward_s)
 
     def _busy(self) -> bool:
         """Return whether a session is using this machine."""
@@ -255,7 +267,7 @@ class Computer:
         if self.said.holds != before.holds and not starting and not state.failures:
             site.judge.changes(self)
         if self.said.seconds != before.seconds and not starting:
-            site.judge.measured(self)
+            site.judge.measured(self, before.seconds)
         for action in actions:
             self._perform(action)
         if (peer := Peer(state.seen.hello, PeerReport(head=state.seen.head, node=self._report))) != self._as_peer:
@@ -317,14 +329,12 @@ class Computer:
             case e.Identify():
                 return e.Source(MODEL, MODEL)
             case e.ChoosePart():
-                return self._first_part(), Found.of(MODEL, [(DRAFTER, 1.5)], tried=True) if self.said.drafts else None
+                part = replace(self._first_part(), forward_s=None if self.first else self._forecast())
+                return part, Found.of(MODEL, [(DRAFTER, 1.5)], tried=True) if self.said.drafts else None
             case e.ProbeMemory():
                 return self.room, 1 if self.room.whole else LAYERS, self._stored, ""
-            case e.MeasureSpeed():
-                # Two slow measurements in a row would be a change of speed, which is a separate event.
-                rng = self.site.rng
-                self._disturbed = not self._disturbed and rng.random() < OUTLIER_FRACTION
-                return self.seconds * (rng.uniform(1.3, 5.0) if self._disturbed else rng.uniform(1 - NOISE, 1 + NOISE))
+            case e.ForecastSpeed():
+                return self._forecast()
             case e.Fetch(_, span):
                 self._stored = self._stored or span == e.ALL
             case e.EstimateSize():

@@ -21,7 +21,7 @@ from typing import Any
 
 from dsdplab.simulator._placement._model_changes import ModelChangeScenario
 from dsdplab.simulator._placement.asking import Answer, ask
-from dsdplab.simulator._placement.computer import OBSERVE_S, Computer, Site
+from dsdplab.simulator._placement.computer import NOISE, OBSERVE_S, Computer, Site
 from dsdplab.simulator._placement.limited import arbitrary_peer
 from dsdplab.simulator._placement.nodes import PEER_TIMEOUT_S, REDIAL, STEP, WHOLE, Lan
 from dsdplab.simulator.checks import Checker
@@ -44,10 +44,9 @@ SETTLE_TIMEOUT_S = 900.0
 """Seconds after which a cluster that has not settled counts as a violation."""
 MAX_MACHINES = 6
 """Maximum number of machines in a run."""
-SPEEDS = tuple([0.1 * 1.25**step for step in range(10)])
-"""Forward pass times in seconds. The steps exceed the noise, and are near the threshold for "clearly faster"."""
-SPEED_TOLERANCE = 1.2
-"""Permitted lasting error in a machine's measured speed, as a ratio: 15 % agreement tolerance plus noise."""
+SPEEDS = tuple([0.1 * 1.5**step for step in range(10)])
+"""Forward pass times in seconds. The slowest machines would get no sessions next to the fastest."""
+IDLE_S = 3600.0
 SIZES = ((20,), (20, 20, 10, 0), (20, 10, 10, 6), (12, 10, 8, 6), (9, 7, 5, 3))
 """Memory sizes in layers; each run draws from one tuple. A head needs the memory of two extra layers."""
 
@@ -130,8 +129,6 @@ class PlacementScenario:
         """Times of the last event, the last role change, and the last detected change of speed."""
         self._changed: dict[str, float] = {}
         """Time of each machine's last placement change."""
-        self._unmeasured: set[str] = set()
-        """Machines that have not yet detected their change of speed."""
         self._owed: tuple[float, str] | None = None
         """If a response is due: since when, and after what."""
         self._answer: Answer | None = None
@@ -151,7 +148,7 @@ class PlacementScenario:
             self._join()
         self._rest()
         for _ in range(rng.choice((1, 1, 1, 2))):
-            self._skip(min(self._dues(), default=0.0) - 40.0 * rng.random())
+            self._skip(IDLE_S * rng.random())
             for number in range(rng.choice((1, 1, 2, 3, 5))):
                 if number:
                     self._pass(rng.choice((1.0, 10.0, 25.0, 60.0)) * rng.random())
@@ -159,7 +156,7 @@ class PlacementScenario:
                 self._strike(at_rest=not number)
             self._rest()
         self._intrude()
-        self._skip(max(self._dues(), default=0.0))
+        self._skip(IDLE_S)
         self._rest()
 
     def _strike(self, at_rest: bool) -> None:
@@ -236,7 +233,6 @@ class PlacementScenario:
 
     def _change_speed(self, computer: Computer) -> None:
         computer.seconds = self.rng.choice([each for each in SPEEDS if each != computer.seconds])
-        self._unmeasured.add(computer.name)
         self._event("changes of speed", f"{computer.name} takes {computer.seconds:.2f} s a forward")
 
     def _partition(self) -> None:
@@ -262,43 +258,25 @@ class PlacementScenario:
             if lan.now > max(began, self._struck) + SETTLE_TIMEOUT_S:
                 raise Violation("rest", f"model placement did not stabilize within {SETTLE_TIMEOUT_S:g} s")
 
-    def _dues(self) -> list[float]:
-        """Return the times at which machines will next measure their speed."""
-        return [each.state.speed.due for each in self._measuring()]
-
-    def _measuring(self) -> list[Computer]:
-        """Return the machines that measure their speed: those with memory for the model, and peers to compare with."""
-        able = [each for each in self.site.computers.values() if each.alive and each.room.whole and each.near]
-        return [each for each in able if not each.said.fixed]
-
     def _at_rest(self) -> bool:
         site = self.site
-        if site.pending or not self._judged or any(due < site.now + 60.0 for due in self._dues()):
+        if site.pending or not self._judged:
             return False
         return all(each.reconciler.settled for each in site.computers.values() if each.alive)
 
-    def _skip(self, to: float) -> None:
-        """Skip idle time, up to `to` on the Reconcilers' clocks."""
-        self.site.skipped += max(0.0, to - self.site.now)
+    def _skip(self, seconds: float) -> None:
+        """Skip idle time on the Reconcilers' clocks."""
+        self.site.skipped += seconds
         self._wake_all()
 
     def _rest(self) -> None:
-        """After a burst, wait for a response, and until every machine has measured its speed and settled."""
+        """After a burst, wait for a response, and until every machine has settled."""
         site = self.site
         if self._events:
             self._owe(self._struck, "an event")
         while True:
             self._run(self._at_rest)
-            stale = [
-                each
-                for each in self._measuring()
-                if not 1 / SPEED_TOLERANCE < (each.said.seconds or 0) / each.seconds < SPEED_TOLERANCE
-            ]
-            if stale and self.lan.now < self._struck + SETTLE_TIMEOUT_S:
-                self._skip(min(each.state.speed.due for each in stale))
-            elif stale:
-                raise Violation("rest", f"{stale[0].name} never got an accurate measurement of its own speed")
-            elif self._answer is None or self._switched < self._answer.began or not self._owe(self.lan.now, "rest"):
+            if self._answer is None or self._switched < self._answer.began or not self._owe(self.lan.now, "rest"):
                 break
         living = self._living()
         able = sum(each.holds == WHOLE or (not each.fixed and (each.room or Room()).whole) for each in living)
@@ -307,6 +285,11 @@ class PlacementScenario:
                 "second-copy",
                 f"{able} machines can hold the model, yet losing {needed[0]} alone would make it unavailable",
             )
+        best = min([each.seconds for each in living if each.keeps and each.holds == WHOLE and each.seconds], default=0)
+        for each in living:
+            free = each.holds is None and not each.fixed and each.room and each.room.whole
+            if free and (each.seconds or inf) <= best:
+                raise Violation("second-copy", f"{each.id} is fast enough and has the memory, but lacks the model")
         self._events, self._loading = 0, 0.0
         self._changes.clear()
         self.healed.lines.append((site.now, "at rest"))
@@ -324,6 +307,8 @@ class PlacementScenario:
                 "room",
                 f"{name} was assigned model layers although they exceed its memory or its user pinned its roles",
             )
+        if computer.runs == WHOLE:
+            raise Violation("flap", f"{name} unloads the model, so sessions cannot return when it speeds up")
         self._changes[name] += 1
         if self._changes[name] > self._events:
             raise Violation(
@@ -340,11 +325,11 @@ class PlacementScenario:
                 "though nothing happened in the cluster since the last change",
             )
 
-    def measured(self, computer: Computer) -> None:
-        """Record that a machine reports a new speed."""
-        if computer.name in self._unmeasured:
-            self._unmeasured.remove(computer.name)
-            self._measured = self.lan.now
+    def measured(self, computer: Computer, before: float | None) -> None:
+        """Check and record that a machine reports a new speed."""
+        if before and abs((computer.said.seconds or 0.0) / before - 1) < 2 * NOISE:
+            raise Violation("flap", f"{computer.name} reported noise as a change of speed")
+        self._measured = self.lan.now
 
     def cooldown(self, computer: Computer) -> None:
         """Record that a load has failed, or that the machine is ready to retry."""
@@ -455,6 +440,8 @@ class PlacementScenario:
         if not answer.complete:
             self.healed.lines.append((self.site.now, f"no answer: {answer.broken}"))
             return
+        for computer in self.site.computers.values():
+            computer.measure()
         self._note("answers", f"an answer of {answer.tokens} tokens{' under quorum' if answer.quorum else ''}")
         if self._owed is not None and (answer.began >= self._owed[0] or answer.quorum):
             (since, after), self._owed, longest = self._owed, None, self.healed.longest

@@ -41,22 +41,21 @@ def any_machine_may_die(original: Callable[..., bool]) -> Callable[..., bool]:
     return lambda *_: True
 
 
-@mutant(RULE, (_plan, "_add_replicas"), machines=True)
+@mutant(RULE, (_plan, "_assign_for_speed"), machines=True)
 def plan_forgets_who_has_the_model(original: Callable[..., Any]) -> Callable[..., Any]:
     """Copies are assigned to the highest-ranked machines, ignoring which have already loaded the model."""
 
-    def copied(shares: _plan.Plan, able: Sequence[Machine], wanted: int, layers: int) -> Any:
-        return original(shares, [replace(each, holds=None, stored=False) for each in able], wanted, layers)
+    def assign(able: Sequence[Machine], *args: Any) -> Any:
+        return original([replace(each, holds=None) for each in able], *args)
 
-    return copied
+    return assign
 
 
 @mutant(RULE, (Speed, "measured"), machines=True)
 def one_measurement_is_believed(original: Callable[..., None]) -> Callable[..., None]:
     """A machine's speed is taken from its last measurement alone."""
 
-    def measured(self: Speed, seconds: float, now: float) -> None:
-        original(self, seconds, now)
+    def measured(self: Speed, seconds: float) -> None:
         self.seconds = seconds
 
     return measured

@@ -8,9 +8,10 @@ to apply its own assignment (:class:`Share`). ``dsdp sim swarm`` simulates both.
 available, and :func:`survival` lists the machines whose loss would make it unavailable.
 """
 
-from reference_nodes.control.placement._controller import AGREE, GRACE, SETTLE, Change, Speed, Steward
+from reference_nodes.control.placement._controller import AGREE, GRACE, SETTLE, Change, Steward
 from reference_nodes.control.placement._machines import Machine, Room, Span, answers, copies
 from reference_nodes.control.placement._plan import Reason, Share, plan, preferred, survival
+from reference_nodes.control.placement._speed import Speed
 
 __all__ = [
     "AGREE",

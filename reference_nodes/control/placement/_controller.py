@@ -1,4 +1,4 @@
-"""Decide when a machine applies its placement assignment, and when it remeasures its speed. Times are in seconds."""
+"""Decide when a machine applies its placement assignment. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -17,10 +17,6 @@ SETTLE = 30.0
 """Seconds to wait before unloading layers that are no longer needed, since a new machine may leave again."""
 CAPACITY_TIMEOUT_S = 60.0
 """Seconds to wait for a machine that has not yet reported its capacity."""
-REMEASURE_UNSTABLE_S, REMEASURE_STABLE_S = 20.0, 3600.0
-"""Seconds between speed measurements: while they disagree, and once two agree."""
-MAX_AGREEMENT_RATIO = 1.15
-"""Maximum ratio between two measurements that count as agreeing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,29 +82,3 @@ class Steward:
             return self._since  # A permanent holder loads the model regardless of the other machines.
         unknown = any(each.room is None for each in machines)
         return max(self._since + (CAPACITY_TIMEOUT_S if unknown else AGREE), self.lost + GRACE)
-
-
-@dataclass(slots=True)
-class Speed:
-    """This machine's forward pass time. Other load disturbs measurements, so a single one is never trusted."""
-
-    seconds: float | None = None
-    """a value on which two consecutive measurements agreed; kept until two agree on a clearly different one"""
-    due: float = -inf
-    """when to measure again, as soon as the machine is idle"""
-    _last: float | None = None
-
-    def measured(self, seconds: float, now: float) -> None:
-        """Record a measurement and schedule the next."""
-        last, self._last = self._last, seconds
-        if last is None or not _alike(last, seconds):
-            self.due = now + REMEASURE_UNSTABLE_S
-            return
-        self.due = now + REMEASURE_STABLE_S
-        # Ignore small changes, or noise would eventually push the machine across one of the plan's thresholds.
-        if self.seconds is None or not _alike(self.seconds, min(last, seconds)):
-            self.seconds = min(last, seconds)
-
-
-def _alike(one: float, other: float) -> bool:
-    return max(one, other) <= MAX_AGREEMENT_RATIO * min(one, other)

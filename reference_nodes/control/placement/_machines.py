@@ -47,7 +47,7 @@ class Machine:
     stored: bool = False
     """whether the whole model is on its disk"""
     seconds: float | None = None
-    """seconds per forward pass of the whole model on this machine; None until reliably measured"""
+    """seconds per forward pass of the whole model on this machine; None if unknown, and 0 if it does not measure"""
 
 
 def copies(spans: Collection[Span], layers: int) -> int:

@@ -2,7 +2,8 @@
 
 The plan prefers the current placement and does not depend on the order of the machines. So it stays the same while the
 machines apply their assignments one by one, and no machine has to change twice. A machine whose layers are redundant is
-released only once all layers are held again.
+released only once all layers are held again. One that has the whole model keeps it: leaders avoid it while it is slow,
+and can see it recover only while it has the model.
 
 A ``Machine`` reports the layers that it ``holds``, its memory capacity (``room``), its forward pass time (``seconds``)
 and whether it ``drafts``. The plan never takes the model from one that ``keeps`` it. A ``fixed`` one, for example with
@@ -16,16 +17,11 @@ from dataclasses import dataclass
 from enum import Enum
 from math import inf
 
+from dsdproto.policy._completion import ROUTING_MARGIN
 from reference_nodes.control.placement._layer_split import fill
 from reference_nodes.control.placement._machines import Machine, Room, Span, answers, copies
+from reference_nodes.control.placement._speed import would_get_sessions
 
-FASTER, KEEP_SPEEDUP = 1.3, 1.1
-"""Factors by which a machine must be faster than all others to load the model, and to keep it. The gap between the two
-is wider than the measurement noise."""
-SLOWEST = 4.0
-"""Maximum forward pass time of a verifier, relative to the fastest. A slower one would not reduce anyone's wait."""
-MIN_SHARED_FORWARD_S = 0.025
-"""A drafter loads the target too only if a forward pass takes this long. With a quicker one, users hardly wait."""
 MIN_QUORUM_MACHINES = 3
 """Minimum number of machines with which a session can survive the loss of one."""
 
@@ -41,7 +37,7 @@ class Reason(Enum):
     STANDS_IN = "stands in"
     """the model would be unavailable without it"""
     STANDS_BY = "stands by"
-    """it is a standby: sessions fail over to it if the other holder dies"""
+    """it shares the load, and sessions fail over to it if another holder dies"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,9 +62,10 @@ def plan(machines: Iterable[Machine], layers: int) -> Plan:
             shares[each.id] = Share(whole, Reason.OWN)
     free = [each for each in known if not each.fixed]
     able = [each for each in free if each.id not in shares and (_room(each).whole or each.holds == whole)]
-    shares |= _assign_for_speed(
-        able, [each for each in known if each.id in shares and shares[each.id].layers == whole], whole
-    )
+    holders = [each for each in known if each.id in shares and shares[each.id].layers == whole]
+    available = _copies(shares, layers) > 0
+    for name, reason in _assign_for_speed(able, holders, whole).items():
+        shares[name] = Share(whole, reason if available else Reason.STANDS_IN)
     shares = _add_replicas(shares, able, 2 if len(known) >= MIN_QUORUM_MACHINES else 1, layers)
     return shares if _copies(shares, layers) else _fill_missing_layers(shares, free, layers)
 
@@ -83,7 +80,7 @@ def preferred(machines: Iterable[Machine]) -> list[str]:
     def order(each: Machine) -> tuple[float, bool, str]:
         # A drafter is needed for drafting, so it must be clearly faster to be preferred as the verifier.
         own = each.keeps or each.fixed
-        return (each.seconds or (0.0 if own else inf)) * (1.0 if own else KEEP_SPEEDUP), not own, each.id
+        return (each.seconds or (0.0 if own else inf)) * (1.0 if own else ROUTING_MARGIN), not own, each.id
 
     return [each.id for each in sorted(holders, key=order)]
 
@@ -101,47 +98,26 @@ def _copies(shares: Mapping[str, Share], layers: int) -> int:
     return copies([share.layers for share in shares.values()], layers)
 
 
-def _assign_for_speed(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -> Plan:
-    """Assign the whole model to the machines in ``able`` that would speed up responses alongside ``holders``."""
-    times = [each.seconds for each in holders if each.seconds is not None]
-    best = min(times) if holders and len(times) == len(holders) else None
-    shares: Plan = {}
-    limit = 0.0 if best is None else SLOWEST * min([best, *[each.seconds or inf for each in able]])
-    # No machine loads the model for speed while an unmeasured machine might turn out to be faster.
-    measured = all(each.seconds for each in able)
-
-    def shares_load(each: Machine) -> bool:
-        margin = FASTER if each.holds == whole else 1.0  # Noise near a threshold must not unload the model again.
-        worthwhile = (best or 0.0) * margin >= MIN_SHARED_FORWARD_S and (each.seconds or inf) <= limit * margin
-        # Only the second machine downloads the model for this. From three on, `_add_replicas` provides a second copy.
-        available = each.stored or len(able) == len(holders) == 1
-        return available and worthwhile and (measured or each.holds == whole)
-
+def _assign_for_speed(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -> dict[str, Reason]:
+    """Return the machines in ``able`` that should hold the whole model in addition to the permanent ``holders``."""
+    best = min([each.seconds for each in holders or able if each.seconds], default=None)
+    reasons = {}
     for each in able:
-        if not each.drafts and (each.holds == whole or (each.seconds or inf) <= limit):
-            shares[each.id] = Share(whole, Reason.IDLE)
-        elif shares_load(each):
-            shares[each.id] = Share(whole, Reason.STANDS_BY)  # It drafts, and helps with prefill and further users.
-        elif each.holds == whole and holders and (best is None or each.seconds is None):
-            shares[each.id] = Share(whole, Reason.STANDS_BY)  # Keep the model until it is known not to help.
-
-    def needs(each: Machine) -> float:
-        return (each.seconds or inf) * (KEEP_SPEEDUP if each.holds == whole or each.id in shares else FASTER)
-
-    rivals = [each for each in able if measured or each.holds == whole or each.id in shares]
-    if rivals and best is not None and needs(fastest := min(rivals, key=needs)) < best:
-        shares[fastest.id] = Share(whole, Reason.FASTER)
-    return shares
+        # A machine without a forecast has to load the model to be measured.
+        useful = best is not None and would_get_sessions(each.seconds or best, best)
+        if best and each.seconds and would_get_sessions(each.seconds, best, sessions=1):
+            reasons[each.id] = Reason.FASTER
+        elif useful or each.holds == whole:
+            reasons[each.id] = Reason.STANDS_BY if each.drafts else Reason.IDLE
+    return reasons
 
 
 def _add_replicas(shares: Plan, able: Sequence[Machine], wanted: int, layers: int) -> Plan:
     """Return ``shares`` plus whole-model assignments to machines in ``able``, until there are ``wanted`` copies."""
     shares, whole = dict(shares), (0, layers)
-    # When deciding whether a current holder keeps the model, ignore copies on drafters, which may be temporary.
-    passing = sum(each.drafts and each.id in shares for each in able)
-    for each in sorted(able, key=lambda x: (x.holds != whole, x.drafts, not x.stored, x.seconds or inf)):
+    for each in sorted(able, key=lambda x: (x.drafts, not x.stored, x.seconds or inf)):
         there = _copies(shares, layers)
-        if each.id not in shares and there - (passing if each.holds == whole else 0) < wanted:
+        if each.id not in shares and there < wanted:
             shares[each.id] = Share(whole, Reason.STANDS_BY if there else Reason.STANDS_IN)
     return shares
 

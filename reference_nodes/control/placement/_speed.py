@@ -1,0 +1,59 @@
+"""Compare machines by the completion time estimate with which leaders route responses. Times are in seconds."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+
+from dsdproto.policy._completion import Response, Route, choose_route
+from dsdproto.policy._planner import DraftPlanner
+
+PEAK_SESSIONS = 4
+PROMPT_TOKENS = 2000
+RESPONSE_TOKENS = 128
+"""The load that placement prepares for: several users who each ask about a document."""
+MIN_FORWARD_S = 0.001
+"""Shorter passes consist mostly of overhead, and count as equal."""
+MIN_REPORTED_CHANGE = 1.15
+"""Ratio by which a forward pass time must change to be sent to all peers again."""
+
+
+@lru_cache(maxsize=1024)
+def would_get_sessions(forward_s: float, holder_forward_s: float, sessions: int = PEAK_SESSIONS) -> bool:
+    """Return whether a leader would route one of ``sessions`` concurrent responses to a machine instead of a holder.
+
+    Both are given by the time of a forward pass. Links are left out, since each leader has different ones.
+    """
+    others = sessions - 1
+    holder = Route(_planner(holder_forward_s), PROMPT_TOKENS, others, others * PROMPT_TOKENS)
+    candidate = Route(_planner(forward_s), PROMPT_TOKENS)
+    response = Response(PROMPT_TOKENS, RESPONSE_TOKENS, holder.planner.forward)
+    return choose_route([holder, candidate], response) == 1
+
+
+def _planner(forward_s: float) -> DraftPlanner:
+    planner = DraftPlanner()
+    planner.forward.observe(1, max(forward_s, MIN_FORWARD_S))
+    planner.times.measured_at = 0.0
+    return planner
+
+
+@dataclass(slots=True)
+class Speed:
+    """The forward pass time that this machine reports: its leader's measurement, or a forecast until there is one."""
+
+    seconds: float | None = None
+    _slowdown: float | None = None
+
+    def measured(self, seconds: float, now: float = 0.0) -> None:
+        """Record a measurement or a forecast. ``now`` is ignored, and exists for callers of earlier versions."""
+        seconds = max(seconds, MIN_FORWARD_S)
+        if self.seconds is None or max(seconds / self.seconds, self.seconds / seconds) > MIN_REPORTED_CHANGE:
+            self.seconds = seconds
+
+    def compare(self, holder_forward_s: float) -> None:
+        """Track the ratio to a holder's time. After a model change, it gives a forecast without a benchmark."""
+        if self.seconds is not None:
+            self._slowdown = self.seconds / holder_forward_s
+        elif self._slowdown is not None:
+            self.measured(self._slowdown * holder_forward_s)
