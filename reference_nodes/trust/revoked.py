@@ -142,6 +142,9 @@ def _issued_until(cluster: Cluster, now: float) -> dict[bytes, _Expiry]:
     """Return an upper bound on the validity of each known node's certificates, if it gets no more from now on."""
     ids = [node for member in members(cluster.directory) for node in (member.node, member.client) if node]
     expiry = max(now + NODE_LIFETIME.total_seconds(), last_expiry(cluster).timestamp())
+    if (cluster.directory / EPOCH_FILE).exists():
+        # A restored CA does not know what was signed after its backup, perhaps with a wrong clock.
+        expiry = max(expiry, cluster.certificate.not_valid_after_utc.timestamp())
     bounds = [(expiry + RECOVERY_PERIOD.total_seconds(), node) for node in ids]
     bounds += [(_last_expiry(token, now), seat.node_id) for token in fleet_tokens(cluster) for seat in token.seats(now)]
     return {node: _Expiry(bound) for bound, node in sorted(bounds)}
