@@ -95,6 +95,8 @@ class NodeConfig:
     """as ``peers``, but these may be stale: no warning tells of one that does not answer"""
     upkept: bool = False
     """``dsdp up`` will change its part as the cluster needs, so notices do not ask people to"""
+    retries_listening: bool = field(default=False, kw_only=True)
+    """start even if a port is in use, and keep trying to open it"""
     advertised: tuple[str, ...] = ()
     """addresses that lead to its port from outside, for the tokens that are made here"""
     token: str | None = field(default=None, repr=False)

@@ -222,8 +222,14 @@ async def _appear(node: Node, nursery: trio.Nursery) -> None:
         choose_interfaces(config.interfaces)  # refuses what there is not
     listeners: list[trio.SocketListener] = []
     while config.host is not None and not listeners:
-        listeners = await _open_listeners(config)
-    node.presence = Presence(node.peers, partial(places_of, config), _description(node), config.name)
+        try:
+            listeners = await _open_listeners(config)
+        except ConfigError as error:
+            if not config.retries_listening:
+                raise
+            log.warning("%s The node keeps trying.", error.text)
+            break
+    node.presence = Presence(node.peers, partial(places_of, config), _description(node), config.name, config.port)
     await nursery.start(node.presence.run, listeners)
 
 
@@ -256,7 +262,8 @@ def places_of(config: NodeConfig) -> Places:
     found = present_interfaces(config.follow)
     hosts = list(listen_addresses(found))
     hosts += [host for host in fixed if is_loopback(host)]
-    return Places(tuple(dict.fromkeys(hosts)), () if config.interfaces is None else tuple(found))
+    missing = tuple(name for name in config.follow if not present_interfaces([name]))
+    return Places(tuple(dict.fromkeys(hosts)), () if config.interfaces is None else tuple(found), missing)
 
 
 async def _open_listeners(config: NodeConfig) -> list[trio.SocketListener]:

@@ -248,8 +248,10 @@ def is_invalid(base: Path, name: str) -> bool:
     return not identity.valid and not identity.in_fleet
 
 
-async def recover(base: Path, name: str, peers: Sequence[str], interfaces: Sequence[str], mdns: bool) -> None:
-    """Try to renew an identity before its use. Failures are only logged: loading it raises what is still wrong."""
+async def recover(
+    base: Path, name: str, peers: Sequence[str], interfaces: Sequence[str], mdns: bool
+) -> Exception | None:
+    """Try to renew an identity before its use. Log and return a failure; loading it raises what is still wrong."""
     try:
         identity = load_identity(base, name, check=False)
         try:
@@ -261,6 +263,8 @@ async def recover(base: Path, name: str, peers: Sequence[str], interfaces: Seque
             await renew(identity, islice(chain(*nodes), MAX_DISCOVERED))
     except (NodeError, OSError) as error:
         log.warning("cannot renew the certificate of %r: %s", name, one_line(str(error)))
+        return error
+    return None
 
 
 def _reissue(cluster: Cluster, old: x509.Certificate, name: str, address: str) -> x509.Certificate:

@@ -86,11 +86,15 @@ class Node:
         """local faults by code; whoever adds one removes it when it is resolved"""
 
     def current_problems(self) -> dict[str, Problem]:
-        """Return :attr:`problems`, and a full disk even if no write has failed yet."""
-        if self.identity is None or self.config.host is None or not disk_is_full(self.identity.directory):
-            return self.problems
-        text = "the disk of its data directory is full, so it cannot save votes, settings or certificates."
-        return self.problems | {"disk-full": Problem(text, "Free some disk space.")}
+        """Return :attr:`problems`, missing listeners, and a full disk even if no write has failed yet."""
+        problems = dict(self.problems)
+        if self.presence and self.config.follow is not None and (places := ", ".join(self.presence.unavailable)):
+            text = f"this node cannot listen on {places}: the interface is down, or the port is in use."
+            problems["not-listening"] = Problem(text)
+        if self.identity and self.config.host is not None and disk_is_full(self.identity.directory):
+            text = "the disk of its data directory is full, so it cannot save votes, settings or certificates."
+            problems["disk-full"] = Problem(text, "Free some disk space.")
+        return problems
 
     @property
     def verifiers(self) -> list[Verifier]:

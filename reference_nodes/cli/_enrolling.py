@@ -14,15 +14,19 @@ from pathlib import Path
 import trio
 
 from dsdproto.identity import JoinToken
+from reference_nodes._problems import backoff
 from reference_nodes.addresses import address_text
 from reference_nodes.cli.options import home_of
 from reference_nodes.cli.output import say
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.joining.join import JoinBroken, JoinError, JoinUnreachable, join, places_in
+from reference_nodes.network.discovery import MulticastUnavailable
+from reference_nodes.network.interfaces import InterfaceError
 from reference_nodes.paths import CLIENT_NAME, NoHome, asking_name
 from reference_nodes.renewal import authority_of, is_invalid, recover
 from reference_nodes.trust import NodeIdentity, TrustError, load_identity
 
+TEMPORARY_ERRORS = (JoinUnreachable, JoinBroken, InterfaceError, MulticastUnavailable, OSError)
 RETRY_BACKOFF_S = (0.5, 5.0)
 """Initial and maximum seconds between attempts to join."""
 
@@ -32,17 +36,28 @@ def token_in_environment() -> str | None:
     return os.environ.get("DSDP_TOKEN", "").strip() or None
 
 
-def recover_identities(args: argparse.Namespace) -> None:
-    """Renew the certificates that a command is about to use, if they are invalid."""
+def recover_identities(args: argparse.Namespace, *, wait: bool = False) -> None:
+    """Renew the certificates that a command is about to use, if they are invalid.
+
+    :param wait: retry the node's own until the first machine renews or refuses it. Machines start in any order.
+    """
     if getattr(args, "identity", None):
         return
     with suppress(NoHome):
         home = home_of(args)
         interfaces = args.interface or ([args.host] if getattr(args, "host", None) else [])
         mdns = not getattr(args, "no_mdns", False)
-        for name in dict.fromkeys((asking_name(home, args.name), CLIENT_NAME)):
-            if is_invalid(home, name):
-                run_trio(recover, home, name, args.peer, interfaces, mdns)
+        own = asking_name(home, args.name)
+        for name in dict.fromkeys((own, CLIENT_NAME)):
+            failures = 0
+            while is_invalid(home, name):
+                error = run_trio(recover, home, name, args.peer, interfaces, mdns)
+                if not (wait and name == own and isinstance(error, TEMPORARY_ERRORS)) or token_in_environment():
+                    break
+                failures += 1
+                if failures == 1:
+                    say("waiting for the first machine, which has to renew this machine's certificate")
+                run_trio(trio.sleep, backoff(failures))
 
 
 def valid_identity(home: Path, name: str, token: str) -> NodeIdentity | None:

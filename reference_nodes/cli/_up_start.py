@@ -8,8 +8,6 @@ machine. ``recall`` and ``keep`` load and save the state that persists between s
 from __future__ import annotations
 
 import argparse
-import logging
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -21,10 +19,10 @@ import trio
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
-from reference_nodes._problems import Problem, backoff
 from reference_nodes.cli._advertise import advertised
 from reference_nodes.cli._engine_report import engine_rows
 from reference_nodes.cli._enrolling import token_in_environment
+from reference_nodes.cli._supervisor import supervise
 from reference_nodes.cli._up_phone import GuestUrls
 from reference_nodes.cli._up_running import talk_to_node
 from reference_nodes.cli._up_screen import print_update, tell_ready
@@ -33,11 +31,10 @@ from reference_nodes.cli.network import multicast_fault, serving_places
 from reference_nodes.cli.options import UsageError, compute_of, home_of
 from reference_nodes.cli.output import say, say_in_silence
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.cli.serving import NodeCrashed, serve
+from reference_nodes.cli.serving import serve
 from reference_nodes.control._addresses import maintain_addresses
 from reference_nodes.control._controller import Controller, with_part
 from reference_nodes.control._initial_roles import Preparation, prefetch
-from reference_nodes.control._loaded_models import collect
 from reference_nodes.control._local_models import absolute_name
 from reference_nodes.control._membership import Place, enter
 from reference_nodes.control._model_advice import Advice, advise
@@ -46,17 +43,13 @@ from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._startup import LOAD_ERRORS
 from reference_nodes.errors import first_fault
 from reference_nodes.http import HttpOptions, HttpSide
+from reference_nodes.network.interfaces import present_interfaces
 from reference_nodes.node import Node, NodeConfig
 from reference_nodes.paths import DEFAULT_NAME, cluster_dir, node_dir
 from reference_nodes.process_file import Elsewhere, process_of
 from reference_nodes.runtime.patience import still
 from reference_nodes.trust import TrustError, read_identity
 from reference_nodes.trust._limits import check_roles
-
-log = logging.getLogger("dsdp.up")
-
-STABLE_S = 3600.0
-"""Seconds for which a restart is reported as a problem. After that, the backoff starts over."""
 
 
 def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[], None]) -> int:
@@ -72,17 +65,13 @@ def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[],
     if settings.recovering:
         say("note: the saved state is damaged, so this machine chooses its roles again and follows the cluster's model")
     prefetch(settings, recall(directory), settings.joining or (directory.exists() and not settings.first))
-    crashes = 0
-    while True:
-        began = time.monotonic()
-        try:
-            return run_trio(_up, args, settings, http, None if crashes else took)
-        except NodeCrashed as crash:
-            crashes = 1 if time.monotonic() > began + STABLE_S else crashes + 1
-            log.error("restarting the node in %.0f s", backoff(crashes), exc_info=crash.__cause__)
-        settings = replace(settings, joining=False, new_options=False, recovering=True)
-        collect()
-        time.sleep(backoff(crashes))
+
+    def run(restarted: bool) -> int:
+        if restarted:
+            return run_trio(_up, args, replace(settings, joining=False, new_options=False, recovering=True), http, None)
+        return run_trio(_up, args, settings, http, took)
+
+    return supervise(run)
 
 
 def settings_of(args: argparse.Namespace) -> UpSettings:
@@ -156,8 +145,6 @@ async def _up(
         """Run the background tasks that last as long as the node."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(controller.run)
-            if took is None:
-                nursery.start_soon(_report_restart, node)
             nursery.start_soon(maintain_addresses, node, place.identity.directory, args.peer, args.interface)
             if place.cluster is not None:
                 nursery.start_soon(suggest_backup, place.cluster, node)
@@ -181,13 +168,14 @@ async def _up(
             beside=beside,
             opened=controller.attach,
             restarts=True,
+            restarted=took is None,
         )
 
     try:
         with still("choosing this machine's roles", say_in_silence):
-            network = await _network(args, place)
+            network = await _network(args, place, settings)
             controller = Controller(place.identity, settings, partial(print_update, as_json=args.json))
-            preparation = Preparation(settings, place.identity, network.peers, network.interfaces)
+            preparation = Preparation(settings, place.identity, network.peers, _present(network.interfaces))
             part = await controller.prepare(preparation.run)
         if args.audit and Role.LEADER not in part.roles:
             say("note: --audit has no effect here: pass it on the leader's machine")
@@ -207,17 +195,19 @@ async def _up(
         guest_urls.close()
 
 
-async def _report_restart(node: Node) -> None:
-    node.problems["restarted"] = Problem("this node restarted after an internal error.", "Its log has the details.")
-    await trio.sleep(STABLE_S)
-    del node.problems["restarted"]
+def _present(interfaces: tuple[str, ...] | None) -> tuple[str, ...] | None:
+    """Return the interfaces that have an address, or None. An empty tuple would select the default ones."""
+    return tuple(name for name in interfaces or () if present_interfaces([name])) or None
 
 
-async def _network(args: argparse.Namespace, place: Place) -> NodeConfig:
+async def _network(args: argparse.Namespace, place: Place, settings: UpSettings) -> NodeConfig:
     """Return the node's configuration, before roles and models are assigned."""
     args.host = None
     hosts, interfaces = serving_places(args)
-    if fault := "" if args.no_mdns else await multicast_fault(interfaces):
+    present = _present(interfaces) or ()
+    if missing := ", ".join(name for name in interfaces if name not in present):
+        say(f"note: {missing} has no address yet; the node will listen once it has one")
+    if fault := "" if args.no_mdns or not present else await multicast_fault(present):
         say(f"note: {fault} Other nodes reach this one with --peer.")
     saved = recall(place.identity.directory)
     if (reached := tuple(dict.fromkeys((*place.peers, *saved.peers)))) != saved.peers:
@@ -236,6 +226,7 @@ async def _network(args: argparse.Namespace, place: Place) -> NodeConfig:
         interfaces=None if args.no_mdns or fault else interfaces,
         leader=LeaderConfig(audit=args.audit),
         upkept=True,
+        retries_listening=(saved.part is not None or settings.recovering) and not settings.new_options,
         advertised=advertised(args.advertise, args.port),
         token=args.token or token_in_environment(),
         remember=getattr(args, "remember", None) or "",

@@ -143,7 +143,7 @@ def _dispatch(args: argparse.Namespace) -> int:
         if "peer" in args and "name" in args and args.command != "up":  # `up` first reads its saved options.
             from reference_nodes.cli._enrolling import recover_identities
 
-            recover_identities(args)
+            recover_identities(args, wait=args.command == "serve" and not args.until_eof)
         return args.run(args)
 
 

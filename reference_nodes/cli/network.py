@@ -13,7 +13,7 @@ from reference_nodes.config import asking_config as asking_config
 from reference_nodes.network._browsing import asking_places as asking_places
 from reference_nodes.network._browsing import multicast_fault as multicast_fault
 from reference_nodes.network.discovery import Found, MulticastUnavailable, announce, browse, open_multicast
-from reference_nodes.network.interfaces import choose_interfaces, comes_late, listen_addresses
+from reference_nodes.network.interfaces import choose_interfaces, comes_late, listen_addresses, present_interfaces
 from reference_nodes.network.txt import Description
 from reference_nodes.node import NodeConfig
 from reference_nodes.trust import NodeIdentity, load_identity
@@ -40,7 +40,9 @@ def serving_places(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str
         if wanted:
             choose_interfaces(wanted)  # refuses what there is not
         return (args.host,), wanted or (args.host,)
-    here = tuple(name for name in wanted if not comes_late(name))
+    # An interface that the node has run with is not a typing error. A VPN or an adapter may appear later.
+    absent = [name for name in getattr(args, "known_interfaces", ()) if not present_interfaces([name])]
+    here = tuple(name for name in wanted if name not in absent and not comes_late(name))
     chosen = choose_interfaces(here) if here or not wanted else []
     for item in chosen:
         if not item.addresses:

@@ -246,6 +246,7 @@ def odd(text: str) -> int:
 def run(args: argparse.Namespace) -> int:
     begin_log(args.log.upper(), "%(asctime)s %(levelname)s %(name)s: %(message)s")
     from reference_nodes._display.fetching import ensure_models
+    from reference_nodes.cli._supervisor import supervise
 
     identity = None
     if args.layers == "auto":
@@ -267,7 +268,7 @@ def run(args: argparse.Namespace) -> int:
     http = http_options(args)
     identity = identity or _identity(args)
     ensure_models(args.roles, args.model, args.draft_model, compute_of(args), layers=args.layers)
-    return run_trio(_serve, args, http, identity)
+    return supervise(lambda again: run_trio(_serve, args, http, _identity(args) if again else identity, again))
 
 
 def _identity(args: argparse.Namespace) -> NodeIdentity:
@@ -310,7 +311,7 @@ def _roles_with(layers: str, model: str | None, roles: tuple[Role, ...] | None) 
     raise UsageError(f"a node with layers {layers} cannot be the verifier, which must hold layer 0. Omit --roles")
 
 
-async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: NodeIdentity) -> int:
+async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: NodeIdentity, restarted: bool) -> int:
     from dsdproto.roles.leader import LeaderConfig
     from reference_nodes.cli._enrolling import fleet_peers, token_in_environment
     from reference_nodes.cli.network import multicast_fault, serving_places
@@ -363,6 +364,7 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
         ),
         trace_jobs=args.trace_jobs,
         token=token,
+        retries_listening=restarted,
         max_verified=args.max_sessions or NodeConfig.max_verified,
         max_wait=args.max_wait,
         max_drafted=args.max_sessions or NodeConfig.max_drafted,
@@ -374,7 +376,17 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
         tell_ready(node, side, args.json, args.unattended)
 
     beside = None if found is None else partial(_go_on_looking, found, args)
-    return await serve(config, http, ready, command="serve", as_json=args.json, until_eof=args.until_eof, beside=beside)
+    return await serve(
+        config,
+        http,
+        ready,
+        command="serve",
+        as_json=args.json,
+        until_eof=args.until_eof,
+        beside=beside,
+        restarts=not args.until_eof,  # A parent process has to see the failure.
+        restarted=restarted,
+    )
 
 
 async def _go_on_looking(found: Found, args: argparse.Namespace, node: Node) -> None:

@@ -16,6 +16,7 @@ import trio
 from dsdproto.registry import Role
 from dsdpsystem._stdin import stdin_ended
 from reference_nodes.cli._context import context_of, context_text
+from reference_nodes.cli._supervisor import NodeCrashed, report_restart, start_http
 from reference_nodes.cli._url_files import stored_admin_url
 from reference_nodes.cli.output import say
 from reference_nodes.cli.processes import LOADING_VARIABLE
@@ -33,10 +34,6 @@ LOADING_INTERVAL_S = 30.0
 
 Ready = Callable[["Node", "HttpSide | None"], None]
 """Callback for a node that has started, with its HTTP server's address and key if it runs one."""
-
-
-class NodeCrashed(Exception):
-    """A running node has ended because of an internal error, which is ``__cause__``."""
 
 
 def json_ready(node: Node, side: HttpSide | None, **more: Any) -> None:
@@ -71,6 +68,7 @@ async def serve(
     beside: Callable[[Node], Awaitable[None]] | None = None,
     opened: Callable[[Node], Awaitable[None]] | None = None,
     restarts: bool = False,
+    restarted: bool = False,
 ) -> int:
     """Run a node until SIGINT, SIGTERM, `dsdp drain` or, with ``until_eof``, the end of stdin. Return the exit code.
 
@@ -82,11 +80,11 @@ async def serve(
     :param beside: a background task that runs as long as the node.
     :param opened: awaited before the node serves HTTP and is reported as ready.
     :param restarts: raise :class:`NodeCrashed` if a ready node fails, unless it was asked to stop or was revoked.
+    :param restarted: report that this start follows such a failure.
 
     Raises what :func:`reference_nodes.node.open_node` raises, and ConfigError from the HTTP server.
     """
     from reference_nodes.draft_models._store import persist
-    from reference_nodes.http import serve_http
     from reference_nodes.leaving import SIGNALS, farewell
     from reference_nodes.node import open_node
     from reference_nodes.process_file import announced
@@ -126,6 +124,10 @@ async def serve(
             json_line(event="loading")
             await trio.sleep(LOADING_INTERVAL_S)
 
+    def store_url(side: HttpSide) -> None:
+        if identity is not None and findable:
+            stack.enter_context(stored_admin_url(identity.directory, side.page))
+
     with crashes(), trio.open_signal_receiver(*SIGNALS) as signals, ExitStack() as stack:
         identity = config.identity
         findable = identity is not None and stack.enter_context(announced(identity.directory))
@@ -143,11 +145,11 @@ async def serve(
                     running.append(node)
                     if identity is not None:
                         nursery.start_soon(persist, node.host.machine, identity.directory)
+                    if restarted:
+                        nursery.start_soon(report_restart, node)
                     if opened is not None:
                         await opened(node)
-                    side = None if http is None else await node.nursery.start(serve_http, node, http)
-                    if identity is not None and findable and side is not None:
-                        stack.enter_context(stored_admin_url(identity.directory, side.page))
+                    side = None if http is None else await start_http(node, http, store_url)
                     ready(node, side)
                     restartable = restarts
                     if beside is not None:

@@ -123,16 +123,19 @@ def add(parsers: Any) -> None:
 def run(args: argparse.Namespace) -> int:
     from reference_nodes.cli._enrolling import recover_identities, token_in_environment, valid_identity
     from reference_nodes.cli._up_options import Options
+    from reference_nodes.network._known_addresses import load_known
+    from reference_nodes.paths import node_dir
 
     begin_log("WARNING", "%(levelname)s %(name)s: %(message)s")
     # $DSDP_TOKEN is present at every start, so ignore it once the machine has joined.
     standing = token_in_environment()
     if args.token is None and standing is not None and not valid_identity(home_of(args), args.name, standing):
         args.token = standing
+    args.known_interfaces = load_known(node_dir(home_of(args), args.name)).interfaces
     options = Options(args, _check)
     with options.tried():
         _warn_unused_key(args)
-        recover_identities(args)
+        recover_identities(args, wait=args.token is None)
         return start(args, _http(args), options.took)
 
 
@@ -148,7 +151,7 @@ def _check(args: argparse.Namespace) -> None:
     from reference_nodes.cli.network import serving_places
 
     compute_of(args)
-    serving_places(argparse.Namespace(host=None, interface=args.interface))
+    serving_places(argparse.Namespace(**vars(args) | {"host": None}))
     if args.no_http and args.http is not None:
         raise UsageError("--http and --no-http contradict each other")
     if args.no_http and getattr(args, "remember", None):

@@ -5,10 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from itertools import count
 
 import trio
 
 from dsdproto.identity import JoinToken
+from reference_nodes._problems import backoff
 from reference_nodes.errors import NodeError
 from reference_nodes.joining._handler import invite
 from reference_nodes.joining.join import Admitted, OfferEnded, offer
@@ -18,6 +20,7 @@ from reference_nodes.trust import Cluster
 
 log = logging.getLogger("dsdp.join")
 
+RETRY_BACKOFF_S = (10.0, 600.0)
 TOKEN_SECONDS = 86400.0
 """Seconds until an unused token is replaced."""
 
@@ -75,12 +78,17 @@ async def follow_node(
     def outer() -> list[str]:
         return [host for host in presence.hosts if not is_loopback(host)]
 
+    async def retry(hosts: Sequence[str], port: int) -> None:
+        for failures in count(1):
+            await keep_open(cluster, hosts, port, on_token=on_token, on_joined=on_joined)
+            await trio.sleep(backoff(failures, *RETRY_BACKOFF_S))
+
     while True:
+        while presence.port is None:
+            await trio.sleep(LOOK_EVERY)
         hosts = outer() or presence.hosts
         async with trio.open_nursery() as nursery:
-            if presence.port is not None:
-                desk = partial(keep_open, on_token=on_token, on_joined=on_joined)
-                nursery.start_soon(desk, cluster, hosts, presence.port + offset)
+            nursery.start_soon(retry, hosts, presence.port + offset)
             while set(outer()) in (set(), set(hosts)):
                 await trio.sleep(LOOK_EVERY)
             nursery.cancel_scope.cancel()

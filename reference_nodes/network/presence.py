@@ -39,6 +39,8 @@ class Places:
     """addresses to listen on, best first"""
     interfaces: tuple[Interface, ...]
     """interfaces on which to announce the node and discover others"""
+    missing: tuple[str, ...] = ()
+    """requested interfaces that are absent or have no address"""
 
     def announced(self, interface: Interface) -> tuple[str, ...]:
         """Return the addresses to announce on an interface: its own. Loopback is used only as a last resort."""
@@ -105,9 +107,13 @@ class Presence:
     :param look: returns the addresses and interfaces that the node should currently use.
     :param description: announced while the node listens; also used to recognize the node's own announcement.
     :param label: the node's human-readable name.
+    :param port: the port to open if the node starts without listeners; 0 for any.
     """
 
-    def __init__(self, peers: Peers, look: Callable[[], Places], description: Description, label: str) -> None:
+    def __init__(
+        self, peers: Peers, look: Callable[[], Places], description: Description, label: str, port: int = 0
+    ) -> None:
+        self._requested_port = port
         self.places = Places((), ())
         self.port: int | None = None
         self._peers, self._look, self._description, self._label = peers, look, description, label
@@ -121,6 +127,11 @@ class Presence:
     def hosts(self) -> tuple[str, ...]:
         """The addresses that the node currently listens on, best first."""
         return tuple(host for host in self.places.hosts if host in self._listening)
+
+    @property
+    def unavailable(self) -> tuple[str, ...]:
+        """The interfaces and addresses that the node should listen on, but cannot."""
+        return *self.places.missing, *(host for host in self.places.hosts if host not in self._listening)
 
     @property
     def announced(self) -> dict[str, tuple[str, ...]]:
@@ -203,11 +214,12 @@ class Presence:
             self._listening.pop(host).cancel()
         for host in self.places.hosts:
             if host not in self._listening:
+                port = self.port or self._requested_port
                 try:
-                    (listener,) = await trio.open_tcp_listeners(self.port or 0, host=host)
+                    (listener,) = await trio.open_tcp_listeners(port, host=host)
                     self._serve(listener)
                 except (OSError, ValueError) as error:
-                    faults.append(f"cannot listen on {host} port {self.port}: {error}")
+                    faults.append(f"cannot listen on {host} port {port}: {error}")
         return faults
 
     # ------------------------------------------------------------ announcing

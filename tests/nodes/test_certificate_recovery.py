@@ -18,9 +18,10 @@ from reference_nodes.cli._known_nodes import known_members
 from reference_nodes.cli.main import main
 from reference_nodes.joining import _recovery
 from reference_nodes.joining._recovery import answer_recovery, recovery_request
-from reference_nodes.joining.join import JoinBroken
+from reference_nodes.joining.join import JoinBroken, JoinRefused, JoinUnreachable
 from reference_nodes.node import open_node
 from reference_nodes.trust import authority, issue, read_identity, renew_identity
+from reference_nodes.trust._backup import back_up, restore
 from reference_nodes.trust._limits import certified_roles, parent_node
 from reference_nodes.trust.certificates import certificate_name, utc_now
 from reference_nodes.trust.revoked import revoke, revoke_nodes
@@ -104,6 +105,33 @@ def test_a_revoked_node_is_still_refused_after_the_list_drops_it(town, laptop, m
         with pytest.raises(PeerError):
             answer_recovery(town.cluster, recovery_request(node))
     assert not town.cluster.trust_store.is_revoked(node.certificate)
+
+
+def test_restored_ca_outlasts_certificates_issued_after_its_backup(town, laptop, tmp_path):
+    back_up(town.cluster, tmp_path / "backup")
+    node = aged(town, laptop[0], -1000)
+    restored = restore(tmp_path / "backup", tmp_path / "second")
+    revoke(restored, node.node_id)
+    revoke_nodes(restored, [], node.expires.timestamp())
+    assert restored.trust_store.is_revoked(node.certificate)
+
+
+@pytest.mark.parametrize("revoked", [False, True])
+def test_expired_member_waits_until_the_ca_responds(town, laptop, tmp_path, monkeypatch, revoked):
+    old = aged(town, laptop[0], 400)
+    errors = [JoinUnreachable("it is off.")] * 2 + [JoinRefused("revoked.")] * revoked
+
+    async def renew(identity, peers):
+        if errors:
+            raise errors.pop(0)
+        return aged(town, identity, 0)
+
+    monkeypatch.setattr(renewal, "renew", renew)
+    monkeypatch.setattr("reference_nodes.cli._enrolling.backoff", lambda failures: 0)
+    monkeypatch.setattr("reference_nodes.cli.up_command.start", lambda *_: 0)
+    main(["up", "--home", str(tmp_path / "laptop"), "--name", old.name, "--no-mdns", "--no-http"])
+    assert not errors
+    assert read_identity(old.directory, check=False).valid != revoked
 
 
 def test_a_certificate_of_an_older_ca_has_30_days(town, laptop, monkeypatch):

@@ -17,6 +17,7 @@ import pytest
 import trio
 
 from reference_nodes.cli.asking import ask_status
+from reference_nodes.config import parse_address
 from reference_nodes.control._model_request import write_request
 from reference_nodes.control._saved_state import recall
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
@@ -170,7 +171,7 @@ def test_model_changes_with_a_member_of_0_5_0(machine, tmp_path: Path) -> None:
 FAIL_ONCE = """
 import sys
 from reference_nodes import assembly
-from reference_nodes.cli import _up_start
+from reference_nodes.cli import _up_start, serving
 from reference_nodes.cli.main import main
 
 def fail_once(*arguments):
@@ -195,6 +196,34 @@ def test_node_recovers_from_a_failed_load_and_a_crash(machine) -> None:
         until(partial(one.is_healthy, problems))
         assert one.answer() == expected
     assert one.stop() == 0
+
+
+def test_serve_restarts_after_an_internal_error(machine) -> None:
+    one = machine("--model", TARGET, "--roles", "leader,verifier")
+    one.program = ["-c", FAIL_ONCE.format("serving._report_links", "KeyError")]
+    one.process = subprocess.Popen(**one.command("serve", *one.options))
+    until(partial(one.is_healthy, ["restarted"]))
+    assert one.answer() and one.stop() == 0
+
+
+def test_restart_survives_busy_ports_and_a_missing_interface(machine) -> None:
+    one = machine("--model", TARGET, "--draft-model", "ngram").start()
+    one.stop()
+    with socket.create_server(parse_address(one.address)):
+        with socket.create_server(("127.0.0.1", one.http)):
+            one.start()
+        until(partial(one.is_healthy, ["not-listening"]))
+        assert one.answer()
+    until(partial(one.is_healthy, []))
+    assert one.status()["up"]["model"] == TARGET
+    one.stop()
+    path = node_dir(one.home) / "up.json"
+    saved = json.loads(path.read_text())
+    saved["network"]["interfaces"] = ["absent0"]
+    path.write_text(json.dumps(saved))
+    one.options = ["--interface", "absent0", "--forget", "no-mdns"]
+    assert one.start().is_healthy(["not-listening"])
+    assert one.answer()
 
 
 def test_repeated_join_command_needs_no_first_machine(machine, tmp_path: Path) -> None:
