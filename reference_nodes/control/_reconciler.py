@@ -123,7 +123,7 @@ class Reconciler:
         away = {node: each for node, each in away.items() if node not in linked and not state.reached(each[1])}
         self._members = linked | away
         peers = [*(peer for peer in seen.peers if peer.hello.node_id not in away), *(x for x, _ in away.values())]
-        state.seen = replace(seen, peers=tuple(peers))
+        state.seen = replace(seen, peers=tuple(peers)) if away else seen
 
     # ------------------------------------------------------------ jobs
 

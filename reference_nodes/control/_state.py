@@ -62,6 +62,7 @@ class NodeState:
         self.generation = 0
         """counts desired models, so that jobs for an earlier one can be cancelled"""
         self.speed = Speed()
+        self._view_inputs: object = None
         self.reset()
 
     def reset(self) -> None:
@@ -224,8 +225,12 @@ class NodeState:
         return {self.me: self.report(), **self.peer_members()}
 
     def machines(self) -> tuple[list[Machine], int]:
-        """See :func:`machines_of`."""
-        return machines_of(self.machine(), self._layers(), self.seen.peers, self.saved.wish or UNKNOWN)
+        """See :func:`machines_of`. The result is cached, since each pass needs it several times; do not modify it."""
+        inputs = self.machine(), self._layers(), self.seen.peers, self.saved.wish or UNKNOWN
+        if inputs != self._view_inputs:
+            self._view_inputs = inputs
+            self._view = machines_of(*inputs)
+        return self._view
 
     def offers(self, *, trusted: bool = False) -> dict[str, m.ModelOffer]:
         """Return the targets served now. With ``trusted``, limited nodes count only for the desired model (PL-3)."""

@@ -116,8 +116,7 @@ def _add_replicas(shares: Plan, able: Sequence[Machine], wanted: int, layers: in
     """Return ``shares`` plus whole-model assignments to machines in ``able``, until there are ``wanted`` copies."""
     shares, whole = dict(shares), (0, layers)
     for each in sorted(able, key=lambda x: (x.drafts, not x.stored, x.seconds or inf)):
-        there = _copies(shares, layers)
-        if each.id not in shares and there < wanted:
+        if each.id not in shares and (there := _copies(shares, layers)) < wanted:
             shares[each.id] = Share(whole, Reason.STANDS_BY if there else Reason.STANDS_IN)
     return shares
 
