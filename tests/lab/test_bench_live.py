@@ -8,9 +8,11 @@ import pytest
 import trio
 
 from dsdplab.bench import _live, _machine_load
+from dsdplab.bench._emulated_hosts import can_emulate
 from dsdplab.bench._live import Setup, decode_rate, summarize
 from dsdplab.bench._machine_load import LoadMeter, load_text
 from dsdplab.bench._scaling import scaling_text
+from dsdplab.bench._scaling_conditions import conditions_text, speedup_of
 from dsdplab.bench._up_cluster import DSDP, cores, open_up_cluster
 from dsdpmodels.cores import physical_cores
 from reference_nodes.cli.main import main
@@ -83,6 +85,27 @@ def test_scaling_compares_two_machines_with_one(monkeypatch, tmp_path, capsys):
     report = json.loads(capsys.readouterr().out)
     assert report["identical"] and report["killed"] and len(report["first_token_s"]) == 3
     assert "second machine killed halfway" in scaling_text(report) and "4 users" in scaling_text(report)
+
+
+def test_the_speedup_of_whole_responses_is_the_ratio_of_total_times():
+    assert speedup_of([9.0, 1.0], [4.0, 1.0]) == {"speedup": 2.0, "error": None}
+    assert speedup_of([1.0, 3.0, 1.0, 3.0], [1.0] * 4) == {"speedup": 2.0, "error": 0.577}
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.skipif(physical_cores() < 2, reason="two machines need two cores")
+def test_scaling_measures_an_emulated_link_or_refuses(monkeypatch, tmp_path, capsys):
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    monkeypatch.setenv("OMP_NUM_THREADS", "2")
+    options = "--model tm-1@30,1,0.2 --max-prompts 4 --max-tokens 8 --conditions wifi --json"
+    code = main(["bench", "speed", "--live", "--scaling", *options.split()])
+    assert code == (0 if can_emulate() else 2)
+    if code == 0:
+        (result,) = json.loads(capsys.readouterr().out)["conditions"]
+        assert result["identical"] and result["second_verifies"]
+        assert list(result["speedups"]) == ["first request", "short questions", "document", "four users"]
+        assert "100 Mbit/s" in conditions_text([result])
 
 
 @pytest.mark.slow

@@ -42,6 +42,7 @@ def outcome(*settings: str) -> Report:
         ("routing.kind=round-robin", "routing.kind=shortest-queue"),
         ("routing.kind=shortest-queue", "routing.kind=goodput"),
         ("routing.kind=shortest-queue", "routing.kind=shortest-queue routing.view=fleet"),
+        ("drafting.scheduler=false", "drafting.scheduler=true"),
         ("batching.kind=fifo", "batching.kind=length-aware"),
         ("batching.kind=fifo", "batching.kind=fair"),
         ("window.kind=adaptive", "window.kind=static window.size=4"),

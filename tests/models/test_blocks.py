@@ -143,6 +143,14 @@ def test_only_keys_and_values_leave_a_machine(tiny: Tinies) -> None:
     assert np.array_equal(*(each.score([TreeRequest("s", TEXT)])[0].row(0) for each in (one, other)))
 
 
+def test_a_mixture_takes_back_the_layers_of_a_late_helper(tiny):
+    one, other = (target_of(tiny("mixtral").folder) for _ in range(2))
+    other.finish("shared", TEXT[:20], 0, other.begin("shared", TEXT, 0, 20, 1), 1)
+    other.hand_over("shared", "s", 20, seam=0)
+    assert np.array_equal(*(each.score([TreeRequest("s", TEXT[:24])])[0].row(0) for each in (one, other)))
+    assert other.counters.rows < one.counters.rows
+
+
 def test_states_keep_within_what_memory_holds(tiny: Tinies, monkeypatch: pytest.MonkeyPatch) -> None:
     files = tiny(DENSE).folder
     position, session = engine_for(files, OWN).state_bytes(files)
