@@ -39,7 +39,7 @@ BELOW = {
     "SPEC": ["spec/*", "spec/model/README"],
     "dsdplab/simulator/README": ["dsdplab/simulator/planning*"],
     "dsdplab/simulator/faults": ["dsdplab/simulator/charts"],
-    "conformance/IMPLEMENTERS": ["conformance/TUTORIAL", "conformance/**/README", "conformance/survivors"],
+    "conformance/IMPLEMENTERS": ["conformance/**/README", "conformance/survivors"],
 }
 """Pages that the README does not list, by the page under which they stand."""
 os.environ["COLUMNS"] = "100"  # argparse wraps its help at the terminal's width.

@@ -64,9 +64,9 @@ def test_the_rules_of_the_table_are_those_of_their_clauses(made: dict[str, str])
     assert set(rules["features"].values()) <= table["features"].keys()
 
 
-def test_the_round_of_the_short_page_is_that_of_the_example() -> None:
+def test_tutorial_frames_match_the_example_session() -> None:
     example = re.sub(r"\s", "", between(spec(), "session"))
-    page = (ROOT / "spec" / "one-sitting.md").read_text("utf-8")
+    page = (ROOT / "conformance" / "TUTORIAL.md").read_text("utf-8")
     frames = re.findall(r"^[A-Z]+ +([0-9a-f]{6} [0-9a-f]{2} [0-9a-f]{8})\b.*\n((?: {10}.*\n)+)", page, re.M)
     assert len(frames) == 7
     for header, payload in frames:
