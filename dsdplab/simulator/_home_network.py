@@ -156,7 +156,7 @@ class _Computer:
             case w.VerifyWork():
                 return self._verify(work)
             case w.DraftWork():
-                rows = sum([self._missing(("draft", x.session), len(x.prefix)) + len(x.nodes) for x in work.expand])
+                rows = sum([self._draft_rows(item) for item in work.expand])
                 return w.DraftDone(tuple(map(_drafts, work.expand)), 1.0), DRAFT_SHARE * _pass_s(rows)
             case w.SeatWork():
                 self._stage_layers = work.last - work.first
@@ -166,6 +166,10 @@ class _Computer:
                 seconds = _pass_s(len(work.slots)) * self._stage_layers / LAYERS
                 return w.LayersDone(work.rows, 1.0, work.rows * self._stage_layers), seconds
         return None, 0.0
+
+    def _draft_rows(self, item: w.ExpandItem) -> int:
+        key = "draft", item.session, item.skipped
+        return self._missing(key, len(item.prefix) - len(item.skipped)) + len(item.nodes)
 
     def _missing(self, key: Hashable, length: int) -> int:
         """Mark ``length`` positions as cached, and return how many of them were not."""

@@ -8,29 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from dsdproto.effects import Key
+from dsdproto.roles._draft_session import DraftSession
 from dsdproto.roles.verifier.cache import LEAST, common
 from dsdproto.roles.verifier.memory import Memory
 from dsdproto.roles.work import CacheLayout, DraftWork, ExpandItem
-from dsdproto.wire.messages import Contract
-
-
-class DraftSession(Protocol):
-    """A drafter's session, as the cache sees it."""
-
-    key: Key
-    leader: bytes
-    contract: Contract
-    tokens: tuple[int, ...]
-    cache_domain: bytes | None
-    retention_s: float
-    cached: int
-    """number of leading ``tokens`` that are in the KV cache"""
-
-    @property
-    def size(self) -> int: ...
 
 
 @dataclass(slots=True)
@@ -40,19 +23,24 @@ class DraftCache:
     memory: Memory = field(default_factory=Memory)
     _ended: list[Key] = field(default_factory=list)
     """sessions whose KV cache was retained since the last job"""
+    _skipped: dict[Key, range] = field(default_factory=dict)
+    """positions outside the context window of each cached prefix. Reusing the prefix requires the same window"""
 
     def start(self, session: DraftSession, running: Iterable[DraftSession]) -> None:
         """Start a new session from the longest prefix that is already computed in its cache domain."""
         domain, tokens = session.cache_domain, session.tokens[:-1]
         if domain is None:
             return
-        others = [other for other in running if other.cache_domain == domain]
-        matches = [(min(common(other.tokens, tokens), other.cached), other.key) for other in others]
+        others = {other.key: other for other in running if other.cache_domain == domain}
+        matches = [(min(common(other.tokens, tokens), other.cached), key) for key, other in others.items()]
         length, source = max(matches, default=(0, session.key))
-        if length >= LEAST and length > self.memory.cache.nearest(domain, tokens)[0]:
+        cached_length, prefix = self.memory.cache.source_for(domain, tokens)
+        if length >= LEAST and length > cached_length:
             session.cached = self.memory.fork(source, session.key, length)
-        else:
+            session.skipped = others[source].skipped
+        elif prefix is not None:
             session.cached = self.memory.reuse(session.key, domain, tokens, shares=True)
+            session.skipped = self._skipped[prefix.key]
 
     def keep(self, session: DraftSession, now: float) -> None:
         """Cache the prefix of a session that ended normally, if it has a domain. :meth:`end` must follow."""
@@ -62,6 +50,8 @@ class DraftCache:
             return
         if cache.keep(session.key, domain, computed, now, session.retention_s, prompt=prompt, leader=session.leader):
             self._ended.append(session.key)
+            self._skipped[session.key] = session.skipped
+            self._skipped = {prefix.key: self._skipped[prefix.key] for prefix in cache.kept}
 
     def end(self, key: Key) -> None:
         """Release a session's KV cache, unless :meth:`keep` cached it."""

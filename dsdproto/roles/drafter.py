@@ -22,6 +22,7 @@ from math import inf
 
 from dsdproto.effects import (
     LOCAL_FAR,
+    LOCAL_NEAR,
     Compute,
     Computed,
     Effect,
@@ -55,15 +56,15 @@ from dsdproto.registry import (
     Scope,
 )
 from dsdproto.roles._draft_cache import DraftCache
+from dsdproto.roles._draft_session import DraftSession
 from dsdproto.roles._turns import Turn, TurnDone
 from dsdproto.roles.draft_tree import DraftNode, DraftTree, cost_of
-from dsdproto.roles.work import CacheLayout, Child, DraftDone, ExpandItem
+from dsdproto.roles.work import CacheLayout, Child, DraftDone
 from dsdproto.session import (
     chain_of,
     check_method,
     check_token_ids,
     check_vocabulary,
-    drafting,
     parameters_of,
     parents_field,
 )
@@ -104,57 +105,8 @@ class DrafterConfig:
     lookahead: int = 0
     """added to both floors while the drafter would otherwise idle during another node's verification. Drafts are then
     ready for more of its outcomes"""
-
-
-@dataclass(slots=True)
-class _Session:
-    key: Key
-    contract: Contract
-    tokens: tuple[int, ...]
-    """the verified prefix, prompt included"""
-    tree: DraftTree
-    credit: int
-    window: int
-    width: int
-    scores: bool
-    flush: FlushPolicy
-    since: float
-    """when it came"""
-    parameters: Parameters | None = None
-    """that the target applies"""
-    idle_since: float | None = None
-    """since when it has no credit"""
-    turn: int | None = None
-    """nodes that the leader of this node lets the next step expand; None: it does not schedule the steps"""
-    alarm: float | None = None
-    """when the timer is set for"""
-    acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
-    """the drafter's, or that of its owner"""
-    owner: Owner | None = None
-    """for whom its answer is remembered; None: it is forgotten"""
-    remembered: tuple[tuple[int, ...], ...] = ()
-    """that owner's answers when it came"""
-    cache_domain: bytes | None = None
-    """the leader's node id and ``cache_domain`` of ATTACH; None: it shares no prefix"""
-    retention_s: float = DEFAULT_RETENTION_S
-    """seconds for which its prefix stays cached after DETACH"""
-    cached: int = 0
-    """leading tokens that the model has computed, or is computing"""
-    leader: bytes = b""
-    """node id"""
-
-    @property
-    def size(self) -> int:
-        """Positions that its prefix and its tree take."""
-        return len(self.tokens) + self.credit
-
-    @property
-    def grown(self) -> int:
-        return len(self.tokens) - len(self.contract.prompt)
-
-    @property
-    def left(self) -> int:
-        return self.contract.max_tokens - self.grown
+    shared_cores: bool = False
+    """whether a target in another process uses the same cores. A target on this node is detected"""
 
 
 @dataclass(slots=True)
@@ -172,12 +124,12 @@ class Drafter(Speaker):
 
     config: DrafterConfig
     counters: DrafterCounters = field(default_factory=DrafterCounters)
-    sessions: dict[Key, _Session] = field(default_factory=dict)
+    sessions: dict[Key, DraftSession] = field(default_factory=dict)
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
     """what the model's scores are worth, learned from ADVANCE over all sessions that are not remembered"""
     admission: Admission = field(init=False)
     _features: dict[int, frozenset[int]] = field(default_factory=dict)
-    job: tuple[int, list[tuple[_Session, list[DraftNode]]]] | None = None
+    job: tuple[int, list[tuple[DraftSession, list[DraftNode]]]] | None = None
     """the one in flight: its number, and the nodes of each session below which it drafts"""
     _began: float = 0.0
     """when the job in flight did"""
@@ -191,6 +143,7 @@ class Drafter(Speaker):
     """acceptance and step time of the current model in the sessions of other nodes"""
     remote_round: Duration = field(default_factory=Duration)
     """time between two ADVANCE messages of those sessions"""
+    _shares_cores: bool = False
 
     def __post_init__(self) -> None:
         self.admission = Admission(self.config.max_sessions, self.config.positions)
@@ -201,6 +154,9 @@ class Drafter(Speaker):
             case LinkUp():
                 self._features[event.link] = event.features
                 self._leaders[event.link] = event.peer.node_id
+                if event.link == LOCAL_NEAR:  # It comes up again whenever this node's models change.
+                    has_target = any(offer.role != Role.DRAFTER for offer in event.peer.models)
+                    self._shares_cores = has_target or self.config.shared_cores
             case Received():
                 try:
                     self._received(event, now)
@@ -292,7 +248,7 @@ class Drafter(Speaker):
                 f"the prefix has {chain.position} tokens, this drafter's context holds {offer.max_context}",
             )
         features = self._features.get(key[0], frozenset())
-        session = _Session(
+        session = DraftSession(
             key=key,
             contract=contract,
             tokens=chain.tokens,
@@ -329,7 +285,7 @@ class Drafter(Speaker):
         self.sessions[key] = session
         self.out.append(Send(*key, Attached(model=offer.name)))
 
-    def _advance(self, session: _Session, advance: Advance, now: float) -> None:
+    def _advance(self, session: DraftSession, advance: Advance, now: float) -> None:
         check_token_ids(advance.tokens, session.contract, "ADVANCE.tokens", "D-7", ErrorCode.ADVANCE_INVALID)
         tree = session.tree
         node = tree.find(advance.ref)
@@ -374,10 +330,10 @@ class Drafter(Speaker):
                 acceptance.observe(child.raw, child.token == token, rank == 0)
             node = node.children.get(token)
 
-    def _is_only_remote(self, session: _Session) -> bool:
+    def _is_only_remote(self, session: DraftSession) -> bool:
         return len(self.sessions) == 1 and not _is_own(session)
 
-    def _measure(self, session: _Session, path: list[int]) -> None:
+    def _measure(self, session: DraftSession, path: list[int]) -> None:
         """Record what a comparison with other draft models needs."""
         node = session.tree.root
         if session.flush.round is None or not node.children:
@@ -391,13 +347,13 @@ class Drafter(Speaker):
                 break
             node = node.children[token]
 
-    def _lookahead(self, session: _Session) -> int:
+    def _lookahead(self, session: DraftSession) -> int:
         if not self.config.lookahead or not self._is_only_remote(session):
             return 0
         idle = (session.flush.round or 0.0) >= max(_IDLE_STEPS * session.flush.step, _IDLE_ROUND_S)
         return self.config.lookahead if idle else 0
 
-    def _reroot(self, session: _Session, root: DraftNode) -> None:
+    def _reroot(self, session: DraftSession, root: DraftNode) -> None:
         session.tree.reroot(root)
         for node in (root, *session.tree.nodes):
             if node.spare:
@@ -415,19 +371,19 @@ class Drafter(Speaker):
         for session in self.admission.settle(now)[1]:
             self._detach_overloaded(session)
 
-    def _detach_overloaded(self, session: _Session) -> None:
+    def _detach_overloaded(self, session: DraftSession) -> None:
         self._drop(session.key)
         self.out.append(Send(*session.key, Detach(reason=int(DetachReason.OVERLOADED))))
 
     # ------------------------------------------------------------ remembering
 
-    def _recall(self, session: _Session, owner: Owner) -> None:
+    def _recall(self, session: DraftSession, owner: Owner) -> None:
         """The session is drafted from its own owner's answers, and from no others (clause RM-2)."""
         shelf = self.remembered.shelves.get(owner) or OwnerHistory()
         session.owner, session.acceptance = owner, shelf.acceptance
         session.remembered = tuple([tokens for _, tokens in shelf.answers])
 
-    def _remember(self, session: _Session, now: float) -> None:
+    def _remember(self, session: DraftSession, now: float) -> None:
         if session.owner is not None:
             self.remembered.keep(session.owner, session.tokens[len(session.contract.prompt) :], session.acceptance, now)
             self._expire(now)
@@ -438,7 +394,7 @@ class Drafter(Speaker):
 
     # ------------------------------------------------------------ proposing
 
-    def _propose(self, session: _Session, now: float) -> None:
+    def _propose(self, session: DraftSession, now: float) -> None:
         """Send what is ready; one PROPOSE for each sent node (or the root) that unsent nodes hang below."""
         tree = session.tree
         sent = len(tree.nodes) - len(tree.unsent)
@@ -464,7 +420,7 @@ class Drafter(Speaker):
         tree.unsent = later
         session.flush.flushed(now)
 
-    def _send_group(self, session: _Session, base: DraftNode, members: list[DraftNode]) -> None:
+    def _send_group(self, session: DraftSession, base: DraftNode, members: list[DraftNode]) -> None:
         index = {id(base): 0}
         parents = []
         for i, node in enumerate(members, start=1):
@@ -488,7 +444,7 @@ class Drafter(Speaker):
 
     # ------------------------------------------------------------ growing
 
-    def _frontier(self, session: _Session, count: int) -> list[DraftNode]:
+    def _frontier(self, session: DraftSession, count: int) -> list[DraftNode]:
         """The ``count`` nodes that are most worth expanding; none while there is no credit for their children."""
         if session.turn == 0:
             return []
@@ -496,13 +452,13 @@ class Drafter(Speaker):
         floor = self.config.floor + self._lookahead(session)
         return [] if len(tree.nodes) >= session.credit else tree.frontier(count, floor)
 
-    def _take_turn(self, session: _Session, nodes: int | None) -> None:
+    def _take_turn(self, session: DraftSession, nodes: int | None) -> None:
         session.turn = nodes
         running = self.job is not None and any(member is session for member, _ in self.job[1])
         if not running and not self._frontier(session, 1):
             self._end_turn(session)
 
-    def _end_turn(self, session: _Session) -> None:
+    def _end_turn(self, session: DraftSession) -> None:
         if session.turn:
             session.turn = 0
             self.out.append(Tell(Role.LEADER, TurnDone(session.key[1])))
@@ -510,7 +466,7 @@ class Drafter(Speaker):
     def _start(self, now: float) -> None:
         if self.job is not None:
             return
-        chosen: list[tuple[_Session, list[DraftNode]]] = []
+        chosen: list[tuple[DraftSession, list[DraftNode]]] = []
         order = list(self.sessions.values())
         if order:
             self._turn %= len(order)
@@ -528,30 +484,10 @@ class Drafter(Speaker):
         self._turn += len(chosen)
         self._jobs += 1
         self.job, self._began = (self._jobs, chosen), now
-        work = self.cache.work(tuple([self._item(session, nodes) for session, nodes in chosen]))
+        work = self.cache.work(tuple([session.expand(nodes, self._shares_cores) for session, nodes in chosen]))
         self.out.append(Compute(self._jobs, work))
 
-    def _item(self, session: _Session, nodes: list[DraftNode]) -> ExpandItem:
-        tree = session.tree
-        for node in nodes:
-            tree.expand(node)
-        session.cached = len(session.tokens)
-        return ExpandItem(
-            session=session.key,
-            prefix=session.tokens,
-            tokens=tuple(tree.tokens),
-            parents=tuple(tree.parents),
-            nodes=tuple([node.index for node in nodes]),
-            sampling=drafting(session.contract.sampling),
-            width=session.width,
-            parameters=session.parameters,
-            prompt=len(session.contract.prompt),
-            stop_tokens=session.contract.stop_tokens,
-            vocabulary_size=session.contract.vocabulary_size,
-            remembered=session.remembered,
-        )
-
-    def _prospect(self, session: _Session) -> float:
+    def _prospect(self, session: DraftSession) -> float:
         """Probability that the stream passes through the likeliest node that is or will be expanded; 0: none."""
         nodes = self._frontier(session, 1)
         if self.job is not None:
@@ -584,7 +520,7 @@ class Drafter(Speaker):
             if any(node.live for node in nodes) or not self._frontier(session, 1):
                 self._end_turn(session)
 
-    def _grow(self, session: _Session, node: DraftNode, children: tuple[Child, ...]) -> None:
+    def _grow(self, session: DraftSession, node: DraftNode, children: tuple[Child, ...]) -> None:
         """Add what is likely enough and within credit; the best guess below the root always is likely enough."""
         lookahead = self._lookahead(session)
         tree, sibling_floor = session.tree, self.config.sibling_floor + lookahead
@@ -605,7 +541,7 @@ class Drafter(Speaker):
         node.spare = tuple(spare)
 
 
-def _is_own(session: _Session) -> bool:
+def _is_own(session: DraftSession) -> bool:
     return session.key[0] == LOCAL_FAR
 
 

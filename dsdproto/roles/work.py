@@ -298,6 +298,8 @@ class ExpandItem:
     """likewise; None: that of the draft model, which may draft for any"""
     remembered: tuple[tuple[int, ...], ...] = ()
     """earlier answers that the session may be drafted from, the oldest first; the same in all its items"""
+    skipped: range = range(0)
+    """positions of ``prefix`` that the model may leave out to save time. Sampling still uses the true positions"""
 
 
 @dataclass(frozen=True, slots=True)

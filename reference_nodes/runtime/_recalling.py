@@ -1,4 +1,4 @@
-"""Bias a draft model's candidate tokens toward cached earlier responses, independently of the engine.
+"""Bias a draft model's candidate tokens toward text that it does not see: earlier responses, or skipped context.
 
 Each position in an earlier response whose preceding tokens match the end of the current response votes for the token
 that followed there. Longer matches weigh more. Votes raise a token's probability, but the model can still tell a
@@ -41,8 +41,9 @@ class Recall:
         followers, lengths = self._matches(answer)
         if not len(followers):
             return found
+        followers, weights = self._votes(followers, lengths)
         tokens, which = np.unique(followers, return_inverse=True)
-        votes = np.bincount(which, lengths**2)
+        votes = np.bincount(which, weights)
         if found.ids is None:
             ids, logits, places = None, found.logits.copy(), tokens
         else:
@@ -68,6 +69,10 @@ class Recall:
         np.logaddexp.at(logits, np.searchsorted(ids, found.ids), found.logits)
         return Candidates(ids, logits)
 
+    def _votes(self, followers: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the next token and the weight of each match that votes."""
+        return followers, lengths**2
+
     def _matches(self, answer: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:
         """Return the next token and the match length for each position that matches the end of ``answer``."""
         last = (BEGIN, *answer[-MAX_MATCH_TOKENS:])[-MAX_MATCH_TOKENS:]
@@ -80,3 +85,18 @@ class Recall:
                 break
             lengths += agree
         return self._text[places + 1], lengths
+
+
+class ContextLookup(Recall):
+    """N-gram lookup in the positions of ``prefix`` that a draft model has ``skipped``."""
+
+    def __init__(self, prefix: Sequence[int], skipped: range, size: int) -> None:
+        # The overlap carries a quotation into the window, until the model has seen enough of it to continue.
+        super().__init__([prefix[: skipped.stop + MAX_MATCH_TOKENS]], size)
+        self.skipped = skipped
+
+    def _votes(self, followers: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        # A long text has many short matches by chance, so only the longest count, and they share one vote. It must be
+        # able to overrule the model, which cannot know that the response is quoting.
+        longest = lengths == lengths.max()
+        return followers[longest], lengths[longest] ** 3 / longest.sum()

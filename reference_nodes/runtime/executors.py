@@ -63,7 +63,7 @@ from dsdproto.sampling.adjust import Adjuster
 from dsdproto.sampling.grammar import GrammarEngine, GrammarError, GrammarStuck, TableEngine
 from dsdproto.wire.messages import Contract, Sampling
 from dsdproto.wire.parameters import Parameters
-from reference_nodes.runtime._recalling import Recall
+from reference_nodes.runtime._recalling import MAX_MATCH_TOKENS, ContextLookup, Recall
 from reference_nodes.runtime._stage_executor import StageExecutor
 from reference_nodes.runtime.following import Followers
 
@@ -323,14 +323,24 @@ class DraftExecutor:
     """:class:`DraftWork` on a draft model: one forward for all, then the session's noise ranks the candidates.
 
     :param grammars: an engine for the vocabulary that it drafts in, if there is one.
+    :param skips_context: leave ``ExpandItem.skipped`` out of the model's input, and look up n-grams there instead.
     """
 
-    def __init__(self, backend: DraftBackend, *, inline: bool = False, grammars: GrammarEngine | None = None) -> None:
+    def __init__(
+        self,
+        backend: DraftBackend,
+        *,
+        inline: bool = False,
+        grammars: GrammarEngine | None = None,
+        skips_context: bool = False,
+    ) -> None:
         self.backend = backend
         self.inline = inline
         self._samplers = Samplers()
         self._followers = Followers(backend.vocab_size, grammars)
         self._recalls: dict[Hashable, Recall] = {}
+        self._skips_context = skips_context
+        self._lookups: dict[Hashable, ContextLookup] = {}
 
     def run(self, work: DraftWork) -> DraftDone:
         """Never raises for what one item asks for; see :class:`DraftDone`."""
@@ -339,6 +349,7 @@ class DraftExecutor:
             self._samplers.forget(key)
             self._followers.forget(key)
             self._recalls.pop(key, None)
+            self._lookups.pop(key, None)
         begin = time.perf_counter()
         expanded = _each(work.expand, self._expand)
         children = tuple(
@@ -348,7 +359,13 @@ class DraftExecutor:
         return DraftDone(children, time.perf_counter() - begin)
 
     def _expand(self, items: Sequence[ExpandItem]) -> list[list[Candidates]]:
-        return self.backend.expand([ExpandRequest(i.session, i.prefix, i.tokens, i.parents, i.nodes) for i in items])
+        return self.backend.expand([self._request(item) for item in items])
+
+    def _request(self, item: ExpandItem) -> ExpandRequest:
+        context = item.prefix
+        if self._skips_context and item.skipped:
+            context = context[: item.skipped.start] + context[item.skipped.stop :]
+        return ExpandRequest(item.session, context, item.tokens, item.parents, item.nodes)
 
     def _rank(self, item: ExpandItem, candidates: Sequence[Candidates]) -> tuple[tuple[Child, ...], ...] | str:
         sampler = self._samplers.get(item.session, item.sampling, item.parameters.min_p if item.parameters else None)
@@ -358,6 +375,8 @@ class DraftExecutor:
         answer = []
         for node, found in zip(item.nodes, candidates, strict=True):
             position = len(item.prefix) + len(paths[node])
+            if self._skips_context and item.skipped:
+                found = self._lookup(item).mixed(item.prefix[-MAX_MATCH_TOKENS:] + paths[node], found)
             if item.remembered:
                 recall = self._recall(item)
                 mix = recall.looked_up if isinstance(self.backend, NgramDraft) else recall.mixed
@@ -372,6 +391,13 @@ class DraftExecutor:
                 return f"ranking at position {position}: {error}"
             answer.append(tuple(Child(choice.token, choice.cost) for choice in ranked))
         return tuple(answer)
+
+    def _lookup(self, item: ExpandItem) -> ContextLookup:
+        lookup = self._lookups.get(item.session)
+        if lookup is None or lookup.skipped != item.skipped:
+            lookup = ContextLookup(item.prefix, item.skipped, self.backend.vocab_size)
+            self._lookups[item.session] = lookup
+        return lookup
 
     def _recall(self, item: ExpandItem) -> Recall:
         if item.session not in self._recalls:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from dsdpmodels.base import DraftBackend, TargetBackend, capacity_of, has_head
+from dsdpmodels.choice import PROCESSOR, choose
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._weights_guard import WeightsGuard
 from dsdpmodels.files.models_store import ModelFiles, locate, locate_text
@@ -105,6 +106,7 @@ def load_drafter(
         target_files = locate(target) if files.kind == "draft" else locate_text(target)
     say(f"loading drafter {files.name}")
     guard = WeightsGuard(files)
+    on_cpu = _is_cpu_model(files, compute)
     backend = load_draft(files, target_files, compute=compute, say=say)
     spoken = target_files if target_files is not None and speaks_otherwise(files, target_files) else files
     size, digest = vocabulary_of(spoken, target_files)
@@ -117,8 +119,13 @@ def load_drafter(
     )
     text = next((each.path for each in (spoken, target_files) if each is not None and each.path is not None), None)
     grammars = None if text is None else grammar_engine(text)
-    executor = GuardedDrafter(guard, backend, inline=files.kind in INLINE, grammars=grammars)
+    executor = GuardedDrafter(guard, backend, inline=files.kind in INLINE, grammars=grammars, skips_context=on_cpu)
     return LoadedDraft(files, backend, executor, offer)
+
+
+def _is_cpu_model(files: ModelFiles, compute: Compute) -> bool:
+    """Return whether a drafter has weights that will run on the CPU, where a long context is expensive."""
+    return files.path is not None and compute.device in PROCESSOR and not choose(files, compute).on_gpu
 
 
 def _context(backend: TargetBackend | DraftBackend) -> int:

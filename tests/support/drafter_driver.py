@@ -1,7 +1,7 @@
 """A drafter role and its model, driven by hand, so that no leader's policy decides what it computes."""
 
 from dsdpmodels.base import capacity_of, prefix_cache_of
-from dsdproto.effects import Compute, Computed, LinkUp, Received, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR, Compute, Computed, LinkUp, Received, Send, SetTimer
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.wire.messages import Attach, Detach, Propose
@@ -12,13 +12,18 @@ from tests.cluster import contract, hello, offer
 class DrafterDriver:
     """Links 1 and 2 lead to different leaders."""
 
-    def __init__(self, backend):
+    def __init__(self, backend, **config):
         limits = {"positions": capacity_of(backend), "prefix_cache": prefix_cache_of(backend)}
-        self.drafter = Drafter(DrafterConfig(offer(Role.DRAFTER, "draft"), **limits))
-        self.backend, self.executor = backend, DraftExecutor(backend)
+        self.drafter = Drafter(DrafterConfig(offer(Role.DRAFTER, "draft"), **limits, **config))
+        self.backend, self.executor = backend, DraftExecutor(backend, skips_context=True)
         self.now, self.channel, self.timers, self.proposed = 0.0, 0, {}, None
         for link in (1, 2):
             self.handle(LinkUp(link, hello(f"leader{link}", [Role.LEADER], []), frozenset(), False))
+
+    def load_models(self, *roles):
+        """Announce that the drafter's own node now has models for these roles."""
+        models = [offer(role, "model") for role in roles]
+        self.handle(LinkUp(LOCAL_NEAR, hello("node", roles, models), frozenset(), True))
 
     def handle(self, event):
         for effect in self.drafter.handle(event, self.now):

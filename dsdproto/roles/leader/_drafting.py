@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 
 from dsdproto.effects import LOCAL_NEAR, Key
+from dsdproto.policy._draft_context import tokens_to_prefill
 from dsdproto.policy._estimates import DrafterCosts
 from dsdproto.policy._forward_time import Contender
 from dsdproto.policy._planner import (
@@ -204,6 +205,8 @@ def _options(session: Session) -> list[Option]:
     for drafter in session.drafters.values():
         if _contender(session, drafter) is Contender.COLOCATED and not drafter.gives_way:
             unread = max(drafter.unread - session.cached, 0) if drafter.rests else 0
+            if drafter.key[0] == LOCAL_NEAR:
+                unread = tokens_to_prefill(unread)
             costs = _pooled(session, drafter)
             # Turns are scheduled inside a node. A fixed window is the user's own schedule.
             if drafter.key[0] == LOCAL_NEAR and isinstance(session.window, Adaptive):

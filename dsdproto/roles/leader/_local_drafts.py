@@ -10,6 +10,7 @@ from __future__ import annotations
 from math import log2
 
 from dsdproto.effects import LOCAL_NEAR, Tell
+from dsdproto.policy._draft_context import tokens_to_prefill
 from dsdproto.policy._lookup import Lookup
 from dsdproto.policy._planner import BASELINE, Mode
 from dsdproto.policy._speedup import round_value, value_after_drafting
@@ -88,7 +89,7 @@ def turn_done(leader: LeaderState, channel: int, now: float) -> None:
         drafter.exhausted_at = seat.session.chain.position
     if seat.session.drafting.sessions == 1:
         if drafter.unread > MIN_PREFILL_TOKENS:
-            costs.prefill.observe(max(seconds - costs.step.seconds, 0.0) / drafter.unread)
+            costs.prefill.observe(max(seconds - costs.step.seconds, 0.0) / tokens_to_prefill(drafter.unread))
         elif seconds and not drafter.busy:
             costs.step.observe(seconds)
             costs.replayed = False

@@ -1,0 +1,35 @@
+"""The sliding context window of a draft model that shares cores with a target.
+
+Such a model's prefill and attention delay the response, and distant text adds little to its acceptance rate that n-gram
+lookup cannot supply. So it skips the middle of a long sequence. Drafts are only hints, so the output does not change
+(clause D-11). All lengths are in tokens.
+"""
+
+from __future__ import annotations
+
+SINK_TOKENS = 32
+"""Leading tokens that are never skipped, because models use them as attention sinks."""
+MIN_CONTEXT = 256
+"""Size of a new window, including the sinks."""
+MAX_CONTEXT = 1024
+"""Size up to which a window grows. Moving it invalidates the KV cache, so it moves rarely and far."""
+MAX_PREFILL = 512
+"""A model that is further behind starts a new window instead of catching up."""
+
+
+def positions_to_skip(length: int, cached: int, skipped: range) -> range:
+    """Return the positions that the next draft step leaves out of a sequence of ``length`` tokens.
+
+    :param cached: number of leading positions that the KV cache covers.
+    :param skipped: positions that were left out of that cache.
+    """
+    if length <= MAX_PREFILL:
+        return range(0)
+    if length - cached <= MAX_PREFILL and MIN_CONTEXT <= length - len(skipped) <= MAX_CONTEXT:
+        return skipped
+    return range(SINK_TOKENS, SINK_TOKENS + length - MIN_CONTEXT)
+
+
+def tokens_to_prefill(behind: int) -> int:
+    """Return how many tokens a model prefills if its KV cache lacks the last ``behind``."""
+    return behind if behind <= MAX_PREFILL else MIN_CONTEXT

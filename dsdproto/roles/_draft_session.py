@@ -1,0 +1,94 @@
+"""A drafter's state for one session."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from dsdproto.effects import Key
+from dsdproto.policy._draft_context import positions_to_skip
+from dsdproto.policy._response_history import Owner
+from dsdproto.policy.acceptance import AcceptanceEstimator
+from dsdproto.policy.flush import FlushPolicy
+from dsdproto.registry import DEFAULT_RETENTION_S
+from dsdproto.roles.draft_tree import DraftNode, DraftTree
+from dsdproto.roles.work import ExpandItem
+from dsdproto.session import drafting
+from dsdproto.wire.messages import Contract
+from dsdproto.wire.parameters import Parameters
+
+
+@dataclass(slots=True)
+class DraftSession:
+    key: Key
+    contract: Contract
+    tokens: tuple[int, ...]
+    """the verified prefix, prompt included"""
+    tree: DraftTree
+    credit: int
+    window: int
+    width: int
+    scores: bool
+    flush: FlushPolicy
+    since: float
+    """time of ATTACH"""
+    parameters: Parameters | None = None
+    """that the target applies"""
+    idle_since: float | None = None
+    """since when it has no credit"""
+    turn: int | None = None
+    """nodes that the leader of this node lets the next step expand; None: it does not schedule the steps"""
+    alarm: float | None = None
+    """when the timer is set for"""
+    acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
+    """the drafter's, or that of its owner"""
+    owner: Owner | None = None
+    """for whom its answer is remembered; None: it is forgotten"""
+    remembered: tuple[tuple[int, ...], ...] = ()
+    """that owner's responses at the time of ATTACH"""
+    cache_domain: bytes | None = None
+    """the leader's node id and ``cache_domain`` of ATTACH; None: it shares no prefix"""
+    retention_s: float = DEFAULT_RETENTION_S
+    """seconds for which its prefix stays cached after DETACH"""
+    cached: int = 0
+    """leading tokens that the model has computed, or is computing"""
+    skipped: range = range(0)
+    """positions outside the model's context window; ``cached`` counts them too"""
+    leader: bytes = b""
+    """node id"""
+
+    @property
+    def size(self) -> int:
+        """Positions that its prefix and its tree take."""
+        return len(self.tokens) + self.credit
+
+    @property
+    def grown(self) -> int:
+        return len(self.tokens) - len(self.contract.prompt)
+
+    @property
+    def left(self) -> int:
+        return self.contract.max_tokens - self.grown
+
+    def expand(self, nodes: list[DraftNode], shares_cores: bool) -> ExpandItem:
+        """Mark ``nodes`` as expanded, and return the model's work for them."""
+        tree = self.tree
+        for node in nodes:
+            tree.expand(node)
+        if shares_cores:
+            self.skipped = positions_to_skip(len(self.tokens), self.cached, self.skipped)
+        self.cached = len(self.tokens)
+        return ExpandItem(
+            session=self.key,
+            prefix=self.tokens,
+            tokens=tuple(tree.tokens),
+            parents=tuple(tree.parents),
+            nodes=tuple([node.index for node in nodes]),
+            sampling=drafting(self.contract.sampling),
+            width=self.width,
+            parameters=self.parameters,
+            prompt=len(self.contract.prompt),
+            stop_tokens=self.contract.stop_tokens,
+            vocabulary_size=self.contract.vocabulary_size,
+            remembered=self.remembered,
+            skipped=self.skipped,
+        )
