@@ -262,7 +262,9 @@ class DrafterCosts:
         return self.step.estimate(PRIOR_STEP * forward)
 
     def prefill_seconds(self, forward: float, tokens: int) -> float:
-        return tokens * self.prefill.estimate(PRIOR_PREFILL * self.step_seconds(forward))
+        """Return the time to prefill. A token costs at most a step, so one stall cannot pause a drafter for good."""
+        step = self.step_seconds(forward)
+        return tokens * min(self.prefill.estimate(PRIOR_PREFILL * step), step)
 
 
 @dataclass(slots=True)

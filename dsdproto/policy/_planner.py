@@ -31,6 +31,8 @@ SWITCH_MARGIN = 1.02
 """Speedup over the current mode that justifies a change."""
 CONCURRENT_MARGIN = 1.1
 """Speedup over taking turns that justifies running side by side, which keeps more cores busy."""
+NEAR_MARGIN = 1.05
+"""Speedup over a nearby drafter that justifies drafting on the target's cores."""
 NEAR_RTT_S = 0.01
 """Round-trip time below which a remote drafter always counts as nearby."""
 TRIAL_ROUNDS = 4
@@ -169,7 +171,8 @@ class DraftPlanner:
             if option.mode is Mode.REMOTE and (own := [each for each in options if each.mode is Mode.TURNS]):
                 # Uncertainty favors a nearby drafter, which frees the target's cores, and counts against a far one.
                 if _is_near(option, rounds):
-                    return score(option, 1.5) * SWITCH_MARGIN
+                    common = score(own[0], 1.5) / score(own[0], 0.0)
+                    return max(score(option, 1.5) / common, speedup) * NEAR_MARGIN
                 return speedup if score(option, -1.0) > score(own[0], 1.5) else SWITCH_MARGIN
             return speedup * SWITCH_MARGIN if option.mode is self.mode else speedup
 

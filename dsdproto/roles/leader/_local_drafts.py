@@ -87,10 +87,10 @@ def turn_done(leader: LeaderState, channel: int, now: float) -> None:
     costs, seconds = drafter.costs, now - drafter.step.started
     if drafter.sent == drafter.step.sent:
         drafter.exhausted_at = seat.session.chain.position
-    if seat.session.drafting.sessions == 1:
+    if seat.session.drafting.sessions == 1 and not drafter.busy:
         if drafter.unread > MIN_PREFILL_TOKENS:
             costs.prefill.observe(max(seconds - costs.step.seconds, 0.0) / tokens_to_prefill(drafter.unread))
-        elif seconds and not drafter.busy:
+        elif seconds:
             costs.step.observe(seconds)
             costs.replayed = False
     drafter.step, drafter.unread, drafter.busy = None, 0, False

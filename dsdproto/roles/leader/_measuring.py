@@ -26,7 +26,7 @@ def proposal(session: Session, seat: DrafterSeat, message: Propose, parents: Seq
     # `asked` is when the ADVANCE was sent. The delay is not a step time if it includes a prefill (`reading`).
     asked = seat.lag.unanswered.get(message.position)
     timed_by_turns = seat.takes_turns or (seat.key[0] == LOCAL_NEAR and seat.costs.step.samples)
-    if asked is not None and not seat.lag.reading and not timed_by_turns:
+    if asked is not None and not seat.lag.reading and not timed_by_turns and message.position != seat.continues_at:
         depths = [0]
         for parent in parents:
             depths.append(depths[parent] + 1)
@@ -54,6 +54,8 @@ def verified(session: Session, tokens: Sequence[int]) -> None:
                 rejected = True
                 seat.costs.second.observe(any(right[1:2]))
             children = children[token].children if token in children else {}
+        if unread < len(tokens) and not rejected:
+            seat.continues_at = session.chain.position + len(tokens)
         if rejected and not seat.rests and not seat.takes_turns:
             seat.costs.prepared.observe(any(node.id in seat.known for node in children.values()))
         # A drafter that is paused or waits for its turn will have to prefill the tokens that it did not draft.

@@ -71,7 +71,9 @@ def look(leader: LeaderState, now: float) -> None:
         since, _ = balance.uneven.get(link, (now, now))
         balance.uneven[link] = since, now
         estimate = _estimate(leader, session, to)
-        ratio = _URGENT_RATIO if now >= since + LOOK_EVERY or not session.rounds else 2.0 * _URGENT_RATIO
+        ratio = _URGENT_RATIO if now >= since + LOOK_EVERY else 2.0 * _URGENT_RATIO
+        if not session.rounds:  # Its prefill is overdue, and the estimate only a lower bound.
+            ratio = 1.0
         urgent = estimate is not None and estimate.here > ratio * estimate.there and not leader.served_at(to)
         if now < since + wait and not urgent:
             continue

@@ -171,6 +171,8 @@ class DrafterSeat:
     """verified tokens that it has not been asked to prefill yet"""
     busy: bool = False
     """a step from before it took turns may still be running, so its next turn cannot be timed"""
+    continues_at: int = 0
+    """latest position up to which all its drafts were right. Its next step may have begun before that ADVANCE"""
     shares_cores: bool = False
     """whether it runs on the cores of any verifier, even one of another node"""
     takes_turns: bool = False
