@@ -28,7 +28,10 @@ from reference_nodes.trust import read_identity
 
 NEVER_SAVED = ("help", "name", "home", "json", "forget")
 """Options that are never saved, because they select the options file or apply to only one start."""
-CONFLICTS = (("http", "no-http"), ("api-key", "api-key-file"), ("public-url", "no-http"), ("remember", "no-http"))
+CONFLICTS = (
+    ("api-key", "api-key-file"),
+    *((option, "no-http") for option in ("http", "public-url", "remember", "allow-origin")),
+)
 """Pairs of conflicting options. Passing one removes the other from the saved options."""
 CLUSTER_OPTIONS = ("model", "draft-model", "roles", "peer", "advertise")
 """Options that are dropped when the machine joins another cluster."""

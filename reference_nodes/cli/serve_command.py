@@ -202,6 +202,14 @@ def add_http(parser: argparse.ArgumentParser, default: str = "off") -> argparse.
     )
     http.add_argument("--api-key-file", type=Path, metavar="FILE", help="read the API key from this file")
     http.add_argument(
+        "--allow-origin",
+        action="append",
+        default=[],
+        metavar="ORIGIN",
+        help="let web pages or desktop apps from this origin use a server that has no API key, as in "
+        "http://localhost:3000 or 'app://*'; can be repeated (default: none)",
+    )
+    http.add_argument(
         "--public-url",
         metavar="URL",
         help="URL for phones' QR codes: https://HOST of a proxy that forwards everything to --port (default: this "
@@ -222,7 +230,10 @@ def http_options(args: argparse.Namespace) -> HttpOptions | None:
     from reference_nodes.http import HttpOptions, find_key, parse_place
 
     public_url = getattr(args, "public_url", None)
+    origins = tuple(getattr(args, "allow_origin", ()))
     if args.http is None:
+        if origins:
+            raise UsageError("--allow-origin requires --http [HOST:]PORT")
         if public_url is not None:
             raise UsageError("--public-url requires --http [HOST:]PORT, because phones use the web UI")
         if getattr(args, "remember", None):
@@ -232,7 +243,7 @@ def http_options(args: argparse.Namespace) -> HttpOptions | None:
         return None
     host, port = parse_place(args.http)
     key = find_key(args.api_key, args.api_key_file, os.environ)
-    return HttpOptions(port=port, host=host, api_key=key, home=home_of(args), public_url=public_url)
+    return HttpOptions(port, host, api_key=key, home=home_of(args), public_url=public_url, allowed_origins=origins)
 
 
 def odd(text: str) -> int:

@@ -1,4 +1,4 @@
-"""llama.cpp's ``/infill`` endpoint, which editor plugins use for code completion at the cursor."""
+"""llama-server's ``/completion`` and ``/infill`` endpoints, which editor plugins use for code completion."""
 
 from __future__ import annotations
 
@@ -23,28 +23,21 @@ LINE = re.compile(r"\n([ \t]*)(?=[^\s])")
 """Matches the start of a non-empty line, up to its first non-blank character."""
 
 
-class Infilling(Translated):
-    """Adapter for one ``/infill`` request, which it translates into a text completion with a suffix."""
+class Completion(Translated):
+    """Adapter for one ``/completion`` request, which it translates into a text completion."""
 
-    _infill = Infill("")
     _indent = 0
     """The completion stops before a line that is indented less than this."""
     _seconds = 0.0
     """Time limit in seconds, after which the completion stops at the end of the current line; 0 for no limit."""
     _warms = False
-    """Whether the request wants no tokens and only prefills the extra files for later requests."""
+    """Whether the request wants no tokens and only prefills the prompt for later requests."""
     _paths: Sequence[str] = ()
     """``response_fields``: llama.vim reads its timings from keys such as ``timings/prompt_n``"""
 
     def translate(self, body: Translation) -> None:
         fields = body.fields
         body.plain = True
-        before = (fields.take("input_prefix", str) or "") + (fields.take("prompt", str) or "")
-        body.put("prompt", before, "input_prefix")
-        body.call("suffix", "input_suffix")
-        files = [Fields(each, f"input_extra[{n}]") for n, each in enumerate(fields.take("input_extra", list) or [])]
-        named = tuple((file.take("filename", str) or "", file.need("text", str)) for file in files)
-        self._infill = Infill(fields.take("input_suffix", str) or "", named)
         self._indent = fields.take("n_indent", int) or 0
         self._seconds = max(fields.take("t_max_predict_ms", float) or 0, 0) / 1000
         length = fields.take("n_predict", int)
@@ -62,9 +55,6 @@ class Infilling(Translated):
             body.ignored.append("samplers")
         for name, value in DEFAULT_SAMPLING.items():
             body.put(name, fields.raw(name) if fields.has(name) else value, name)
-
-    def read(self, document: object) -> Request:
-        return replace(super().read(document), infill=self._infill)
 
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
         await answer.begun()
@@ -92,6 +82,25 @@ class Infilling(Translated):
         """Return the index, at or after ``begin``, where the completion stops, or None if it continues."""
         lines = (line for line in LINE.finditer(text, begin) if late or len(line[1]) < self._indent)
         return next((line.start() + 1 for line in lines), None)
+
+
+class Infilling(Completion):
+    """Adapter for one ``/infill`` request: a completion with a suffix."""
+
+    _infill = Infill("")
+
+    def translate(self, body: Translation) -> None:
+        fields = body.fields
+        before = (fields.take("input_prefix", str) or "") + (fields.take("prompt", str) or "")
+        body.put("prompt", before, "input_prefix")
+        body.call("suffix", "input_suffix")
+        files = [Fields(each, f"input_extra[{n}]") for n, each in enumerate(fields.take("input_extra", list) or [])]
+        named = tuple((file.take("filename", str) or "", file.need("text", str)) for file in files)
+        self._infill = Infill(fields.take("input_suffix", str) or "", named)
+        super().translate(body)
+
+    def read(self, document: object) -> Request:
+        return replace(super().read(document), infill=self._infill)
 
 
 def _last(answer: Answer, text: str, limited: bool) -> dict[str, Any]:

@@ -2,7 +2,7 @@
 
 A foreign web page can make the user's browser send requests here, even under its own host name if that resolves to this
 machine. So a request without a key must address this machine by IP address or as ``localhost``, and must not come from
-another origin. A page cannot make the browser add a key that the page does not know.
+an origin that was not allowed. A page cannot make the browser add a key that the page does not know.
 """
 
 from __future__ import annotations
@@ -30,6 +30,14 @@ class Access:
     """Key required for every request; None if no key is required."""
     page_key: str | None = None
     """The admin key. It grants all access, is required to change the cluster, and is part of the web UI's URL."""
+    allowed_origins: tuple[str, ...] = ()
+    """Origins that need no key. A final ``*`` matches any rest."""
+
+    def allows_origin(self, origin: str | None) -> bool:
+        """Return whether pages from ``origin`` may call the API. With an API key all may, since they need the key."""
+        if self.api_key is not None:
+            return True
+        return origin is not None and any(_matches(origin.lower(), each.lower()) for each in self.allowed_origins)
 
     def check(self, headers: Mapping[str, str]) -> None:
         """Raise :class:`ApiError` unless a request may use the API. Header names must be lowercase."""
@@ -39,7 +47,10 @@ class Access:
         if self.api_key is not None:
             what = "The API key is wrong" if given else "This server needs an API key"
             raise ApiError(401, f"{what}: send it as `Authorization: Bearer KEY`.", code="invalid_api_key")
-        check_place(headers)
+        if self.allows_origin(headers.get("origin")):
+            _check_host(headers.get("host", ""))
+        else:
+            check_place(headers)
 
     def check_change(self, headers: Mapping[str, str]) -> None:
         """Raise :class:`ApiError` unless a request has the admin key, which allows changing the cluster."""
@@ -63,14 +74,28 @@ def _keys(headers: Mapping[str, str]) -> list[str]:
 def check_place(headers: Mapping[str, str]) -> None:
     """Raise :class:`ApiError` if the Host or Origin header shows that a foreign web page sent the request."""
     host = headers.get("host", "")
-    if not _is_safe_host(host):
-        text = f"{host!r} is not an allowed host name: use this server's IP address or localhost, or an API key."
-        raise ApiError(403, text, code="host_not_allowed")
+    _check_host(host)
     origin = headers.get("origin")
     foreign = origin is not None and _origin_host(origin) != host.lower()
     if foreign or headers.get("sec-fetch-site") in ("cross-site", "same-site"):
-        text = f"Web pages from {origin or 'other sites'} need an API key, and this server has none configured."
-        raise ApiError(403, text, code="origin_not_allowed")
+        raise origin_not_allowed(origin)
+
+
+def origin_not_allowed(origin: str | None) -> ApiError:
+    """Return the error for a cross-origin request to a server without an API key."""
+    advice = "Restart the node with `--allow-origin ORIGIN`, or with an API key."
+    return ApiError(403, f"Requests from {origin or 'other sites'} are blocked. {advice}", code="origin_not_allowed")
+
+
+def _matches(origin: str, pattern: str) -> bool:
+    # Browsers omit the default port, so HOST:* includes HOST.
+    return f"{origin}:".startswith(pattern[:-1]) if pattern.endswith("*") else origin == pattern.removesuffix("/")
+
+
+def _check_host(host: str) -> None:
+    if not _is_safe_host(host):
+        text = f"{host!r} is not an allowed host name: use this server's IP address or localhost, or an API key."
+        raise ApiError(403, text, code="host_not_allowed")
 
 
 def _origin_host(origin: str) -> str | None:

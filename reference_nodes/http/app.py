@@ -12,17 +12,18 @@ from prometheus_client import CONTENT_TYPE_LATEST
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
-from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from reference_nodes.http._alternates import LinkHeaderMiddleware
+from reference_nodes.http._cors import AllowedOriginsMiddleware
 from reference_nodes.http._embeddings import embedding_routes
-from reference_nodes.http._infill import Infilling
 from reference_nodes.http._listing import ListedModel, all_models, describe_model
-from reference_nodes.http.answering import IGNORED, TRUNCATED, Answering, write_chat, write_completion
+from reference_nodes.http._llama_server import llama_server_routes
+from reference_nodes.http.access import origin_not_allowed
+from reference_nodes.http.answering import Answering, write_chat, write_completion
 from reference_nodes.http.api import Api, Plain
 from reference_nodes.http.chat import chat_routes
 from reference_nodes.http.choosing import list_models, wish_model
@@ -57,7 +58,7 @@ def make_app(service: Service, guests: Reception | None = None) -> Starlette:
         routes=[
             Route("/v1/chat/completions", Answering(service, CHAT), methods=["POST"]),
             Route("/v1/completions", Answering(service, COMPLETION), methods=["POST"]),
-            Route("/infill", Answering(service, Infilling), methods=["POST"]),
+            *llama_server_routes(service),
             Route("/v1/responses", Answering(service, Responses), methods=["POST"]),
             Route("/v1/messages", Answering(service, Messages), methods=["POST"]),
             Route("/v1/messages/count_tokens", Counting(service, Counted), methods=["POST"]),
@@ -84,19 +85,14 @@ def make_app(service: Service, guests: Reception | None = None) -> Starlette:
             HTTPException: _unknown_route,
             Exception: _internal_error,
         },
-        middleware=[Middleware(Tidy), *_cors_middleware(service), Middleware(LinkHeaderMiddleware, service)],
+        middleware=[
+            Middleware(Tidy),
+            Middleware(AllowedOriginsMiddleware, service.access),
+            Middleware(LinkHeaderMiddleware, service),
+        ],
     )
     app.state.service = service
     return app
-
-
-def _cors_middleware(service: Service) -> list[Middleware]:
-    """Return CORS middleware that allows any origin if there is an API key, since the key then controls access."""
-    if service.options.api_key is None:
-        return []
-    shown = ["Retry-After", "Link", IGNORED.decode(), TRUNCATED.decode()]
-    anything: dict[str, Any] = {f"allow_{what}": ["*"] for what in ("origins", "methods", "headers")}
-    return [Middleware(CORSMiddleware, **anything, expose_headers=shown, allow_private_network=True)]
 
 
 class Tidy:
@@ -128,7 +124,7 @@ async def _refuse(http: Http, error: Exception) -> Response:
 async def _internal_error(http: Http, error: Exception) -> Response:
     """Return a 500 response for an unhandled exception. The server logs the exception."""
     response = _answer_to(http, ApiError(500, "Internal server error. See the server log.", code="internal"))
-    if http.app.state.service.options.api_key is not None:
+    if http.app.state.service.access.allows_origin(http.headers.get("origin")):
         response.headers["Access-Control-Allow-Origin"] = "*"  # This response bypasses the CORS middleware.
     return response
 
@@ -136,6 +132,8 @@ async def _internal_error(http: Http, error: Exception) -> Response:
 async def _unknown_route(http: Http, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     method, path = http.method, http.scope["path"]
+    if method == "OPTIONS" and "access-control-request-method" in http.headers and "origin" in http.headers:
+        return await _refuse(http, origin_not_allowed(http.headers["origin"]))  # A preflight that CORS left alone.
     routes = [route for route in http.app.routes if isinstance(route, Route)]
     taken = {way for route in routes if route.path_regex.match(path) for way in route.methods or ()}
     if taken:

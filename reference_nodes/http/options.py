@@ -18,7 +18,9 @@ KEY_VARIABLE = "DSDP_API_KEY"
 LOOPBACK = "127.0.0.1"
 EVERYWHERE = ("0.0.0.0", "::")
 """Wildcard addresses, which listen on all interfaces."""
-_ORIGIN = re.compile(r"https?://(\[[0-9a-f:.]{2,45}\]|[a-z0-9._-]{1,253})(:[0-9]{1,5})?/?", re.I | re.A)
+_HOST = r"(\[[0-9a-f:.]{2,45}\]|[a-z0-9._-]{1,253})"
+_ORIGIN = re.compile(rf"https?://{_HOST}(:[0-9]{{1,5}})?/?", re.I | re.A)
+_ORIGIN_PATTERN = re.compile(rf"\*|[a-z][a-z0-9+.-]*://(\*|{_HOST}(:\*|(:[0-9]{{1,5}})?/?))", re.I | re.A)
 
 
 class Invitation(NamedTuple):
@@ -35,7 +37,7 @@ class HttpOptions:
     """Options for :func:`reference_nodes.http.serve_http`.
 
     Raises :class:`ConfigError` for a non-loopback host without an API key, a key that is not valid in a header, or a
-    ``public_url`` that is not exactly an origin.
+    ``public_url`` or allowed origin that is malformed.
     """
 
     port: int
@@ -59,6 +61,8 @@ class HttpOptions:
     """Called with a phone invitation at startup, and with a new one whenever the last has been used."""
     on_guest: Callable[[str], None] | None = None
     """Called with the name of each new guest."""
+    allowed_origins: tuple[str, ...] = ()
+    """Origins that may use a server without an API key. ``*`` may replace the port, the host or the whole origin."""
 
     def __post_init__(self) -> None:
         if self.api_key is None and self.host.lower() != "localhost" and not is_loopback(self.host):
@@ -71,6 +75,10 @@ class HttpOptions:
                 raise ConfigError("an API key has to be printable ASCII without spaces, and not empty.")
         if self.public_url is not None and not _ORIGIN.fullmatch(self.public_url):
             raise ConfigError(f"{self.public_url!r} is not a valid public URL.", "Write https://HOST[:PORT], no path.")
+        for origin in self.allowed_origins:
+            if not _ORIGIN_PATTERN.fullmatch(origin):
+                advice = "Write SCHEME://HOST[:PORT], SCHEME://HOST:* or SCHEME://*, once for each --allow-origin."
+                raise ConfigError(f"{origin!r} is not a valid origin.", advice)
 
 
 def usual_addresses() -> list[str]:

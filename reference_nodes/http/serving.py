@@ -33,7 +33,8 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
     catalogue = Catalogue(node)
     config = node.config
     await catalogue.name(dict.fromkeys(name for name in (config.target, config.draft_for) if name is not None))
-    service = Service(node, options, Access(options.api_key, options.page_key), catalogue, Metrics(node))
+    access = Access(options.api_key, options.page_key, options.allowed_origins)
+    service = Service(node, options, access, catalogue, Metrics(node))
     guests = None if node.identity is None else Reception(service)
     listeners = await open_listeners(options.host, options.port)
     port = listeners[0].socket.getsockname()[1]

@@ -204,7 +204,8 @@ class Catalogue:
             return Target(named, self._named[named], UNKNOWN_CONTEXT, True)
         if default := await self._cluster_model():  # It is unavailable, not unknown, even if it was never announced.
             self._seen[default] = None
-        raise self._absent(name or default, ", ".join(map(repr, targets or offers)))
+        available = dict.fromkeys([*(targets or offers), *await self.loadable()]) if targets or offers else {}
+        raise self._absent(name or default, ", ".join(map(repr, available)))
 
     async def _cluster_model(self) -> str | None:
         if self._node.upkeep is not None or trio.current_time() > self._default[1]:

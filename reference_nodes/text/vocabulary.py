@@ -8,7 +8,7 @@ from typing import Any
 
 from dsdpmodels.files.models_store import ModelError, ModelFiles, Progress, locate_text, quiet
 from dsdpmodels.files.served import recall
-from dsdpmodels.files.tokens import Text, vocabulary_of
+from dsdpmodels.files.tokens import Text, TooLong, vocabulary_of
 from dsdproto.testmodel import EOS, TestModel
 from reference_nodes.errors import UsageError
 from reference_nodes.text.parsing import Dialect, dialect_of
@@ -134,6 +134,25 @@ class Vocabulary:
         assert self._text is not None
         self._text.check_length("".join(text for _, text in parts), most)
         return self._text.encode_parts(parts, control)
+
+    def tokenize(self, text: str, most: int, *, add_special: bool, parse_special: bool) -> list[int]:
+        """Return the token IDs of any text. Raises TooLong if there are more than ``most``.
+
+        :param add_special: add the tokens that the model expects before a prompt.
+        :param parse_special: recognize control tokens in the text.
+        """
+        if self._text is None:
+            tokens = self._bytes(text)
+        elif parse_special:
+            self._text.check_length(text, most)
+            tokens = self._text.encode(text, begin=add_special)
+        elif add_special:
+            tokens = self.encode_parts([("", text)], (), most)
+        else:
+            tokens = self.encode_more(self.escape(text), most)
+        if len(tokens) > most:
+            raise TooLong(most)
+        return tokens
 
     def escape(self, text: str) -> str:
         """Mark the control tokens in a user's text, so that :meth:`encode_more` treats them as plain text."""

@@ -104,6 +104,12 @@ BODIES: dict[str, tuple[str, dict[str, Any]]] = {
         "input_prefix": "a", "input_suffix": "b", "prompt": "c", "input_extra": [{"filename": "f", "text": "d"}],
         "n_predict": 1, "n_indent": 1, "t_max_predict_ms": 9, "samplers": ["top_k"], "top_k": 5,
     }),
+    "native": ("/completion", {"prompt": "hello", "n_predict": 1}),
+    "tokenize": ("/tokenize", {"model": "parrot", "content": "a", "add_special": True, "with_pieces": True}),
+    "detokenize": ("/detokenize", {"tokens": [5, 6]}),
+    "continue": (CHAT, {**ONE, "continue_final_message": True, "messages": [
+        {"role": "user", "content": "a"}, {"role": "thinking", "content": "b"}, {"role": "assistant", "content": "c"},
+    ]}),
     "tokens": ("/v1/completions", {"prompt": [5, 6], "max_tokens": 1}),
     "messages": ("/v1/messages", MESSAGES),
     "count": ("/v1/messages/count_tokens", {"messages": MESSAGES["messages"][:2], "system": "be kind"}),

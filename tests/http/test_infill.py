@@ -1,4 +1,4 @@
-"""Code completion: `suffix` in OpenAI's and Ollama's API, and llama.cpp's `/infill`."""
+"""Code completion: `suffix` in OpenAI's and Ollama's API, and llama-server's native API."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import ollama
 import openai
 import pytest
 
+from reference_nodes.http._llama_server import MAX_TOKENS
 from reference_nodes.text._infill import FAMILIES, infill_prompt
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Infill
@@ -78,6 +79,44 @@ def test_a_late_answer_ends_with_its_line_and_none_is_wanted_for_a_prefill(coder
     coder.will_say("c = a + b\n    return c<|fim_pad|>")
     assert infill(coder, t_max_predict_ms=1e-9).json()["content"] == "c = a + b\n"
     assert infill(coder, n_predict=0).json()["content"] == ""
+
+
+def post(coder, path, **body):
+    return httpx.post(coder.side.address + path, json=body, timeout=120)
+
+
+def test_continue_streams_from_completion(coder):
+    coder.will_say("return a + b <|fim_pad|>more")
+    response = post(coder, "/completion", prompt=PROMPT, stream=True, n_predict=4096, mirostat=0, stop=["<|fim_pad|>"])
+    events = [json.loads(line.removeprefix("data: ")) for line in response.text.split("\n") if line]
+    assert "".join(event["content"] for event in events) == "return a + b "
+    assert events[-1]["stop_type"] == "word"
+    assert coder.target.prompt == post(coder, "/tokenize", content=PROMPT, add_special=True).json()["tokens"]
+
+
+@pytest.mark.parametrize("add_special", [False, True])
+@pytest.mark.parametrize("parse_special", [False, True])
+def test_detokenize_inverts_tokenize(coder, add_special, parse_special):
+    for text in ("", " 日本\n", PROMPT):
+        tokens = post(coder, "/tokenize", content=text, add_special=add_special, parse_special=parse_special).json()
+        assert post(coder, "/detokenize", **tokens).json() == {"content": text}
+    assert (coder.vocabulary.id_of("<|fim_prefix|>") in tokens["tokens"]) == parse_special
+
+
+def test_pieces_of_a_character_are_bytes(coder):
+    tokens = post(coder, "/tokenize", content="aé", with_pieces=True).json()["tokens"]
+    assert [token["piece"] for token in tokens] == ["a", [0xC3], [0xA9]]
+
+
+def test_tokenizer_errors_name_the_field(coder):
+    assert post(coder, "/detokenize", tokens=[0, coder.vocabulary.size]).json()["error"]["param"] == "tokens[1]"
+    assert post(coder, "/tokenize", content="a" * (MAX_TOKENS + 1)).json()["error"]["param"] == "content"
+    assert post(coder, "/tokenize", content="a", model="other").status_code == 404
+
+
+def test_props_has_the_context_length(coder):
+    props = httpx.get(f"{coder.side.address}/props", timeout=120).json()
+    assert (props["model_alias"], props["default_generation_settings"]["n_ctx"]) == ("m", 4096)
 
 
 @pytest.mark.parametrize("marks", FAMILIES, ids=lambda marks: marks.prefix)

@@ -137,6 +137,8 @@ async def test_a_four_bit_form_is_offered_before_it_is_made_with_a_digest_and_si
         whole, packed = (await ask(side, "GET", "/api/tags"))[2]["models"]
         (running,) = (await ask(side, "GET", "/api/ps"))[2]["models"]
         assert (await ask(side, "POST", "/api/show", {"model": typed + Q4}))[0] == 200
+        status, _, unknown = await ask(side, "POST", "/api/show", {"model": "absent"})
+        assert status == 404 and repr(typed + Q4) in unknown["error"]
     assert running["digest"] == whole["digest"] != packed["digest"]
     parameters = shelf.about(locate(typed), node.config.compute)["parameters"]
     assert running["size"] == whole["size"] == pytest.approx(2 * parameters, rel=0.01)

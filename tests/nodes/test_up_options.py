@@ -39,6 +39,7 @@ EACH = {
     "http": "7390",
     "api-key": "s3cret",
     "api-key-file": "key.txt",
+    "allow-origin": "http://localhost:3000",
     "audit": "0.25",
     "no-http": None,
     "unattended": None,
