@@ -15,8 +15,10 @@ from pathlib import Path
 from .base import ModelError, UnsupportedModel
 from .choice import served_by
 from .compute import Compute
-from .files import hub_layers
+from .files import _peers, hub_layers
 from .files._preview import previewed
+from .files._store import PART_OF, find_part, part_path
+from .files.converted import mark_of
 from .files.gguf_files import Progress
 from .files.hub import Look, explained, text_here
 from .files.hub_cache import HubName, cache_folder, parse_name
@@ -47,7 +49,7 @@ def obtain(
     option: str = "--model",
     in_part: bool = False,
 ) -> ModelFiles:
-    """Return the files for any name that `locate` accepts, downloading missing hub models.
+    """Return the files for any name that `locate` accepts, downloading a missing model from peers or the hub.
 
     A model that its engine does not support is refused before the download. So is one that is too large for this
     machine's memory, if the hub reports its size.
@@ -66,9 +68,11 @@ def obtain(
     try:
         files = locate(name)
     except (ModelError, UnsupportedModel):
+        _peers.fetch_headers(name.removesuffix(Q4), progress)
         if not can_be_fetched(name):
             raise
         if not in_part and (some := locate_layers(name)) is not None:  # local headers give the size without the hub
+            served_by(some, compute)
             check_room([wanted(some, name, option, compute)])
 
         def look(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
@@ -86,12 +90,22 @@ def obtain(
 
             judge_download(name, judge)(hub, wanted_files, listing)
 
-        pull(name, progress, say, look)
+        download(name, progress, say, look)
         files, say = locate(name), silent
     served_by(files, compute)
     if not in_part:
         check_room([wanted(files, name, option, compute)], say)
     return files
+
+
+def download(name: str, progress: Progress = quiet, say: Say = silent, look: Look | None = None) -> None:
+    """Download a whole model from peers, or else `pull` it from the hub. Raises as `pull` does."""
+    whole = name.removesuffix(Q4)
+    if _peers.fetch_model(whole, progress, say):
+        return
+    if is_from_peers(whole):
+        raise hub_layers.not_shared(whole)
+    pull(name, progress, say, look)
 
 
 def judge_download(name: str, judge: Callable[[ModelFiles], object]) -> Look:
@@ -141,7 +155,7 @@ def obtain_layers(
 ) -> ModelFiles:
     """Return the files for running some layers of a target.
 
-    For a hub model that is not downloaded yet, only the headers and the tensors of those layers are downloaded.
+    For a model that is not downloaded yet, only the headers and the tensors of those layers are downloaded.
 
     :param part: chooses the layers, given files that may have only headers; returns None to download no layers yet.
 
@@ -150,16 +164,20 @@ def obtain_layers(
     try:
         files = locate_some(name)
     except (ModelError, UnsupportedModel):
+        _peers.fetch_headers(name.removesuffix(Q4), progress)
         hub = parse_name(name.removesuffix(Q4)) if can_be_fetched(name) else None
 
         def look(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
             _check_engine(listed(hub, wanted_files, listing, name, compute=compute).files, listing, name)
 
-        if hub is None or hub_layers.begin(hub, progress, look) is None:
+        if not locate_layers(name) and (hub is None or hub_layers.begin(hub, progress, look) is None):
             files = obtain(name, progress, say, compute=compute, in_part=True)
         else:
             files = locate_some(name)
     if (layers := part(files)) is not None and files.path is not None:
+        if mark_of(files.path).get("needs_whole"):
+            return obtain(name, progress, say, compute=compute, in_part=True)
+        _peers.fetch_layers(files.path, layers, progress, say)
         hub_layers.complete(files.path, layers, progress, say)
     return files
 
@@ -170,7 +188,16 @@ def _check_engine(files: ModelFiles, listing: Listing, name: str) -> None:
         raise ModelError(f"{name} can't be downloaded by layer, because {files.refusal}: run `dsdp pull {name}` first")
 
 
-def can_be_fetched(name: str) -> bool:
-    """Return whether `name` is a hub model rather than a local path."""
+def is_from_peers(name: str) -> bool:
+    """Return whether `name` is another machine's own model, of which some files were downloaded."""
     whole = name.removesuffix(Q4)
+    on_hub = whole in PULLABLE or parse_name(whole) is not None
+    return not on_hub and _peers.is_fetchable_name(whole) and part_path(whole).exists()
+
+
+def can_be_fetched(name: str) -> bool:
+    """Return whether `name` is a hub model, or one whose headers came from peers, rather than a local path."""
+    whole = name.removesuffix(Q4)
+    if is_from_peers(whole):
+        return find_part(whole, PART_OF) is not None
     return whole in PULLABLE or (parse_name(whole) is not None and not Path(whole).expanduser().exists())

@@ -28,7 +28,7 @@ import trio
 
 from dsdproto.errors import DsdpError
 from dsdproto.identity import node_id_text
-from dsdproto.registry import Role
+from dsdproto.registry import ALPN_WEIGHTS, Role
 from dsdproto.roles.engine_seat import EngineSeats
 from dsdproto.wire.messages import Hello, PeerReport
 from reference_nodes._voting import VoterSupervisor
@@ -212,7 +212,14 @@ def _entrance(transport: TlsTransport, node: Node) -> Accept:
             return await reception.converse(arrival)
         return await transport.accept_from(arrival.stream, arrival.address)
 
-    return partial(gate.receive, meet=meet)
+    async def accept(stream: trio.SocketStream) -> Opened | None:
+        opened = await gate.receive(stream, meet)
+        if opened is None or opened.alpn != ALPN_WEIGHTS:
+            return opened
+        await node.weights.serve(opened, transport.identity.trust_store.is_revoked)
+        return None
+
+    return accept
 
 
 async def _appear(node: Node, nursery: trio.Nursery) -> None:

@@ -23,6 +23,7 @@ from reference_nodes._problems import Problem, disk_is_full
 from reference_nodes.config import NodeConfig
 from reference_nodes.network._guests import GuestLinks
 from reference_nodes.network._peer_reports import PeerReports
+from reference_nodes.network._weights.server import WeightsServer
 from reference_nodes.network.link import Link
 from reference_nodes.network.peers import Peers
 from reference_nodes.network.presence import Presence
@@ -65,6 +66,7 @@ class Node:
         self.peers: Peers
         self.guests: GuestLinks
         self.reports: PeerReports
+        self.weights = WeightsServer()
         self.placement: NodeReport | None = None
         """the report that the node sends to its peers under ``dsdp up``"""
         self.presence: Presence | None = None

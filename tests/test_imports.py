@@ -127,7 +127,7 @@ conformance.mutants._drafts conformance.mutants._entrance conformance.mutants._l
     conformance.mutants.broken_receipts conformance.mutants.broken_stages conformance.mutants.broken_state
     conformance.mutants.broken_workers conformance.mutants.odd_nodes
 conformance.mutants._bytes conformance.mutants._guests conformance.mutants._prefill conformance.mutants._remembering
-    conformance.mutants._retention
+    conformance.mutants._retention conformance.mutants._weights
 conformance.mutants.table
 conformance.requirements
 conformance.referee

@@ -1,4 +1,4 @@
-"""Locate each layer's bytes in a GGUF file on the hub, so that `hub_layers` can download only some layers."""
+"""Locate each layer's bytes in a remote GGUF file, so that `hub_layers` can download only some layers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any
 from dsdpmodels.base import UnsupportedModel
 from dsdpsystem._files import extend
 
-from ._hub_requests import Remote
+from ._hub_requests import RemoteFile
 from ._stack_keys import stack_type
 from .gguf_blocks import FLOATS
 from .gguf_config import DIVISORS
@@ -29,12 +29,16 @@ class WholeFileRequired(Exception):
     """The whole file is needed, because the model runs on another engine or its weights must be converted first."""
 
 
-def download_headers(remotes: Mapping[str, Remote], work: Path, progress: Progress) -> dict[str, Any]:
+def download_headers(
+    remotes: Mapping[str, RemoteFile], work: Path, progress: Progress, *, allow_whole: bool = False
+) -> dict[str, Any]:
     """Download the headers of a model's shards into `work`, and write its configuration and tokenizer there.
 
     The first shard must come last in `remotes`. Returns the entries for the directory's metadata file: "first" names
     that shard, "contents" counts the weights by type, and "held" gives each file's etag, its downloaded byte ranges
     and the byte ranges of each layer.
+
+    :param allow_whole: add the entries "needs_whole" and "refusal", instead of raising WholeFileRequired.
 
     Raises WholeFileRequired, UnsupportedModel, and the errors of `Remote`.
     """
@@ -45,19 +49,23 @@ def download_headers(remotes: Mapping[str, Remote], work: Path, progress: Progre
     first = list(remotes)[-1]
     model = GgufFile(work / first)
     kinds = {tensor.tensor_type.name for name, tensor in model.tensors.items() if _LAYER.match(name)}
-    if model.refusal or (kinds <= set(FLOATS) and not stack_type(model.fields)):
+    needs_whole = model.refusal or (kinds <= set(FLOATS) and not stack_type(model.fields))
+    if needs_whole and not allow_whole:
         raise WholeFileRequired
     describe(model, work)
+    mark = {"held": held, "first": first, "contents": dict(model.contents.most_common())}
+    if needs_whole:
+        return mark | {"needs_whole": True, "refusal": model.refusal}
     for file, entry in held.items():
         for name, tensor in read_gguf(work / file)[1].items():
             # Tensors outside any layer belong to layer 0. So does a draft head, which is numbered after the last layer.
             number = int(found[1]) if (found := _LAYER.match(name)) else 0
             layer = str(number if number < model.config["num_hidden_layers"] else 0)
             entry["layers"].setdefault(layer, []).append((tensor.offset, tensor.offset + tensor.data.nbytes))
-    return {"held": held, "first": first, "contents": dict(model.contents.most_common())}
+    return mark
 
 
-def _fetch_header(remote: Remote, path: Path, progress: Progress) -> list[tuple[int, int]]:
+def _fetch_header(remote: RemoteFile, path: Path, progress: Progress) -> list[tuple[int, int]]:
     """Create a sparse file of the remote file's size, and download its header and RoPE frequency tensor into it.
 
     Returns the byte ranges that were downloaded.

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable
 from importlib import import_module
 from time import sleep
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO, Protocol, TypeVar
 from urllib.parse import urlsplit
 from urllib.request import getproxies
 
@@ -39,6 +39,19 @@ OffsetCallback = Callable[[int], None]
 
 class UnexpectedResponse(OSError):
     """A response that reports success but does not contain what was requested."""
+
+
+class RemoteFile(Protocol):
+    """A file on the hub or on peers. `Remote` documents the members."""
+
+    etag: str
+    size: int | None
+
+    def known_size(self) -> int: ...
+
+    def read(self, out: BinaryIO, end: int, show: OffsetCallback) -> None: ...
+
+    def read_all(self, out: BinaryIO, show: OffsetCallback) -> None: ...
 
 
 class Remote:

@@ -23,6 +23,7 @@ from dsdpsystem._files import extend, remove, replace
 from ._embedding import EmbeddingOnly, is_embedding
 from ._hub_requests import Remote, has_digest, reason, without_secrets
 from ._hub_requests import place_of as place_of
+from ._store import TEXT_OF, find_part
 from .converted import describe_into, is_described
 from .gguf_config import config_of
 from .gguf_files import GgufFile, Progress
@@ -75,16 +76,20 @@ def text_here(name: HubName) -> Path | None:
     return None if name.file else next(iter(snapshots_with(name, "tokenizer.json")), None)
 
 
-def fetch_text(name: HubName, models: Path, progress: Progress) -> Path:
+def fetch_text(name: HubName, models: Path, progress: Progress, try_peers: Callable[[], None] = lambda: None) -> Path:
     """Return a folder with a model's tokenizer and configuration, but no weights. For GGUF, it is created in `models`.
 
-    Only the first call contacts the hub. Raises ModelError and UnsupportedModel.
+    Only the first call runs `try_peers`, and then contacts the hub. Raises ModelError and UnsupportedModel.
     """
     if (folder := text_here(name)) is not None:
         return folder
     made = models / f"text-{hashlib.sha256(str(name).encode()).hexdigest()[:16]}"
     if is_described(made, str(name)):
         return made
+    if find_part(str(name), TEXT_OF) is None:
+        try_peers()
+    if folder := find_part(str(name), TEXT_OF):
+        return folder
     with explained(name):
         listing, wanted = chosen(name, text_only=True)
         if wanted[0].endswith(".gguf"):

@@ -7,26 +7,26 @@ added. `begin` creates the folder with only the headers, and `complete` download
 
 from __future__ import annotations
 
-import hashlib
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpmodels.base import ModelError
 from dsdpmodels.disk import home
 from dsdproto.policy.splitting import gaps
 from dsdproto.roles.stage import said
 from dsdpsystem._files import extend
 
-from ._gguf_layers import WholeFileRequired, download_headers
-from ._hub_requests import Remote
+from . import _gguf_layers
+from ._hub_requests import Remote, RemoteFile
+from ._store import PART_OF, find_part, part_path
 from .converted import FORMAT, mark_of, place, set_mark
 from .gguf_files import Progress
 from .hf_weights import weight_files
 from .hub import Bytes, Look, explained, unseen
-from .hub_cache import BRANCH, HubName, parse_name, pick_gguf
+from .hub_cache import BRANCH, HubName, parse_name
 from .hub_listing import Listing, chosen
 from .layer_names import wanted
 from .safetensors_files import tensor_places
@@ -42,19 +42,7 @@ Span = tuple[int, int]
 
 def folder_of(name: HubName) -> Path | None:
     """Return the folder with a partial download of the model (possibly only headers), or None."""
-    folder = _folder(name)
-    if mark_of(folder).get("part_of") == str(name):
-        return folder
-    # A GGUF folder is keyed by file name, but users may give only the quantization, or omit the file.
-    marks = {other: mark_of(other) for other in folder.parent.glob("part-*")}
-    files = {
-        mark["first"]: other
-        for other, mark in marks.items()
-        if "first" in mark and mark["part_of"].startswith(f"{name.repository}:")
-    }
-    with suppress(UnsupportedModel):
-        return files[pick_gguf(name, files)]
-    return None
+    return find_part(str(name), PART_OF)
 
 
 def holes(folder: Path) -> int:
@@ -71,8 +59,8 @@ def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None
     """
     if (found := folder_of(name)) is not None:
         return found
-    target = _folder(name)
-    with _folder_lock(target), explained(name, target.parent):
+    target = part_path(str(name))
+    with folder_lock(target), explained(name, target.parent):
         if (found := folder_of(name)) is not None:
             return found  # another process was faster
         listing, files = chosen(name)
@@ -81,7 +69,7 @@ def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None
             return _begin_gguf(HubName(name.repository, Path(files[-1]).name), listing, files, progress)
 
         def fill(work: Path) -> dict[str, Any]:
-            held = _download_headers(name, listing, files, work, progress)
+            held = download_headers(_remotes(name, listing, files), work, progress)
             return {"format": FORMAT, "part_of": str(name), "commit": listing.commit, "held": held}
 
         place(target, fill)
@@ -90,17 +78,15 @@ def begin(name: HubName, progress: Progress, look: Look = unseen) -> Path | None
 
 def _begin_gguf(name: HubName, listing: Listing, files: Sequence[str], progress: Progress) -> Path | None:
     def fill(work: Path) -> dict[str, Any]:
-        remotes = {file: Remote(name, file, listing.commit, listing.sizes[file]).of_that_commit() for file in files}
-        return {"format": FORMAT, "part_of": str(name), "commit": listing.commit} | download_headers(
-            remotes, work, progress
-        )
+        headers = _gguf_layers.download_headers(_remotes(name, listing, files), work, progress)
+        return {"format": FORMAT, "part_of": str(name), "commit": listing.commit} | headers
 
     try:
-        if mark_of(_folder(name)).get("part_of") != str(name):  # Otherwise it was started under another name.
-            place(_folder(name), fill)
-    except WholeFileRequired:
+        if mark_of(part_path(str(name))).get("part_of") != str(name):  # Or else it was begun under another name.
+            place(part_path(str(name)), fill)
+    except _gguf_layers.WholeFileRequired:
         return None
-    return _folder(name)
+    return part_path(str(name))
 
 
 def missing(folder: Path, part: range) -> dict[str, list[Span]]:
@@ -134,16 +120,38 @@ def complete(folder: Path, part: range, progress: Progress, say: Say = silent) -
     if not missing(folder, part):
         return
     name = parse_name(mark_of(folder)["part_of"])
-    assert name is not None
-    with _folder_lock(folder), explained(name, folder):
+    if name is None:
+        raise not_shared(mark_of(folder)["part_of"])
+    with folder_lock(folder), explained(name, folder):
         if lacking := missing(folder, part):  # another process may have downloaded them meanwhile
-            bar = Bytes(progress, sum(map(_total, lacking.values())))
-            check_space(f"{said(part.start, part.stop)} of {name}", bar.total, folder.parent, say=say)
-            for file, spans in lacking.items():
-                remote = _same_file(name, folder, file)
-                for low, high in spans:
-                    for start in range(low, high, PIECE):
-                        _fetch_piece(remote, folder, file, (start, min(high, start + PIECE)), bar)
+            what = f"{said(part.start, part.stop)} of {name}"
+            fetch_ranges(folder, lacking, lambda file: _same_file(name, folder, file), what, progress, say)
+
+
+def not_shared(name: str) -> ModelError:
+    """Return the error for a model that is not on the hub, and that no peer has sent."""
+    return ModelError(
+        f"{name} is a file or folder on another machine, which does not share it right now; start that machine with "
+        "`dsdp up --share-weights on`, or copy it here, and pass its path to --model"
+    )
+
+
+def fetch_ranges(
+    folder: Path,
+    ranges: Mapping[str, list[Span]],
+    open_remote: Callable[[str], RemoteFile],
+    what: str,
+    progress: Progress,
+    say: Say,
+) -> None:
+    """Check the disk space, and download byte ranges of a locked folder's files. `what` describes them to the user."""
+    bar = Bytes(progress, sum(map(_total, ranges.values())))
+    check_space(what, bar.total, folder.parent, say=say)
+    for file, spans in ranges.items():
+        remote = open_remote(file)
+        for low, high in spans:
+            for start in range(low, high, PIECE):
+                _fetch_piece(remote, folder, file, (start, min(high, start + PIECE)), bar)
 
 
 def _same_file(name: HubName, folder: Path, file: str) -> Remote:
@@ -152,7 +160,7 @@ def _same_file(name: HubName, folder: Path, file: str) -> Remote:
 
     mark, size = mark_of(folder), (folder / file).stat().st_size
     try:
-        remote = Remote(name, file, mark["commit"], size)
+        remote = Remote(name, file, mark.get("commit", BRANCH), size)
     except errors.RevisionNotFoundError:  # the history was squashed, but the file may be unchanged
         remote = Remote(name, file, BRANCH, size)
     if remote.etag != mark["held"][file]["etag"]:
@@ -160,7 +168,7 @@ def _same_file(name: HubName, folder: Path, file: str) -> Remote:
     return remote
 
 
-def _fetch_piece(remote: Remote, folder: Path, file: str, span: Span, bar: Bytes) -> None:
+def _fetch_piece(remote: RemoteFile, folder: Path, file: str, span: Span, bar: Bytes) -> None:
     """Download one byte range into the sparse file, and record how much of it arrived."""
     mark, (start, end) = mark_of(folder), span
     entry = mark["held"][file]
@@ -176,13 +184,14 @@ def _fetch_piece(remote: Remote, folder: Path, file: str, span: Span, bar: Bytes
     bar.finish(end - start)
 
 
-def _download_headers(
-    name: HubName, listing: Listing, files: Sequence[str], work: Path, progress: Progress
-) -> Mapping[str, Mapping[str, Any]]:
-    """Download `files` into `work`, but only the headers of weight files. Return the metadata for the weight files."""
-    remotes = {file: Remote(name, file, listing.commit, listing.sizes[file]).of_that_commit() for file in files}
+def _remotes(name: HubName, listing: Listing, files: Sequence[str]) -> dict[str, Remote]:
+    return {file: Remote(name, file, listing.commit, listing.sizes[file]).of_that_commit() for file in files}
+
+
+def download_headers(remotes: Mapping[str, RemoteFile], work: Path, progress: Progress) -> Mapping[str, Any]:
+    """Download files into `work`, but only the headers of weight files. Return the metadata for the weight files."""
     weights = {file: remote.known_size() for file, remote in remotes.items() if file.endswith(".safetensors")}
-    counts = {file: min(weights[file], BEGINNING) if file in weights else remotes[file].size or 0 for file in files}
+    counts = {file: min(weights[file], BEGINNING) if file in weights else remotes[file].size or 0 for file in remotes}
     bar, held = Bytes(progress, sum(counts.values())), {}
     for file, remote in remotes.items():
         (work / file).parent.mkdir(parents=True, exist_ok=True)
@@ -197,7 +206,7 @@ def _download_headers(
     return held
 
 
-def _fetch_header(remote: Remote, out: BinaryIO, bar: Bytes) -> int:
+def _fetch_header(remote: RemoteFile, out: BinaryIO, bar: Bytes) -> int:
     """Extend `out` to the weight file's size and download its header. Return the number of bytes downloaded."""
     size = remote.known_size()
     extend(out, size)
@@ -211,10 +220,6 @@ def _fetch_header(remote: Remote, out: BinaryIO, bar: Bytes) -> int:
     return out.tell()
 
 
-def _folder(name: HubName) -> Path:
-    return home() / "models" / f"part-{hashlib.sha256(str(name).encode()).hexdigest()[:16]}"
-
-
 def _merge_spans(spans: Iterable[Span]) -> list[Span]:
     """Return the spans sorted, with adjacent and overlapping ones merged."""
     found: list[Span] = []
@@ -226,7 +231,7 @@ def _merge_spans(spans: Iterable[Span]) -> list[Span]:
 
 
 @contextmanager
-def _folder_lock(folder: Path) -> Iterator[None]:
+def folder_lock(folder: Path) -> Iterator[None]:
     """Hold a lock that allows only one process at a time to write to the folder."""
     from filelock import FileLock
 

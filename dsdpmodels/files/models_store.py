@@ -18,7 +18,7 @@ from dsdpmodels.disk import home
 
 from ._embedding import EmbeddingOnly, is_embedding
 from ._stacks import STACK_ARCHITECTURES
-from ._store import PULLABLE, Manifest, Origin, resolve, resolve_hub
+from ._store import PART_OF, PULLABLE, TEXT_OF, Manifest, Origin, find_part, peer_copy, resolve, resolve_hub
 from .converted import FORMAT, build, is_pulled, mark_of, open_gguf
 from .gguf_files import Progress
 from .gguf_reader import is_gguf
@@ -206,17 +206,15 @@ def locate_some(name: str) -> ModelFiles:
 
 
 def locate_layers(name: str) -> ModelFiles | None:
-    """A model of the hub of which `hub_layers` fetched some layers, or the headers; None: it is no such model."""
-    from .hub_layers import folder_of
-
-    hub = None if Path(name).expanduser().exists() else parse_name(name.removesuffix(Q4))
-    folder = None if hub is None else folder_of(hub)
+    """A model of which some layers or the headers came from the hub or from peers; None: it is no such model."""
+    whole = name.removesuffix(Q4)
+    folder = None if whole in PULLABLE or Path(name).expanduser().exists() else find_part(whole, PART_OF)
     if folder is None:
         return None
     if first := (mark := mark_of(folder)).get("first"):
-        files = judged(ModelFiles("gguf", mark["part_of"], folder, gguf=folder / first))
+        files = judged(ModelFiles("gguf", mark["part_of"], folder, gguf=folder / first), mark.get("refusal", ""))
     else:
-        files = _files(folder, str(hub))
+        files = _files(folder, mark["part_of"])
     return replace(files, name=files.name + Q4, options="q4") if name.endswith(Q4) else files
 
 
@@ -248,6 +246,8 @@ def locate_text(name: str, progress: Progress = quiet, *, foreign: bool = False)
         return locate(name) if whole.path is None else replace(whole, name=whole.name + Q4, options="q4")
     hub = parse_name(name)
     if foreign and hub is None and name not in PULLABLE and not name.startswith((PREFIX, "tm-1")):
+        if found := _text_from_peers(name, progress):
+            return found
         raise ModelError(
             f"{name!r} came from another machine and is not a model name that every machine can "
             "resolve, such as ORG/NAME on the Hugging Face hub"
@@ -257,13 +257,32 @@ def locate_text(name: str, progress: Progress = quiet, *, foreign: bool = False)
     except (ModelError, UnsupportedModel):
         if name in PULLABLE:
             return ModelFiles("llama", name, _shipped(PULLABLE[name].directory))
+        if hub is None and (found := _text_from_peers(name, progress)):
+            return found
         if hub is None or (Path(name).exists() and not foreign):
             raise
     if (some := locate_layers(str(hub))) is not None:
         return some
+    from . import _peers
     from .hub import fetch_text
 
-    return ModelFiles("hf", str(hub), fetch_text(hub, home() / "models", progress))
+    folder = fetch_text(hub, home() / "models", progress, lambda: _peers.fetch_text(str(hub), progress))
+    return ModelFiles("hf", str(hub), folder)
+
+
+def _text_from_peers(name: str, progress: Progress) -> ModelFiles | None:
+    """Return the tokenizer of another machine's own model, with the headers if this machine may have the weights."""
+    from . import _peers
+
+    if copy := peer_copy(name):
+        return _open(copy)
+    if not find_part(name, TEXT_OF):
+        _peers.fetch_headers(name, progress)
+        if find_part(name, PART_OF):
+            return locate_layers(name)
+        _peers.fetch_text(name, progress)
+    folder = find_part(name, TEXT_OF)
+    return folder and ModelFiles("hf", name, folder)
 
 
 def meant(text: str, names: Iterable[str]) -> str | None:

@@ -17,7 +17,7 @@ from pathlib import Path
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import replace_file
 
-from ._store import own_models, path_of, recorded_folder
+from ._store import own_models, part_path, path_of, recorded_folder
 from ._store import served_name as served_name
 from .converted import noted
 from .hub_cache import parse_name
@@ -30,6 +30,8 @@ def remember(name: str, digest: bytes, files: ModelFiles) -> None:
     whole = name.removesuffix(Q4)
     if files.path is None or whole in PULLABLE or parse_name(whole) is not None:
         return  # every machine can resolve these names
+    if (files.gguf or files.path).is_relative_to(part_path(whole)):
+        return  # A copy from peers is stored under its name.
     note = _record_path(name, digest)
     source = {"gguf": str(files.gguf.absolute())} if files.gguf else {}
     text = json.dumps({"name": name, "path": str(files.path.absolute()), **source}) + "\n"
@@ -52,6 +54,8 @@ def has_tokenizer(name: str) -> bool:
     """Return whether a client on this machine can find or fetch the tokenizer of another node's model by its name."""
     whole = name.removesuffix(Q4)
     if whole in PULLABLE or parse_name(whole) is not None or whole.startswith("tm-1"):
+        return True
+    if part_path(whole).exists():
         return True
     if whole.startswith(PREFIX):
         with suppress(ModelError, UnsupportedModel, OSError):

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import trio
 
+from dsdpmodels.files._peers import use_peers
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
@@ -38,8 +39,9 @@ from reference_nodes.control._initial_roles import Preparation, prefetch
 from reference_nodes.control._local_models import absolute_name
 from reference_nodes.control._membership import Place, enter
 from reference_nodes.control._model_advice import Advice, advise
-from reference_nodes.control._saved_state import is_damaged, keep, recall
+from reference_nodes.control._saved_state import Memory, is_damaged, keep, recall
 from reference_nodes.control._settings import UpSettings
+from reference_nodes.control._sharing import Sharing, save_consent
 from reference_nodes.control._startup import LOAD_ERRORS
 from reference_nodes.errors import first_fault
 from reference_nodes.http import HttpOptions, HttpSide
@@ -59,19 +61,23 @@ def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[],
     if not settings.joining and _is_running(directory):
         if args.token is not None:  # A valid token renews the certificate.
             run_trio(enter, home_of(args), args.name, args.token)
+        save_consent(directory, settings, Memory())  # Unlike a restart, this is always the user's own action.
         run_trio(talk_to_node, args, settings, directory)
         took()
         return 0
     if settings.recovering:
         say("note: the saved state is damaged, so this machine chooses its roles again and follows the cluster's model")
-    prefetch(settings, recall(directory), settings.joining or (directory.exists() and not settings.first))
+    sharing = Sharing(directory, args.peer)
 
     def run(restarted: bool) -> int:
         if restarted:
-            return run_trio(_up, args, replace(settings, joining=False, new_options=False, recovering=True), http, None)
-        return run_trio(_up, args, settings, http, took)
+            recovering = replace(settings, joining=False, new_options=False, recovering=True)
+            return run_trio(_up, args, recovering, sharing, http, None)
+        return run_trio(_up, args, settings, sharing, http, took)
 
-    return supervise(run)
+    with use_peers(sharing.find_sources):
+        prefetch(settings, recall(directory), settings.joining or (directory.exists() and not settings.first))
+        return supervise(run)
 
 
 def settings_of(args: argparse.Namespace) -> UpSettings:
@@ -88,6 +94,7 @@ def settings_of(args: argparse.Namespace) -> UpSettings:
         recovering=is_damaged(directory),
         first=cluster_dir(home_of(args)).exists(),
         primary=args.name == DEFAULT_NAME,
+        share_weights=getattr(args, "share_weights", "auto"),
     )
 
 
@@ -106,7 +113,11 @@ def _is_running(directory: Path) -> bool:
 
 
 async def _up(
-    args: argparse.Namespace, settings: UpSettings, http: HttpOptions | None, took: Callable[[], None] | None
+    args: argparse.Namespace,
+    settings: UpSettings,
+    sharing: Sharing,
+    http: HttpOptions | None,
+    took: Callable[[], None] | None,
 ) -> int:
     """Enter the cluster, choose roles and serve. Return the exit code. ``took`` is None after a crash."""
     place = await enter(home_of(args), args.name, args.token)
@@ -114,6 +125,7 @@ async def _up(
         say(note)
     if place.how != "known":
         say(f"{'created' if place.how == 'founded' else place.how} cluster {place.identity.cluster_id.hex()[:8]}")
+    save_consent(place.identity.directory, settings, recall(place.identity.directory))
     if args.advertise and place.cluster is None:
         say("note: --advertise has no effect here: only the first machine creates join tokens")
     settings = replace(settings, first=place.cluster is not None, primary=settings.primary or place.how == "founded")
@@ -141,6 +153,10 @@ async def _up(
             took()
         tell_ready(node, side, part, place, args, advice, rows, guest_urls.first)
 
+    async def opened(node: Node) -> None:
+        sharing.attach(node, controller.state)
+        await controller.attach(node)
+
     async def beside(node: Node) -> None:
         """Run the background tasks that last as long as the node."""
         async with trio.open_nursery() as nursery:
@@ -166,7 +182,7 @@ async def _up(
             as_json=args.json,
             clients=args.json,
             beside=beside,
-            opened=controller.attach,
+            opened=opened,
             restarts=True,
             restarted=took is None,
         )

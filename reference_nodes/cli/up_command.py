@@ -84,6 +84,13 @@ def add(parsers: Any) -> None:
         default=PORT,
         help="TCP port for other nodes and phones; joining uses the next two ports (default: %(default)s)",
     )
+    network.add_argument(
+        "--share-weights",
+        choices=("auto", "on", "off"),
+        default="auto",
+        help="let the cluster's machines download served models from this one; auto shares your own files only once "
+        "you newly pass them to --model or --draft-model (default: %(default)s)",
+    )
     add_advertise(network)
     add_network(network)
     placement = parser.add_argument_group("roles")

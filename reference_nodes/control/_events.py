@@ -82,6 +82,8 @@ class ProbeMemory:
     location: str
     trusted: bool
     """whether the location came from the operator or the disk; otherwise it is a peer's name, and never a path"""
+    weights: str = ""
+    """the desired digest, which selects the version to fetch from peers"""
 
 
 @dataclass(frozen=True, eq=False)

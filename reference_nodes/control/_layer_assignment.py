@@ -11,6 +11,7 @@ from typing import Any
 
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
+from dsdpmodels.files.hub_layers import not_shared
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.scratch import Say
 from dsdpmodels.loading import fitting, layers_of, name_of
@@ -22,7 +23,7 @@ from dsdproto.wire.messages import HeadReport
 from reference_nodes._display.fetching import ensure_layers, ensure_model
 from reference_nodes._display.status_view import StatusView
 from reference_nodes.control._assignment import Part
-from reference_nodes.control._local_models import is_portable_name
+from reference_nodes.control._local_models import find_on_peers, is_portable_name
 from reference_nodes.network._legacy_reports import from_status
 from reference_nodes.network._peer_reports import Peer
 
@@ -48,8 +49,10 @@ def _spans(numbers: Sequence[int]) -> list[tuple[int, int]]:
 
 
 def _files(model: str | None, name: str, compute: Compute) -> ModelFiles:
-    if model is None and not is_portable_name(name):  # A peer's name for a model is never a path (clause SEC-3).
-        raise ModelError(f"{name} is a file or folder on another machine; copy it here, and pass its path to --model")
+    if model is None:
+        find_on_peers(name)
+        if not is_portable_name(name):  # A peer's name for a model is never a path (clause SEC-3).
+            raise not_shared(name)
     return ensure_layers(model or name, compute=compute)
 
 

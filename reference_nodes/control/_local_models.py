@@ -11,15 +11,16 @@ from dsdpmodels import memory, shelf
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.choice import served_by
 from dsdpmodels.compute import Compute
-from dsdpmodels.files import hub_layers
+from dsdpmodels.files import _peers, hub_layers
 from dsdpmodels.files._revision import weights_id
 from dsdpmodels.files._store import absolute_name as absolute_name
 from dsdpmodels.files.hub_cache import parse_name
 from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, locate_text, quiet
 from dsdpmodels.loading import fitting, layers_of, name_of
-from dsdpmodels.obtaining import can_be_fetched
+from dsdpmodels.obtaining import can_be_fetched, is_from_peers
 from dsdpmodels.own.portion import PROGRAM
 from dsdpmodels.room import wanted
+from dsdproto._weights import DIGESTED_TEXT
 from reference_nodes.control._benchmark import memory_for
 from reference_nodes.control._events import Source
 from reference_nodes.control.placement import Room
@@ -28,7 +29,6 @@ from reference_nodes.runtime.offers import short
 
 MODEL_ERRORS = (ModelError, BackendError, OSError)
 """The errors that locating, downloading and loading a model can raise."""
-TEXT_FILES = ("config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja")
 
 
 def source_at(location: str) -> Source:
@@ -58,8 +58,15 @@ def identify(location: str, compute: Compute | None) -> Source:
 
 
 def weights_at(location: str) -> str:
-    """Return the hex digest of the model at an absolute path (clause PL-5), or an empty string for any other name."""
-    return _digest(locate_some(location)) if Path(location).is_absolute() else ""
+    """Return the hex digest of a user's model or a copy of it (clause PL-5), or an empty string for any other."""
+    is_copy = is_from_peers(location) and not location.startswith("ollama:")
+    return _digest(locate_some(location)) if is_copy or Path(location).is_absolute() else ""
+
+
+def find_on_peers(name: str, weights: str = "") -> None:
+    """Download the headers of another machine's own model, replacing a copy whose digest is not ``weights``."""
+    if not is_obtainable(name) or (is_from_peers(name) and weights not in ("", weights_at(name))):
+        _peers.fetch_headers(name.removesuffix(Q4), quiet, weights)
 
 
 def is_outdated(loaded: ModelFiles, location: str) -> bool:
@@ -75,7 +82,7 @@ def is_outdated(loaded: ModelFiles, location: str) -> bool:
 def _digest(files: ModelFiles) -> str:
     if files.path is None:
         return ""
-    paths = [files.path / name for name in TEXT_FILES if files.gguf is None and (files.path / name).is_file()]
+    paths = [files.path / name for name in DIGESTED_TEXT if files.gguf is None and (files.path / name).is_file()]
     return sha256(
         (weights_id(files) or b"") + b"".join(sha256(path.read_bytes()).digest() for path in paths)
     ).hexdigest()
@@ -88,7 +95,8 @@ def is_obtainable(model: str) -> bool:
 
 def is_portable_name(name: str) -> bool:
     """Return whether a model name means the same on every machine. A path never does."""
-    return can_be_fetched(name) or (name.startswith(("tm-1", "ollama:")) and not Path(name).exists())
+    built_in = name.startswith(("tm-1", "ollama:")) and not Path(name).exists()
+    return built_in or can_be_fetched(name) or is_from_peers(name)
 
 
 def on_disk() -> dict[str, str]:
@@ -152,5 +160,6 @@ def _headers(model: str) -> ModelFiles:
         hub = parse_name(model.removesuffix(Q4))
         if hub is None or judged(locate_text(model)).refusal:
             raise
+        _peers.fetch_headers(str(hub), quiet)
         hub_layers.begin(hub, quiet)
         return locate_some(model)

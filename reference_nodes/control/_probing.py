@@ -15,7 +15,9 @@ import trio
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
-from dsdpmodels.files.models_store import locate
+from dsdpmodels.files import _peers
+from dsdpmodels.files.models_store import Q4, locate, quiet
+from dsdpmodels.obtaining import is_from_peers
 from dsdpmodels.room import BESIDE_FOUR, DEFAULT, check_room, wanted
 from dsdproto.registry import Role
 from dsdproto.wire.messages import ModelOffer, PeerReport
@@ -257,7 +259,11 @@ def read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabul
     try:
         if model is None and Path(name).exists() and not is_portable_name(name):  # Clause SEC-3.
             raise ModelError(f"cannot read the leader's model {name}: it is a file or folder on another machine")
-        return read_vocabulary(name), name
+        vocabulary = read_vocabulary(name)
+        if offered and vocabulary.digest != offered[0].vocabulary_digest and is_from_peers(name) and not is_here(name):
+            _peers.fetch_text(name.removesuffix(Q4), quiet)  # The model was replaced by another of the same name.
+            vocabulary = read_vocabulary(name)
+        return vocabulary, name
     except (ModelError, BackendError):
         # The target is a path on another machine. A model with the same vocabulary can supply the tokenizer.
         known = None if model else speaking(offered[0].vocabulary_digest, name)

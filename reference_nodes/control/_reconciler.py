@@ -62,6 +62,7 @@ class Reconciler:
         self._published: e.Publish | None = None
         self._fetched: object = None
         """the goal whose layers have been downloaded"""
+        self._probed_holders: object = None
         self._reason: Reason | None = None
         self._probed = self._draft_failed = -inf
 
@@ -264,15 +265,24 @@ class Reconciler:
             return self._probe_memory(state.model)
         if state.unfit and state.holds is None and state.reached(self._probed + _targets.LOAD_BACKOFF_S[1]):
             return self._probe_memory(state.model)  # The hub may have been unreachable.
+        if state.room == Room() and state.holds is None and self._holders() != self._probed_holders:
+            return self._probe_memory(state.model)
         return None
 
+    def _holders(self) -> object:
+        """Return a value that changes when a peer may have begun to share the desired model."""
+        reports = self.state.peer_members()
+        return {node: report.desired for node, report in reports.items() if report.holds and report.ready}
+
     def _probe_memory(self, name: str) -> Steps[None]:
+        self._probed_holders = self._holders()
         state, desired = self.state, self.state.saved.wish
         room, layers, stored, unfit, self._probed = Room(state.holds == ALL), 1, state.holds == ALL, "", state.now
         if state.holds != ALL and (state.saved.keeps or not state.saved.pinned) and not state.settings.read_prompts:
             known = name in state.saved.sources or name in state.disk
             try:
-                room, layers, stored, weights = yield e.ProbeMemory(state.location(name), known)
+                probe = e.ProbeMemory(state.location(name), known, desired.weights if desired else "")
+                room, layers, stored, weights = yield probe
                 if room != Room() and desired and desired.weights not in ("", weights):
                     raise ModelError(
                         "local model files differ from the cluster's; copy the cluster's here and pass them to --model"

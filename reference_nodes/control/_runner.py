@@ -14,9 +14,9 @@ import trio
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import served
-from dsdpmodels.files.models_store import locate, pull
+from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.scratch import Say, silent
-from dsdpmodels.obtaining import obtain_layers
+from dsdpmodels.obtaining import download, obtain_layers
 from dsdpmodels.own.portion import left_beside
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
@@ -29,6 +29,7 @@ from reference_nodes.control._local_models import (
     MODEL_ERRORS,
     bytes_of,
     capacity,
+    find_on_peers,
     is_obtainable,
     is_outdated,
     is_portable_name,
@@ -77,8 +78,8 @@ class Runner:
         compute = self._compute
         try:
             match request:
-                case e.ProbeMemory(location, trusted):
-                    return await in_thread(self._probe, location, trusted)
+                case e.ProbeMemory(location, trusted, weights):
+                    return await in_thread(self._probe, location, trusted, weights)
                 case e.EstimateSize(location):
                     return await in_thread(lambda: (bytes_of(locate(location), compute), capacity(), left_beside()))
                 case e.Fetch():
@@ -143,7 +144,8 @@ class Runner:
         self._say(activity)
         self.activities[request] = activity
 
-    def _probe(self, location: str, trusted: bool) -> tuple[Room, int, bool, str]:
+    def _probe(self, location: str, trusted: bool, weights: str) -> tuple[Room, int, bool, str]:
+        find_on_peers(location, weights)
         if not (trusted or is_portable_name(location)) or not is_obtainable(location):
             return Room(), 1, False, ""
         return *room_for(location, self._compute), is_here(location), weights_at(location)
@@ -161,7 +163,7 @@ class Runner:
         self._announce(request, f"downloading {model}")
         try:
             if request.span == e.ALL:
-                await in_thread(pull, model, progress, self._say)
+                await in_thread(download, model, progress, self._say)
             else:
                 await in_thread(
                     obtain_layers, model, lambda _: range(*request.span), progress, self._say, self._compute

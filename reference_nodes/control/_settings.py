@@ -35,6 +35,8 @@ class UpSettings:
     """whether the command line changes a saved option other than the model"""
     recovering: bool = False
     """whether the saved state is damaged or the node has crashed; no option counts as new then"""
+    share_weights: str = "auto"
+    """auto, on or off; see :mod:`reference_nodes.control._sharing`"""
 
     def saved_form(self) -> dict[str, str | None]:
         """Return the options in the form that ``up.json`` stores."""

@@ -20,6 +20,7 @@ from dsdproto.registry import Role
 from dsdpsystem._stdin import stdin_ended
 from reference_nodes.addresses import peer_fault
 from reference_nodes.client import NoLeader, SessionFailed, open_session
+from reference_nodes.door._weights import share_sample_files
 from reference_nodes.door.verbs import TARGET, contract_of, held, leaders
 from reference_nodes.errors import NodeError
 from reference_nodes.network.link import Link
@@ -33,6 +34,7 @@ PATIENCE = 8.0
 async def run(config: NodeConfig, target: str) -> None:
     """Until stdin ends. Raises what :func:`reference_nodes.node.open_node` raises."""
     async with open_node(config) as node, trio.open_nursery() as nursery:
+        share_sample_files(node)
         print(json.dumps({"event": "ready", "port": node.port, "node": node_id_text(node.node_id)}), flush=True)
         if Role.CLIENT in config.roles:
             nursery.start_soon(_ask_everybody, node, target, nursery)

@@ -28,6 +28,7 @@ from dsdproto.sampling import SamplingParameters
 from dsdproto.wire.messages import Contract
 from reference_nodes.about import version
 from reference_nodes.client import NoLeader, Session, SessionFailed, make_contract, open_session
+from reference_nodes.door._weights import share_sample_files
 from reference_nodes.errors import NodeError
 from reference_nodes.network.link import Link
 from reference_nodes.network.peers import Redial
@@ -147,6 +148,7 @@ class Door:
         with trio.CancelScope() as scope:
             try:
                 async with open_node(config) as node:
+                    share_sample_files(node)
                     running = Running(node, scope)
                     task_status.started(running)
                     await trio.sleep_forever()

@@ -11,6 +11,7 @@ from functools import cache
 from pathlib import Path
 
 from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.files._store import TEXT_OF, find_part
 from dsdpmodels.files.hf_files import read_json
 from dsdpmodels.files.hub import text_here
 from dsdpmodels.files.hub_cache import parse_name
@@ -51,7 +52,7 @@ def text_of(target: str) -> ModelFiles | None:
         return locate_text(whole) if whole in PULLABLE else locate_some(whole)
     except (ModelError, BackendError):
         hub = parse_name(whole) if is_of_the_hub(whole) else None
-        folder = None if hub is None else text_here(hub)
+        folder = (hub and text_here(hub)) or find_part(whole, TEXT_OF)
         return None if folder is None else ModelFiles("hf", whole, folder)
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpmodels.files._store import TEXT_OF, find_part
 from dsdpmodels.files.converted import mark_of
 from dsdpmodels.files.hf_files import read_json
 from dsdpmodels.files.hf_weights import contents
@@ -119,6 +120,8 @@ def _from_cache(name: str) -> Size | None:
     """Return the size of a Hugging Face model from its cached configuration, for when its weights are missing."""
     hub = None if Path(name).exists() else parse_name(name)
     folder = None if hub is None else next(iter(snapshots_with(hub, "config.json")), None)
+    if folder is None and not (hub and hub.file):  # The name of a GGUF file also gives its bits per weight.
+        folder = find_part(name, TEXT_OF)
     if folder is None:
         return None
     try:

@@ -12,7 +12,7 @@ from typing import Any
 import trio
 from cryptography import x509
 
-from dsdproto.registry import ALPN, ALPN_STATE, MAX_TEXT, ErrorCode
+from dsdproto.registry import ALPN, ALPN_STATE, ALPN_WEIGHTS, MAX_TEXT, ErrorCode
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error
 from dsdpsystem._network import write_socket
@@ -21,7 +21,7 @@ from reference_nodes.network import tls
 from reference_nodes.network.connect_errors import ConnectError, PlainForbidden, explain
 from reference_nodes.trust import NodeIdentity
 
-PROTOCOLS = (ALPN, ALPN_STATE)
+PROTOCOLS = (ALPN, ALPN_STATE, ALPN_WEIGHTS)
 """That nodes speak at the port where they listen."""
 
 

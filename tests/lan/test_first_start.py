@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from dsdpmodels.files._store import part_path
 from dsdpmodels.files.hub_cache import HubName, snapshot
 from tests.lan.beginners import Beginners
 from tests.lan.lan import namespaces_fault
@@ -54,9 +55,10 @@ class Guests(Beginners):
         return [*command, "sh", "-c", 'mount --bind "$0" /proc/meminfo && exec "$@"', str(told)]
 
     def fetched(self, machine: str, model: str) -> set[str]:
-        """Names of the files that are in its cache."""
+        """Names of the files that it has from the hub or from peers."""
         folder = self.folder / machine / "hf" / "hub" / f"models--{model.replace('/', '--')}"
-        return {path.name for path in folder.glob("snapshots/*/*")}
+        from_peers = self.folder / machine / "models" / part_path(model).name
+        return {path.name for path in (*folder.glob("snapshots/*/*"), *from_peers.glob("*"))}
 
 
 @pytest.fixture
@@ -76,7 +78,8 @@ def start(machines: Guests, model: str) -> str:
     assert part.startswith(f"drafter, voter: {model}, drafts with "), "".join(second.lines)
     first.shows(r"linked .* at 10\.77\.0\.2:.*drafter")
     assert "tokenizer.json" in machines.fetched("two", model)
-    assert not [name for name in machines.fetched("two", model) if name.endswith(".safetensors")]
+    states = {each["model"]: each["state"] for each in json.loads(machines.run("two", *DSDP, "models", "--json"))}
+    assert states[model] != "ready"
     return first.shows(r"API +(http\S+)")
 
 

@@ -18,6 +18,7 @@ from dsdpmodels.files.ollama_models import PREFIX
 
 from . import _hub_files
 from ._manifest import Manifest, Origin, State, local_name
+from ._parts import COPY_OF, part_path, peer_copy
 from ._records import Record, records
 from ._resolve import resolve
 
@@ -119,6 +120,8 @@ def _scan() -> dict[str, _Entry]:
                 entry = _match_hub(hub, entries)
         if entry is None:
             entry = entries[name] = _Entry(_manifest_of(name))
+        if record.kind == COPY_OF and not entry.manifest.is_ready():
+            entry.manifest = peer_copy(name) or entry.manifest
         (entry.q4 if record.model.endswith(Q4) else entry.records).append(record)
     return entries
 
@@ -140,6 +143,8 @@ def _manifest_of(name: str) -> Manifest:
     with suppress(*ENTRY_ERRORS):
         if (os.path.exists(name) or not os.path.isabs(name)) and (manifest := resolve(name)):
             return manifest
+    if part_path(name).exists():
+        return Manifest(name, Origin.PEERS, None)
     return Manifest(name, Origin.OLLAMA if name.startswith(PREFIX) else Origin.LOCAL, None)
 
 

@@ -22,6 +22,7 @@ class Origin(Enum):
 
     DATA_DIRECTORY = auto()
     HUB = auto()
+    PEERS = auto()
     OLLAMA = auto()
     LOCAL = auto()
 

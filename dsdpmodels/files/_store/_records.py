@@ -33,7 +33,7 @@ PULLABLE = {
     )
 }
 """The models that are downloaded into the data directory, by alias."""
-SOURCE_KEYS = ("gguf", "text_of", "packed_of", "part_of", "registered")
+SOURCE_KEYS = ("gguf", "text_of", "packed_of", "part_of", "copy_of", "registered")
 """The metadata fields that name a folder's source."""
 
 
@@ -55,7 +55,7 @@ def register(manifest: Manifest) -> None:
 def records() -> list[Record]:
     """Return all records. Those derived from a file of the hub, of Ollama or of dsdp carry that model's name."""
     found = [*_downloads(), *_folders(), *_served()]
-    owners = {each.path: each.model for each in found if each.kind in ("download", "part_of")}
+    owners = {each.path: each.model for each in found if each.kind in ("download", "part_of", "copy_of")}
     for each in found:
         if each.model.startswith(PREFIX) and each.kind == "registered":
             with suppress(ModelError, UnsupportedModel, OSError):

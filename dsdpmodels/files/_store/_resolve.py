@@ -4,39 +4,51 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from dsdpmodels.base import ModelError
 from dsdpmodels.disk import home
 from dsdpmodels.files.converted import is_pulled
 from dsdpmodels.files.hub_cache import Q4, HubName, cached_model, name_at, parse_name
 from dsdpmodels.files.ollama_models import PREFIX, ollama_file
 
 from ._manifest import Manifest, Origin, local_name
+from ._parts import peer_copy
 from ._records import PULLABLE, path_of
 
 
 def resolve(name: str) -> Manifest | None:
     """Return the manifest for an alias, ollama:NAME, a path, a hub name or a served name, tried in this order.
 
+    A copy from peers counts only if the model has no other files here.
     `name` has no :q4 suffix. Returns None if it is none of these. Nothing is written or converted.
     Raises ModelError or UnsupportedModel if the name is ambiguous, or if Ollama has no such model.
     """
     if source := PULLABLE.get(name):
         folder = home() / "models" / source.directory
-        return Manifest(name, Origin.DATA_DIRECTORY, folder if is_pulled(folder, source.sha256) else None)
+        if is_pulled(folder, source.sha256):
+            return Manifest(name, Origin.DATA_DIRECTORY, folder)
+        return peer_copy(name) or Manifest(name, Origin.DATA_DIRECTORY, None)
     if name.startswith(PREFIX):
-        return Manifest(name, Origin.OLLAMA, ollama_file(name.removeprefix(PREFIX)))
+        try:
+            return Manifest(name, Origin.OLLAMA, ollama_file(name.removeprefix(PREFIX)))
+        except ModelError:
+            if copy := peer_copy(name):
+                return copy
+            raise
     if (path := Path(name).expanduser()).exists():
         return Manifest(local_name(path), Origin.LOCAL, path)
     if hub := parse_name(name):
         return resolve_hub(hub)
     if registered := path_of(name):
         return Manifest(str(registered), Origin.LOCAL, registered)
-    return None
+    return peer_copy(name)
 
 
 def resolve_hub(name: HubName) -> Manifest:
     """Return a hub model's manifest, even if a path has its name. Raises UnsupportedModel if several files match."""
     path = cached_model(name)
-    return Manifest(str(name_at(path) if path else name), Origin.HUB, path)
+    cached = Manifest(str(name_at(path) if path else name), Origin.HUB, path)
+    copy = peer_copy(str(name))
+    return copy if copy and not cached.is_ready() else cached
 
 
 def absolute_name(model: str) -> str:

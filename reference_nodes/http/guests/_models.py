@@ -17,6 +17,8 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
+from reference_nodes.config import NodeConfig
+from reference_nodes.control._sharing import DRAFT, has_consent, is_private
 from reference_nodes.draft_models import candidates
 from reference_nodes.running import Node
 from reference_nodes.text.catalogue import Catalogue, Target
@@ -70,7 +72,7 @@ class GuestModels:
 
     async def _look(self, target: Target) -> None:
         try:
-            self.offer = await trio.to_thread.run_sync(_best, target, self._node.config.draft, abandon_on_cancel=True)
+            self.offer = await trio.to_thread.run_sync(_best, target, self._node.config, abandon_on_cancel=True)
         except Exception:  # A guest's visit must not end the node.
             log.exception("internal error while searching for a draft model for guests")
             self.offer = Offer(why="Internal server error. See the server log.")
@@ -84,14 +86,25 @@ class GuestModels:
         return min((float(f"{1000 * cost.curve(1)[1]:.2g}") for cost in costs), default=None)
 
 
-def _best(target: Target, own: str | None) -> Offer:
+def _may_offer(name: str, config: NodeConfig) -> bool:
+    """Return whether guests may download a model. A private one must have been named as the draft model."""
+    if not is_private(name):
+        return True
+    if config.upkept and config.identity is not None:  # `dsdp up` may have chosen its draft model by itself.
+        return has_consent(config.identity.directory, DRAFT, name)
+    return name == config.draft
+
+
+def _best(target: Target, config: NodeConfig) -> Offer:
     """Offer this machine's own draft model if it fits a browser, otherwise the most promising one on disk."""
     words = target.vocabulary
     source = str(words.files.path or target.name)
     known = [each for each in candidates(source, target.name) if each.same_words]
-    for name in dict.fromkeys(filter(None, (own, *(each.name for each in known if each.size and each.fetched)))):
+    for name in dict.fromkeys(
+        filter(None, (config.draft, *(each.name for each in known if each.size and each.fetched)))
+    ):
         try:
-            if vocabulary_of(locate(name), words.files) == (words.size, words.digest):
+            if _may_offer(name, config) and vocabulary_of(locate(name), words.files) == (words.size, words.digest):
                 return Offer(image_of(name, source))
         except (ModelError, BackendError, OSError) as error:
             log.info("guests cannot draft with %s: %s", name, error)

@@ -1,0 +1,145 @@
+"""Download a model's tokenizer, headers, layers or all of its files from peers.
+
+The folder has the format of `hub_layers`, so either source can continue the other's download of some layers. Nothing
+goes into the hub's cache, which other programs trust.
+
+If no peer can help, these functions return normally, so that the caller tries the hub. They raise ModelError for local
+problems such as a full disk, and UnsupportedModel.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpmodels.disk import home
+from dsdpmodels.files import _gguf_layers, hub_layers
+from dsdpmodels.files._store import COPY_OF, PART_OF, TEXT_OF, find_part, part_path, peer_copy
+from dsdpmodels.files.converted import FORMAT, KNOWN, mark_of, place, set_mark
+from dsdpmodels.files.gguf_files import Progress
+from dsdpmodels.files.hf_weights import INDEX, weight_files
+from dsdpmodels.files.hub_cache import parse_name
+from dsdpmodels.files.known import Seen
+from dsdpmodels.files.scratch import Say, check_space
+from dsdproto._weights import is_weight_file, model_digest
+from dsdproto.policy.splitting import gaps
+from dsdproto.roles.stage import said
+from dsdproto.wire.messages import Manifest
+
+from ._sources import PeerFile, SourceFailed, find_model
+
+_SERVED_NAME = re.compile(r"ollama:.+|(?!tm-1|ngram$|~)[^/\\:]+")
+
+
+def is_fetchable_name(name: str) -> bool:
+    """Return whether `name` would resolve to a copy from peers. A path never does (clause SEC-3)."""
+    valid = name.isprintable() and len(name.encode()) <= 128 and (parse_name(name) or _SERVED_NAME.fullmatch(name))
+    return bool(valid) and not os.path.exists(name)
+
+
+def fetch_text(name: str, progress: Progress) -> None:
+    """Download a model's tokenizer and configuration, replacing whatever its folder has."""
+    if is_fetchable_name(name) and (found := find_model(name, progress, weights=False)):
+        with _downloading(found[0]):
+            _create_folder(*found, progress)
+
+
+def fetch_headers(name: str, progress: Progress, digest: str = "") -> None:
+    """Download a model's tokenizer, configuration and weight headers, unless they are here.
+
+    :param digest: the version to fetch, in hex (clause PL-5). If given, it replaces whatever the model's folder has.
+    """
+
+    def is_wanted(manifest: Manifest) -> bool:
+        return digest in ("", model_digest(manifest).hex())
+
+    def is_needed() -> bool:
+        return bool(digest) or not (find_part(name, PART_OF) or peer_copy(name))
+
+    if is_fetchable_name(name) and is_needed() and (found := find_model(name, progress, is_wanted)):
+        with _downloading(found[0]):
+            if is_needed():
+                _create_folder(*found, progress)
+
+
+def fetch_layers(folder: Path, layers: range, progress: Progress, say: Say) -> None:
+    """Download what a folder with headers lacks of these layers."""
+    if hub_layers.missing(folder, layers):
+        name = mark_of(folder)[PART_OF]
+        with _downloading(name):
+            what = f"{said(layers.start, layers.stop)} of {name}"
+            if missing := hub_layers.missing(folder, layers):  # Another process may have been faster.
+                _fetch_ranges(folder, missing, what, progress, say)
+
+
+def fetch_model(name: str, progress: Progress, say: Say) -> bool:
+    """Download what is missing of a whole model. Return whether the store now has a copy from peers."""
+    fetch_headers(name, progress)
+    if folder := find_part(name, PART_OF):
+        with _downloading(mark_of(folder).get(PART_OF, name)):
+            if PART_OF in (mark := mark_of(folder)):  # Another process may have finished it.
+                _finish(folder, mark, progress, say)
+    return peer_copy(name) is not None
+
+
+def _finish(folder: Path, mark: Mapping[str, Any], progress: Progress, say: Say) -> None:
+    held = mark["held"]
+    missing = {file: gaps(0, (folder / file).stat().st_size, held[file]["ranges"]) for file in held}
+    _fetch_ranges(folder, missing, mark[PART_OF], progress, say)
+    for file, entry in held.items():  # Every chunk was verified, so loading need not hash the file again.
+        Seen(home() / "models" / KNOWN, [folder / file]).keep(entry["etag"])
+    first = {"first": mark["first"]} if "first" in mark else {}
+    set_mark(folder, {"format": FORMAT, COPY_OF: mark[PART_OF], **first})
+
+
+def _create_folder(name: str, files: Mapping[str, PeerFile], progress: Progress) -> None:
+    weights = sorted(filter(is_weight_file, files), reverse=True)
+
+    def fill(work: Path) -> dict[str, Any]:
+        mark = {"format": FORMAT, PART_OF: name}
+        if weights and all(file.endswith(".gguf") for file in weights):
+            shards = {file: files[file] for file in weights}
+            return mark | _gguf_layers.download_headers(shards, work, progress, allow_whole=True)
+        held = hub_layers.download_headers(files, work, progress)
+        if not weights:
+            (work / INDEX).unlink(missing_ok=True)
+            return {"format": FORMAT, TEXT_OF: name, "digests": [file.etag for file in files.values()]}
+        # transformers would unpickle any other file that the index names.
+        if set(weight_files(work)) != {work / file for file in held}:
+            raise UnsupportedModel(f"{name}: the peer's weight files are not those that the model's index lists")
+        return mark | {"held": held}
+
+    folder = part_path(name)
+    check_space(name, sum(files[file].known_size() for file in files.keys() - weights), folder.parent)
+    place(folder, fill)
+
+
+def _fetch_ranges(
+    folder: Path, missing: Mapping[str, list[hub_layers.Span]], what: str, progress: Progress, say: Say
+) -> None:
+    mark = mark_of(folder)
+    digests = {file: entry["etag"] for file, entry in mark["held"].items()}
+
+    def has_same_weights(manifest: Manifest) -> bool:
+        return {file.digest.hex() for file in manifest.files} >= set(digests.values())
+
+    if (found := find_model(mark[PART_OF], progress, has_same_weights)) is None:
+        raise SourceFailed
+    files = {file.etag: file for file in found[1].values()}
+    hub_layers.fetch_ranges(folder, missing, lambda file: files[digests[file]], f"{what} from peers", progress, say)
+
+
+@contextmanager
+def _downloading(name: str) -> Iterator[None]:
+    """Lock a model's folder, and end the block early if the peers fail."""
+    folder = part_path(name)
+    try:
+        with hub_layers.folder_lock(folder), suppress(SourceFailed):
+            yield
+    except OSError as error:
+        raise ModelError(f"cannot store {name} in {folder.parent}: {error.strerror or error}") from error

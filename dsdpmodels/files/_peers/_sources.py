@@ -1,0 +1,149 @@
+"""Choose a manifest among the peers' responses, and read verified bytes from whichever peer has them (clause WT-5)."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+from time import sleep
+from typing import BinaryIO
+
+from dsdpmodels.files._hub_requests import OffsetCallback
+from dsdpmodels.files.gguf_files import Progress
+from dsdpmodels.files.hf_weights import INDEX
+from dsdpmodels.files.hub_cache import fitting, parse_name
+from dsdpmodels.files.hub_listing import TEXT
+from dsdpmodels.files.tokenizer_files import TEMPLATES
+from dsdproto._weights import has_valid_names, is_weight_file
+from dsdproto.registry import CHUNK_BYTES, DIGEST_BYTES
+from dsdproto.wire.messages import Manifest, ManifestEntry, ManifestRequest, RangeRequest
+
+log = logging.getLogger("dsdp.models")
+
+RETRY_S = 0.5
+
+
+class SourceFailed(Exception):
+    """A peer refused a request, disconnected, or sent wrong bytes."""
+
+
+@dataclass(frozen=True, eq=False)
+class Source:
+    """A peer that shares a model."""
+
+    name: str
+    trusted: bool
+    """Whether its certificate allows all roles."""
+    manifest: Manifest | None
+    """None while it is hashing the files."""
+    read: Callable[[Iterable[RangeRequest], Callable[[RangeRequest, bytes], None]], None]
+    """Sends the requests, and passes each response to the callback, in order. Raises SourceFailed."""
+
+
+FindSources = Callable[[ManifestRequest], list[Source]]
+_finders: list[FindSources] = []
+
+
+@contextmanager
+def use_peers(find: FindSources) -> Iterator[None]:
+    """Within the block, all downloads of this process try the peers that `find` returns before the hub."""
+    _finders.append(find)
+    try:
+        yield
+    finally:
+        _finders.remove(find)
+
+
+def find_model(
+    name: str, progress: Progress, accept: Callable[[Manifest], bool] = lambda manifest: True, *, weights: bool = True
+) -> tuple[str, dict[str, PeerFile]] | None:
+    """Return a model's full name and its files by name, or None if no trusted peer has an acceptable manifest."""
+    while True:
+        sources = [source for find in _finders for source in find(ManifestRequest(model=name, weights=int(weights)))]
+        sources.sort(key=lambda source: not source.trusted)
+        manifests = [source.manifest for source in sources if source.trusted]
+        for manifest in filter(None, manifests):
+            has_weights = any(is_weight_file(file.name) for file in manifest.files)
+            if has_weights == weights and _is_valid(manifest, name) and accept(manifest):
+                return manifest.model, {file.name: PeerFile(manifest.model, file, sources) for file in manifest.files}
+        if None not in manifests:
+            return None
+        progress("waiting for a peer to hash its files", 0, 1)
+        sleep(RETRY_S)
+
+
+def _is_valid(manifest: Manifest, name: str) -> bool:
+    asked = parse_name(name)
+    full = parse_name(manifest.model)
+    abbreviated = asked and full and asked.repository == full.repository and fitting(asked.file, [full.file])
+    text = {file.name for file in manifest.files if not is_weight_file(file.name)}
+    # Any other JSON file could pose as the folder's metadata.
+    known = all(file in (*TEXT, INDEX) or file.startswith(f"{TEMPLATES}/") for file in text)
+    if (manifest.model == name or abbreviated) and has_valid_names(manifest) and known and "config.json" in text:
+        return True
+    log.warning("ignoring a peer's manifest for %s, because it names other files than a model has", name)
+    return False
+
+
+class PeerFile:
+    """A file that peers have. Implements `RemoteFile`; reads raise SourceFailed once every source has failed."""
+
+    def __init__(self, model: str, entry: ManifestEntry, sources: list[Source]) -> None:
+        self._model = model
+        self._entry = entry
+        self._sources = sources  # Shared by the model's files, so that a bad source is dropped for all.
+        self.etag = entry.digest.hex()
+        self.size: int | None = entry.size
+
+    def known_size(self) -> int:
+        return self._entry.size
+
+    def read(self, out: BinaryIO, end: int, show: OffsetCallback) -> None:
+        def write(request: RangeRequest, data: bytes) -> None:
+            index = request.offset // CHUNK_BYTES * DIGEST_BYTES
+            if len(data) != request.length or hashlib.sha256(data).digest() != chunks[index : index + DIGEST_BYTES]:
+                raise SourceFailed(f"{self._entry.name} failed its checksum")
+            out.write(memoryview(data)[out.tell() - request.offset : end - request.offset])
+            show(out.tell())
+
+        def read_rest(source: Source) -> None:
+            source.read(self._requests(self._entry.digest, out.tell(), end, self._entry.size), write)
+
+        if out.tell() < end:
+            chunks = self._chunk_list
+            self._from_any_source(read_rest)
+
+    def read_all(self, out: BinaryIO, show: OffsetCallback) -> None:
+        self.read(out, self._entry.size, show)
+
+    @cached_property
+    def _chunk_list(self) -> bytearray:
+        size = -(-self._entry.size // CHUNK_BYTES) * DIGEST_BYTES
+        chunks = bytearray()
+
+        def read_list(source: Source) -> None:
+            chunks.clear()
+            source.read(self._requests(self._entry.chunks, 0, size, size), lambda _, data: chunks.extend(data))
+            if hashlib.sha256(chunks).digest() != self._entry.chunks:
+                raise SourceFailed(f"the chunk list of {self._entry.name} failed its checksum")
+
+        self._from_any_source(read_list)
+        return chunks
+
+    def _requests(self, digest: bytes, start: int, end: int, size: int) -> Iterator[RangeRequest]:
+        """Yield a request for each chunk that overlaps a range of a blob of `size` bytes."""
+        for offset in range(start - start % CHUNK_BYTES, end, CHUNK_BYTES):
+            yield RangeRequest(model=self._model, digest=digest, offset=offset, length=min(CHUNK_BYTES, size - offset))
+
+    def _from_any_source(self, read: Callable[[Source], None]) -> None:
+        for source in list(self._sources):
+            if source.manifest is None or any(file.digest == self._entry.digest for file in source.manifest.files):
+                try:
+                    return read(source)
+                except SourceFailed as error:
+                    log.warning("cannot download %s from %s: %s", self._model, source.name, error)
+                    self._sources.remove(source)
+        raise SourceFailed(f"no other machine has {self._entry.name}")

@@ -1,0 +1,60 @@
+"""Find the folders in the data directory that models are downloaded into piece by piece.
+
+A model has at most one such folder. One field of its metadata (*mark*) names the model, and says how much is there.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.disk import home
+from dsdpmodels.files.converted import mark_of
+from dsdpmodels.files.hub_cache import parse_name, pick_gguf
+
+from ._manifest import Manifest, Origin
+
+TEXT_OF = "text_of"
+"""Only the tokenizer and the configuration, from a peer."""
+PART_OF = "part_of"
+"""Sparse weight files, from the hub or from peers."""
+COPY_OF = "copy_of"
+"""All files, from peers."""
+
+
+def part_path(name: str) -> Path:
+    """Return the folder for a model's served name. It may not exist."""
+    return home() / "models" / f"part-{hashlib.sha256(os.fsencode(name)).hexdigest()[:16]}"
+
+
+def find_part(name: str, field: str) -> Path | None:
+    """Return the model's folder if its mark has `field`, or else None."""
+    hub = parse_name(name)
+    name = str(hub or name)
+    folder = part_path(name)
+    if mark_of(folder).get(field) == name:
+        return folder
+    if hub is not None:
+        # A GGUF folder is keyed by file name, but users may give only the quantization, or omit the file.
+        files = {}
+        for other in folder.parent.glob("part-*"):
+            mark = mark_of(other)
+            repository, _, file = str(mark.get(field)).partition(":")
+            if file and repository == hub.repository:
+                first = mark.get("first", "")  # Unlike the name, this includes a subfolder.
+                files[first if first.endswith(file) else file] = other
+        with suppress(UnsupportedModel):
+            return files[pick_gguf(hub, files)]
+    return None
+
+
+def peer_copy(name: str) -> Manifest | None:
+    """Return the manifest of a model that was downloaded whole from peers, or None."""
+    if (folder := find_part(name, COPY_OF)) is None:
+        return None
+    mark = mark_of(folder)
+    manifest = Manifest(mark[COPY_OF], Origin.PEERS, folder / mark.get("first", ""))
+    return manifest if manifest.is_ready() else None

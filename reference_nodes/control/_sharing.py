@@ -1,0 +1,138 @@
+"""Decide which models a ``dsdp up`` node shares, and which peers it downloads from (spec/weights.md).
+
+The user's own files are shared only with consent, which is recorded separately for targets and draft models: a draft
+model also goes to drafters and guests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import trio
+
+from dsdpmodels.base import ModelError
+from dsdpmodels.files._peers import Source, shared_files
+from dsdpmodels.files._store import resolve
+from dsdpmodels.files.known import note, noted
+from dsdpmodels.files.models_store import Q4, locate_some, meant
+from dsdpmodels.files.ollama_models import PREFIX
+from dsdpmodels.obtaining import is_from_peers
+from dsdproto.registry import Feature, Role
+from dsdproto.wire.messages import ManifestRequest
+from reference_nodes._display.progress import say
+from reference_nodes.addresses import peer_address
+from reference_nodes.control._loaded_models import is_needed
+from reference_nodes.control._local_models import MODEL_ERRORS
+from reference_nodes.control._saved_state import Memory, recall
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.control._state import NodeState
+from reference_nodes.network._known_addresses import known_here, texts
+from reference_nodes.network._weights.client import Address, find_sources
+from reference_nodes.network._weights.server import SharedModel
+from reference_nodes.running import Node
+from reference_nodes.trust import NodeIdentity, TrustError, read_identity
+
+CONSENT_FILE = "shared-models.json"
+TARGET = "model"
+DRAFT = "draft_model"
+
+
+def is_private(location: str) -> bool:
+    """Return whether a model is the user's or Ollama's, on this machine or another. Raises :data:`MODEL_ERRORS`."""
+    manifest = resolve(location.removesuffix(Q4))
+    return bool(manifest and manifest.external) or is_from_peers(location)
+
+
+def has_consent(directory: Path, use: str, location: str) -> bool:
+    """Return whether the owner of an identity directory shares a private model as :data:`TARGET` or :data:`DRAFT`."""
+    return location.removesuffix(Q4) in texts(noted(directory / CONSENT_FILE).get(use))
+
+
+def consent_given(settings: UpSettings, saved: Memory) -> dict[str, str]:
+    """Return the private models that a command agrees to share, by use.
+
+    Naming a model is consent, unless it was already configured: a service repeats its command line after an upgrade.
+    """
+    known = [*(saved.asked or {}).values(), *saved.sources.values(), saved.typed_model]
+    known += [saved.part.model, saved.part.draft_model] if saved.part else []
+    # Earlier releases stored relative paths.
+    names = {Path(each.removesuffix(Q4)).name for each in known if each}
+    given = {}
+    for use, model in ((TARGET, settings.model), (DRAFT, settings.draft_model)):
+        location = (model or "").removesuffix(Q4)
+        is_new = use in settings.typed and not settings.recovering and Path(location).name not in names
+        agreed = is_new if settings.share_weights == "auto" else settings.share_weights == "on"
+        if agreed and (Path(location).is_absolute() or location.startswith(PREFIX)):
+            given[use] = location
+    return given
+
+
+def save_consent(directory: Path, settings: UpSettings, saved: Memory) -> None:
+    """Record :func:`consent_given`. ``--share-weights off`` withdraws all consent."""
+    path = directory / CONSENT_FILE
+    try:
+        if settings.share_weights == "off" and path.exists():
+            path.unlink()
+        for use, location in consent_given(settings, saved).items():
+            if not has_consent(directory, use, location):
+                consent = noted(path)
+                note(path, consent | {use: [*texts(consent.get(use)), location]})
+                who = "the cluster's machines" + (" and guests" if use == DRAFT else "")
+                say(f"note: {who} may download {location}; `--share-weights off` prevents that")
+    except OSError as error:
+        say(f"warning: cannot record which models are shared in {path}: {error.strerror}")
+
+
+class Sharing:
+    """Connects a node's model store to its cluster. ``peers`` are the ``--peer`` values."""
+
+    def __init__(self, directory: Path, peers: Sequence[str]) -> None:
+        self._directory = directory
+        self._peers = peers
+        self._node: Node | None = None
+
+    def attach(self, node: Node, state: NodeState) -> None:
+        """Start sharing the models of an open node."""
+        self._node = node
+        if state.settings.share_weights != "off":
+            node.weights.lookup = lambda name: self._lookup(state, name)
+            node.weights.is_busy = lambda: is_needed(node) or (node.upkeep is not None and not state.quiet())
+
+    def find_sources(self, request: ManifestRequest) -> list[Source]:
+        """Return the peers that share a model. Blocks, so it finds none on the thread of an event loop."""
+        try:
+            identity = read_identity(self._directory)
+        except (TrustError, OSError):  # The machine has not joined yet.
+            return []
+        return [] if trio.lowlevel.in_trio_run() else find_sources(identity, self._addresses(identity), request)
+
+    def _addresses(self, identity: NodeIdentity) -> list[Address]:
+        """Return the addresses of the linked peers, or the stored ones while there are no links."""
+        links = list(self._node.peers.links.values()) if self._node else []
+        known = [] if links else [*self._peers, *recall(self._directory).peers, *known_here(identity)[0]]
+        for link in links:
+            if Feature.WEIGHTS in link.features:
+                known += [*link.listens, link.address] if link.dialer else link.listens
+        return list(filter(None, map(peer_address, known)))
+
+    def _lookup(self, state: NodeState, name: str) -> SharedModel | None:
+        """Return the served model that a peer names (clause WT-2). Raises ModelError if consent is missing."""
+        # A later entry wins, so a target that also drafts counts as a target.
+        served = [(each.source.name, each.source.location, DRAFT) for each in state.having(Role.DRAFTER)]
+        served += [(each.source.name, each.source.location, TARGET) for each in state.having(Role.VERIFIER, Role.STAGE)]
+        if (desired := state.model) and (location := state.saved.sources.get(desired) or state.disk.get(desired)):
+            served.append((desired, location, TARGET))
+        models = {model.removesuffix(Q4): (location.removesuffix(Q4), use) for model, location, use in served}
+        if (found := meant(name, models)) is None:
+            return None
+        location, use = models[found]
+        try:
+            files = locate_some(location)
+        except MODEL_ERRORS:  # It has not been downloaded yet.
+            return None
+        implied = use == TARGET and (state.settings.share_weights == "on" or is_from_peers(location))
+        if is_private(location) and not implied and not has_consent(self._directory, use, location):
+            raise ModelError(f"another machine asked for {location}; to allow that, restart with `--share-weights on`")
+        is_target = use == TARGET or found == (desired or "").removesuffix(Q4)
+        return SharedModel(found, shared_files(files.path, files.gguf), is_target) if files.path else None

@@ -1,0 +1,45 @@
+"""Send and receive the messages of a `dsdp-weights/1` connection (clause WT-1)."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any
+
+import trio
+
+from dsdproto.errors import PeerError
+from dsdproto.registry import ErrorCode
+from dsdproto.wire.codec import decode_message, encode_message
+from dsdproto.wire.frames import Frame, FrameDecoder
+
+MESSAGE_TIMEOUT_S = 30.0
+STREAM_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError)
+
+
+class MessageStream:
+    """Both methods raise :data:`STREAM_ERRORS`."""
+
+    def __init__(self, stream: trio.abc.Stream) -> None:
+        self._stream = stream
+        self._decoder = FrameDecoder()
+        self._frames: deque[Frame] = deque()
+
+    async def send(self, message: object) -> None:
+        with trio.fail_after(MESSAGE_TIMEOUT_S):
+            await self._stream.send_all(encode_message(0, message))
+
+    async def receive(self, *kinds: type) -> Any:
+        """Return the next message. Raises PeerError if it is invalid, or not one of ``kinds``."""
+        message = None
+        with trio.fail_after(MESSAGE_TIMEOUT_S):
+            while message is None:
+                while not self._frames:
+                    if not (data := await self._stream.receive_some()):
+                        raise trio.BrokenResourceError
+                    self._frames.extend(self._decoder.feed(bytes(data)))
+                frame = self._frames.popleft()
+                message = decode_message(frame)
+        if frame.channel != 0 or not isinstance(message, kinds):
+            text = f"{type(message).__name__} is not expected on channel {frame.channel}"
+            raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "WT-1", text, message_type=frame.type)
+        return message

@@ -1,0 +1,79 @@
+"""Which models ``dsdp up`` shares."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from dsdpmodels.base import ModelError
+from dsdproto.registry import Role
+from reference_nodes.config import NodeConfig
+from reference_nodes.control import _events as e
+from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.control._sharing import Sharing, consent_given, save_consent
+from reference_nodes.control._state import NodeState
+from reference_nodes.http.guests._models import _may_offer
+from reference_nodes.network._weights.server import WeightsServer
+from tests.support.tiny_gguf import write_gguf
+
+TYPED = frozenset({"model", "draft_model"})
+
+
+@pytest.fixture
+def gguf(tmp_path, monkeypatch):
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    return str(write_gguf(tmp_path / "my.gguf"))
+
+
+@pytest.mark.parametrize(
+    ("options", "configured", "agreed"),
+    [
+        ({}, None, True),
+        ({}, "smollm2", True),
+        ({}, "./my.gguf", False),
+        ({}, "/models/my.gguf:q4", False),
+        ({"typed": frozenset()}, None, False),
+        ({"recovering": True}, None, False),
+        ({"share_weights": "off"}, None, False),
+        ({"share_weights": "on", "typed": frozenset()}, "./my.gguf", True),
+    ],
+)
+def test_only_a_new_choice_is_consent(tmp_path, options, configured, agreed):
+    settings = replace(UpSettings(str(tmp_path / "my.gguf"), typed=TYPED), **options)
+    assert consent_given(settings, Memory(asked={"model": configured})) == ({"model": settings.model} if agreed else {})
+
+
+def lookup(directory, settings, location, *roles):
+    state = NodeState("me", settings, Memory())
+    state.models = [e.Model(e.Source(location, "my"), role, e.ALL, 0, b"") for role in roles]
+    node = SimpleNamespace(weights=WeightsServer())
+    Sharing(directory, ()).attach(node, state)
+    return node.weights.lookup
+
+
+def test_a_private_target_is_shared_while_served_and_with_consent(tmp_path, gguf):
+    settings = UpSettings(gguf, typed=TYPED)
+    with pytest.raises(ModelError, match="--share-weights on"):
+        lookup(tmp_path, settings, gguf, Role.VERIFIER)("my")
+    save_consent(tmp_path, settings, Memory())
+    assert lookup(tmp_path, settings, gguf, Role.VERIFIER, Role.DRAFTER)("my").is_target
+    assert lookup(tmp_path, settings, gguf, Role.VERIFIER)(gguf) is None
+    assert lookup(tmp_path, settings, gguf)("my") is None
+    assert lookup(tmp_path, replace(settings, share_weights="off"), gguf, Role.VERIFIER)("my") is None
+    with pytest.raises(ModelError):
+        lookup(tmp_path, replace(settings, share_weights="on"), gguf, Role.DRAFTER)("my")
+
+
+def test_guests_get_a_private_model_only_if_it_was_named_as_draft_model(tmp_path, gguf):
+    assert _may_offer("smollm2:q4", NodeConfig())
+    assert _may_offer(gguf, NodeConfig(draft=gguf))
+    assert not _may_offer(gguf, NodeConfig())
+    config = NodeConfig(identity=SimpleNamespace(directory=tmp_path), draft=gguf, upkept=True)
+    for options, offered in [
+        ({"model": gguf}, False),
+        ({"draft_model": gguf}, True),
+        ({"share_weights": "off"}, False),
+    ]:
+        save_consent(tmp_path, UpSettings(typed=TYPED, **options), Memory())
+        assert _may_offer(gguf, config) is offered
