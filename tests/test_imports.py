@@ -93,8 +93,7 @@ reference_nodes.door
 reference_nodes.engine
 reference_nodes.embedded reference_nodes.vllm
 reference_nodes.cli._details reference_nodes.cli._screen reference_nodes.cli._word_wrap
-reference_nodes.cli._service_cache
-    reference_nodes.cli._url_files
+    reference_nodes.cli._service_cache reference_nodes.cli._url_files
 reference_nodes.cli.commands reference_nodes.cli.packages reference_nodes.cli.runner
 reference_nodes.cli.options reference_nodes.cli.output reference_nodes.cli.processes
 reference_nodes.cli.asking reference_nodes.cli.network
