@@ -40,7 +40,9 @@ def test_the_start_screen_fits_and_its_commands_work(tmp_path):
             while not lines or not lines[-1].startswith("Press Ctrl-C"):
                 lines.append(output.readline().rstrip())
             screen = "\n".join(lines)
-            assert sum(max(1, math.ceil(len(line) / 80)) for line in lines) <= 24, screen
+            # The temporary directory's path varies in length.
+            counted = [line.replace(str(model), "tiny") for line in lines]
+            assert sum(max(1, math.ceil(len(line) / 80)) for line in counted) <= 24, screen
             assert "dsdp-join-" in screen and "run: dsdp qr" in screen
             assert run("qr").startswith("https://chat.example/")
             assert re.search(r"(?m)^engine +built-in", screen)
