@@ -16,7 +16,7 @@ import numpy as np
 from dsdproto.errors import LocalError
 from dsdproto.sampling import fixed
 from dsdproto.sampling.parameters import Q16, SEED_MAX, SamplingParameters, check_range
-from dsdproto.sampling.philox import DOMAIN_COUPLED, token_words, words, words_array
+from dsdproto.sampling.philox import DOMAIN_COUPLED, MAX_SCALAR_BLOCKS, token_words, words, words_array
 
 MARGIN_MAX = 0xFFFF_FFFF
 COST_MAX = 255
@@ -27,6 +27,8 @@ _SMALL = 48
 _FIELD = 8
 # Enough candidates to bound the winner's score from below.
 _SAMPLE = 1024
+# Tokens this many bits below the best rarely weigh enough, even together, to change a nucleus.
+_TAIL_BITS = 26
 
 # A score of n or more whole bits of noise takes a word of at least _WORD_FLOOR[n].
 _WORD_FLOOR = np.array([0, *((1 << 32) - (1 << (32 - n)) for n in range(1, 33))], np.uint32)
@@ -132,11 +134,15 @@ class CoupledSampler:
         if p.top_p_q16 < Q16:
             keep = self._top_p(logits, peak)
             logits, ids = logits[keep], keep if ids is None else ids[keep]
+            if len(keep) <= MAX_SCALAR_BLOCKS:
+                return self._top_small(_pairs(logits.tolist(), ids.tolist()), position, width, is_nucleus=True)
         return self._top_noisy(logits, ids, peak, position, width)
 
     # -- short rows --------------------------------------------------------------------------------------
 
-    def _top_small(self, row: list[Candidate], position: int, width: int) -> list[tuple[int, int]]:
+    def _top_small(
+        self, row: list[Candidate], position: int, width: int, is_nucleus: bool = False
+    ) -> list[tuple[int, int]]:
         row.sort(key=_rank)
         p = self.parameters
         if p.greedy:
@@ -149,7 +155,7 @@ class CoupledSampler:
         while drops[-1] > self._deepest:  # in rank, so that it makes no difference that top-k came first
             drops.pop()
             row.pop()
-        if p.top_p_q16 < Q16:
+        if p.top_p_q16 < Q16 and not is_nucleus:
             weights = [fixed.weight_q40(drop) for drop in drops]
             need = nucleus(sum(weights), p.top_p_q16)
             mass = 0
@@ -182,26 +188,33 @@ class CoupledSampler:
     def _drops(self, logits: np.ndarray, peak: float) -> np.ndarray:
         return fixed.drop_q24_array(fixed.logit_q24(peak) - fixed.logit_q24_array(logits), self._factor)
 
-    def _top_p(self, logits: np.ndarray, peak: float) -> np.ndarray:
-        """Indices (ascending) of the nucleus."""
-        # Weights are 0 from 41 bits on, and the masked-out have none.
-        index = np.flatnonzero(logits >= self._reach(peak, 41))
-        logits = logits[index]
-        drops = self._drops(logits, peak)
+    def _top_p(self, logits: np.ndarray, peak: float, depth: int = _TAIL_BITS) -> np.ndarray:
+        """Indices (ascending) of the nucleus.
+
+        Tokens more than `depth` bits below the best are weighed only if an upper bound on their weight leaves doubt.
+        """
+        index = np.flatnonzero(logits >= self._reach(peak, depth))
+        near = logits[index]
+        drops = self._drops(near, peak)
         weights = fixed.weight_q40_array(drops)
-        need = nucleus(int(weights.sum()), self.parameters.top_p_q16)
+        total = int(weights.sum())
+        need = nucleus(total, self.parameters.top_p_q16)
         bits = 4
         while int(weights[drops <= bits << 24].sum()) < need:
             bits *= 2
         head = np.flatnonzero(drops <= bits << 24)
-        head = head[np.argsort(-logits[head], kind="stable")]
-        kept = int(np.searchsorted(np.cumsum(weights[head]), need)) + 1
+        head = head[np.argsort(-near[head], kind="stable")]
+        mass = np.cumsum(weights[head])
+        kept = int(np.searchsorted(mass, need)) + 1
+        max_tail = (len(logits) - len(index)) * fixed.weight_q40(depth << 24)
+        if mass[kept - 1] < nucleus(total + max_tail, self.parameters.top_p_q16):
+            return self._top_p(logits, peak, 41)  # Weights are 0 from 41 bits on.
         return np.sort(index[head[:kept]])
 
     def _top_noisy(
         self, logits: np.ndarray, ids: np.ndarray | None, peak: float, position: int, width: int
     ) -> list[tuple[int, int]]:
-        bits = 4
+        bits = 4 if len(logits) > _SAMPLE else 64  # A short row is scored whole, in one pass.
         near = np.flatnonzero(logits >= self._reach(peak, bits))
         while len(near) < width and bits < 64:
             bits *= 4
@@ -212,7 +225,7 @@ class CoupledSampler:
         tokens = near if ids is None else ids[near]
         noise = fixed.noise_q24_array(token_words(self.seed, DOMAIN_COUPLED, position, tokens))
         scores = noise - self._drops(logits[near], peak)
-        if len(near) < width:
+        if len(near) < width or len(logits) <= _SAMPLE:
             return _best(scores, tokens, width)
         floor = int(np.partition(scores, len(scores) - width)[len(scores) - width])
 

@@ -17,6 +17,8 @@ MASK32 = 0xFFFF_FFFF
 M0, M1 = 0xD251_1F53, 0xCD9E_8D57
 W0, W1 = 0x9E37_79B9, 0xBB67_AE85
 ROUNDS = 10
+# Up to this many blocks, plain Python is faster than a hundred numpy calls.
+MAX_SCALAR_BLOCKS = 12
 
 # The domain word (registry in SPEC S-RNG): two uses of randomness never read the same counter.
 DOMAIN_COUPLED = 1
@@ -60,6 +62,9 @@ def words(seed: int, domain: int, position: int, block: int) -> tuple[int, int, 
 
 def words_array(seed: int, domain: int, position: int, blocks: np.ndarray) -> np.ndarray:
     """`words` for many blocks at once. blocks: integers, shape (n,); returns uint32, shape (n, 4)."""
+    if len(blocks) <= MAX_SCALAR_BLOCKS:
+        found = [words(seed, domain, int(position), block) for block in blocks.tolist()]
+        return np.array(found, np.uint32).reshape(-1, 4)
     u64 = np.uint64
     low, s32 = u64(MASK32), u64(32)
     m0, m1 = u64(M0), u64(M1)

@@ -1,0 +1,37 @@
+"""The shortcuts for long rows give the results of the scalar sampler, which weighs and scores every token."""
+
+import numpy as np
+import pytest
+
+from dsdproto.sampling import CoupledSampler, SamplingParameters, coupled, philox
+
+SEED = 7
+
+
+@pytest.mark.parametrize("size", [49, 256, 1024, 1025, 3000])
+def test_random_rows_match_the_scalar_sampler(monkeypatch, size):
+    rng = np.random.default_rng([SEED, size])
+    for position in range(30):
+        logits = rng.normal(0, rng.choice([0.5, 3, 30]), size).round(1).astype(np.float32)
+        logits[rng.random(size) < 0.2] = -np.inf
+        temperature = int(rng.choice([1, 20_000, 52_429, 200_000]))
+        top_p = int(rng.choice([1, 32_768, 62_259, 65_535, 65_536]))
+        sampler = CoupledSampler(SamplingParameters(temperature, 0, top_p), SEED)
+        with monkeypatch.context() as scalar:
+            scalar.setattr(coupled, "_SMALL", size)
+            expected = sampler.ranked(logits.tolist(), position, 9)
+        assert sampler.ranked(logits, position, 9) == expected, f"seed {SEED}, position {position}"
+
+
+@pytest.mark.parametrize(("tail", "nucleus"), [(-np.inf, {0}), (-20, {0, 1})])
+def test_a_distant_tail_can_extend_the_nucleus(tail, nucleus):
+    logits = np.array([0, 0] + [tail] * 100, np.float32)
+    sampler = CoupledSampler(SamplingParameters(65_536, 0, 32_768), SEED)
+    assert {choice.token for choice in sampler.ranked(logits, 0, 8)} == nucleus
+
+
+@pytest.mark.parametrize("count", [0, 1, philox.MAX_SCALAR_BLOCKS])
+def test_few_blocks_match_the_vectorized_generator(count):
+    blocks = np.arange(100) * 40_000_000
+    expected = philox.words_array(SEED, 1, 1 << 40, blocks)[:count]
+    np.testing.assert_array_equal(philox.words_array(SEED, 1, 1 << 40, blocks[:count]), expected, strict=True)
