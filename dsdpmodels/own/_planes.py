@@ -19,9 +19,9 @@ from dsdpmodels.files.gguf_blocks import Blocks, Matrix
 
 from ._isa import InstructionSet
 from .jit import LANES, Allocate, Emitter, f32p, i32, i32p, i32x8, i64
-from .panels import TILE, Kind, keep_sums, padded, sums_before
+from .panels import TILE, Kind, RowUpdate, keep_sums, padded, sums_before, wide_tile
 from .products import i8
-from .quantised import BLOCK, RECORD, Nibbles
+from .quantised import BLOCK, RECORD, Nibbles, block_scales, row_scales
 from .rounding import part_by_part
 
 PLANES = {3: (2, 1), 5: (4, 1), 6: (4, 2)}
@@ -86,6 +86,8 @@ class Planes(Kind):
         self._bits, self._isa = bits, isa
         self._zero = next(kind.zero for kind in K_QUANTS.values() if kind.bits == bits)
         self._words = (bits + 1) * LANES
+        self.lanes = isa.lanes()
+        self.long_streams = isa.long_streams()
 
     def place(self, b: ir.IRBuilder, k: ir.Value) -> ir.Value:
         return b.mul(b.sdiv(k, i64(BLOCK)), i64(self._words))
@@ -108,6 +110,8 @@ class Planes(Kind):
         return e.finish()
 
     def tile(self, module: ir.Module, rows: int, together: int) -> ir.Function:
+        if self.lanes > LANES and together > 1:
+            return wide_tile(module, self, rows, together)
         e = Emitter(module, f"tile_{self.name}_{rows}x{together}", TILE)
         x, stride, depth, w, first, last, ahead, pace, sums = e.fn.args
         b, panel = e.b, self.panel(e.b, depth)
@@ -129,26 +133,41 @@ class Planes(Kind):
 
     def _block(self, e: Emitter, panel: ir.Value, rows: Sequence[ir.Value], totals: Sequence[ir.Value]) -> None:
         """Add one panel's products of a block to each row's total, 16 k at a time."""
-        b, isa, largest = e.b, self._isa, (1 << self._bits) - 1
-        scales = [isa.halves(e, e.at(panel, at)) for at in (0, LANES // 2)]
-        for half, first in enumerate((0, STEPS // 2)):
-            q = [self._weights(e, panel, step) for step in range(first, first + STEPS // 2)]
+        scales = block_scales(e, self._isa, [panel])
+        for half in (0, 1):
+            update = self._unpack_half(e, [panel], scales, half)
             for row, total in zip(rows, totals):
-                scale, sum_of_row = (e.splat(b.load(b.bitcast(e.at(row, STEPS + at), f32p))) for at in (0, 1))
-                whole = isa.small_sums(e, q, e.at(row, first), largest)
-                if self._zero:
-                    whole = b.add(whole, e.splat(b.load(e.at(row, RECORD + half))))
-                e.set(total, e.fma(e.floats(whole), b.fmul(scales[half if self._zero else 0], scale), e.get(total)))
-                if half and not self._zero:
-                    e.set(total, e.fma(scales[1], sum_of_row, e.get(total)))
+                e.set(total, update(row, e.get(total)))
 
-    def _weights(self, e: Emitter, panel: ir.Value, step: int) -> ir.Value:
-        """Return i32x8 with four consecutive q of each column, one byte each."""
+    def unpack(self, e: Emitter, blocks: Sequence[ir.Value]) -> RowUpdate:
+        scales = block_scales(e, self._isa, blocks)
+        first, second = (self._unpack_half(e, blocks, scales, half) for half in (0, 1))
+        return lambda row, total: second(row, first(row, total))
+
+    def _unpack_half(self, e: Emitter, blocks: Sequence[ir.Value], scales: Sequence[ir.Value], half: int) -> RowUpdate:
+        """Like `unpack`, for the first or second 16 k of a block."""
+        b = e.b
+        lanes = LANES * len(blocks)
+        first = half * STEPS // 2
+        weights = [self._weights(e, blocks, step) for step in range(first, first + STEPS // 2)]
+
+        def update(row: ir.Value, total: ir.Value) -> ir.Value:
+            scale, sum_of_row = row_scales(e, row, lanes)
+            sums = self._isa.small_sums(e, weights, e.at(row, first), (1 << self._bits) - 1)
+            if self._zero:
+                sums = b.add(sums, e.splat(b.load(e.at(row, RECORD + half)), lanes))
+            total = e.fma(e.floats(sums), b.fmul(scales[half if self._zero else 0], scale), total)
+            return e.fma(scales[1], sum_of_row, total) if half and not self._zero else total
+
+        return update
+
+    def _weights(self, e: Emitter, blocks: Sequence[ir.Value], step: int) -> ir.Value:
+        """Return an i32 lane for each column of `blocks`, with four consecutive q of one byte each."""
         b, fields = e.b, []
         for vector, shift, below, mask in _fields(self._bits, step):
-            word = e.load8(e.at(panel, vector * LANES), i32x8)
-            word = (b.lshr if shift > below else b.shl)(word, i32x8([abs(shift - below)] * LANES))
-            fields.append(b.and_(word, i32x8([mask << below] * LANES)))
+            word = e.join([e.load8(e.at(block, vector * LANES), i32x8) for block in blocks])
+            word = (b.lshr if shift > below else b.shl)(word, word.type(abs(shift - below)))
+            fields.append(b.and_(word, word.type(mask << below)))
         return b.or_(*fields)
 
     def scales(self, e: Emitter, panels: Sequence[ir.Value], depth: ir.Value) -> list[ir.Value]:

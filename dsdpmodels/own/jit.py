@@ -19,7 +19,7 @@ from llvmlite import ir
 
 from dsdpsystem._native import arm_extensions
 
-LANES = 8  # width of every vector in this package; part of the kernel class, since it orders the reductions
+LANES = 8  # width of the basic vector; part of the kernel class, since it orders the reductions
 
 i16, i32, i64, f32 = ir.IntType(16), ir.IntType(32), ir.IntType(64), ir.FloatType()
 f32x8, i16x8, i32x8 = (ir.VectorType(kind, LANES) for kind in (f32, i16, i32))
@@ -96,6 +96,12 @@ class Emitter:
         self.b.store(init, slot)
         return slot
 
+    def buffer(self, size: int) -> ir.Value:
+        """Return a pointer to `size` uninitialized float32 on the stack, aligned to a cache line."""
+        array = self.entry.alloca(ir.ArrayType(f32, size))
+        array.align = 64
+        return self.entry.bitcast(array, f32p)
+
     def get(self, var: ir.Value) -> ir.Value:
         return self.b.load(var)
 
@@ -132,8 +138,13 @@ class Emitter:
 
     def load8_bf16(self, pointer: ir.Value) -> ir.Value:
         """Eight bfloat16 of an i16 pointer, as float32."""
-        bits = self.b.zext(self.load8(pointer, i16x8), i32x8)
-        return self.b.bitcast(self.b.shl(bits, ir.Constant(i32x8, [16] * LANES)), f32x8)
+        return self.widen_bf16(self.load8(pointer, i16x8))
+
+    def widen_bf16(self, vector: ir.Value) -> ir.Value:
+        """Convert a vector of bfloat16, held as i16, to float32."""
+        words = ir.VectorType(i32, vector.type.count)
+        bits = self.b.shl(self.b.zext(vector, words), words(16))
+        return self.b.bitcast(bits, ir.VectorType(f32, words.count))
 
     def store8_bf16(self, value: ir.Value, pointer: ir.Value) -> None:
         """Eight float32, rounded to the nearest bfloat16 (ties to even), to an i16 pointer."""
@@ -187,12 +198,12 @@ class Emitter:
         kind = ir.FunctionType(result, [arg.type for arg in args])
         return self.b.call(self.module.globals.get(name) or ir.Function(self.module, kind, name), args)
 
-    def prefetch(self, pointer: ir.Value) -> None:
+    def prefetch(self, pointer: ir.Value, to_l1: bool = False) -> None:
         """Hint that this cache line will be read soon; any address is allowed."""
         kind = ir.FunctionType(ir.VoidType(), [ir.IntType(8).as_pointer(), i32, i32, i32])
         known = self.module.globals.get("llvm.prefetch.p0") or ir.Function(self.module, kind, "llvm.prefetch.p0")
         byte = self.b.bitcast(pointer, ir.IntType(8).as_pointer())
-        self.b.call(known, [byte, i32(0), i32(1), i32(1)])
+        self.b.call(known, [byte, i32(0), i32(3 if to_l1 else 1), i32(1)])
 
     def sum8(self, vector: ir.Value) -> ir.Value:
         """Sum of the lanes in the fixed order ((0+4)+(2+6)) + ((1+5)+(3+7))."""
@@ -205,24 +216,26 @@ class Emitter:
         return b.extract_element(vector, i32(0))
 
     def sums8(self, vectors: Sequence[ir.Value]) -> ir.Value:
-        """The sums of eight vectors, one in each lane; each has the bits that `sum8` gives."""
+        """The sums of eight vectors, one in each lane; each has the bits that `sum8` gives.
+
+        In wider vectors, each group of eight lanes is summed separately.
+        """
         b, left = self.b, [vectors[index] for index in (0, 2, 1, 3, 4, 6, 5, 7)]  # where the steps below leave them
-        for masks in _TRANSPOSED:
+        width = vectors[0].type.count
+        groups = range(0, width, LANES)
+        for step in _TRANSPOSED:
+            masks = [[group + n % LANES + n // LANES * width for group in groups for n in mask] for mask in step]
             first, second = left[: len(left) // 2], left[len(left) // 2 :]
-            left = [
-                b.fadd(*(b.shuffle_vector(x, y, ir.Constant(i32x8, list(mask))) for mask in masks))
-                for x, y in zip(first, second)
-            ]
+            left = [b.fadd(*(self.lanes(mask, x, y) for mask in masks)) for x, y in zip(first, second)]
         return left[0]
 
     def max8(self, vector: ir.Value) -> ir.Value:
-        """The largest lane."""
+        """The largest lane. None may be NaN."""
         b = self.b
-        top = b.extract_element(vector, i32(0))
-        for lane in range(1, LANES):
-            other = b.extract_element(vector, i32(lane))
-            top = b.select(b.fcmp_ordered(">", other, top), other, top)
-        return top
+        for distance in (4, 2, 1):
+            other = self.lanes([lane ^ distance for lane in range(LANES)], vector)
+            vector = b.select(b.fcmp_ordered(">", other, vector), other, vector)
+        return b.extract_element(vector, i32(0))
 
     def choose(self, number: ir.Value, functions: Sequence[ir.Function], arguments: Sequence[ir.Value]) -> None:
         """Call the first function for 1, the second for 2, and so on."""
@@ -241,19 +254,21 @@ class Emitter:
         0.
         """
         b = self.b
-        low, high = self.const8(-87.0), self.const8(88.0)
+        words = ir.VectorType(i32, x.type.count)
+        const = self.const8 if self.wasm else x.type
+        low, high = const(-87.0), const(88.0)
         tiny = b.fcmp_ordered("<", x, low)
         x = b.select(tiny, low, x)
         x = b.select(b.fcmp_ordered(">", x, high), high, x)
-        n = self.unary("llvm.rint", b.fmul(x, self.const8(1.4426950408889634)))
-        r = self.fma(n, self.const8(-0.693145751953125), x)
-        r = self.fma(n, self.const8(-1.42860682030941723212e-6), r)
-        p = self.const8(1.9875691500e-4)
+        n = self.unary("llvm.rint", b.fmul(x, const(1.4426950408889634)))
+        r = self.fma(n, const(-0.693145751953125), x)
+        r = self.fma(n, const(-1.42860682030941723212e-6), r)
+        p = const(1.9875691500e-4)
         for c in (1.3981999507e-3, 8.3334519073e-3, 4.1665795894e-2, 1.6666665459e-1, 5.0000001201e-1):
-            p = self.fma(p, r, self.const8(c))
-        p = b.fadd(self.fma(p, b.fmul(r, r), r), self.const8(1.0))
-        exponent = b.shl(b.add(b.fptosi(n, i32x8), ir.Constant(i32x8, [127] * LANES)), ir.Constant(i32x8, [23] * LANES))
-        return b.select(tiny, self.const8(0.0), b.fmul(p, b.bitcast(exponent, f32x8)))
+            p = self.fma(p, r, const(c))
+        p = b.fadd(self.fma(p, b.fmul(r, r), r), const(1.0))
+        exponent = b.shl(b.add(b.fptosi(n, words), words(127)), words(23))
+        return b.select(tiny, const(0.0), b.fmul(p, b.bitcast(exponent, x.type)))
 
 
 def host_features() -> str:

@@ -20,8 +20,14 @@ class Products:
         self._e, self._avx2, self._f16c = e, avx2, f16c
 
     def of_bytes(self, x: ir.Value, y: ir.Value) -> ir.Value:
-        """Return i16x16 sums of adjacent pairs of x * y. Both are i32x8; x holds unsigned bytes and y signed bytes."""
+        """Return i16x16 sums of adjacent pairs of x * y. Both are i32x8; x holds unsigned bytes and y signed bytes.
+
+        With AVX-512, all vectors may be twice as wide.
+        """
         b = self._e.b
+        if x.type == i32x16:
+            factors = (b.bitcast(each, ir.VectorType(i8, 64)) for each in (x, y))
+            return self._e.call("llvm.x86.avx512.pmaddubs.w.512", i16x32, *factors)
         x, y = b.bitcast(x, i8x32), b.bitcast(y, i8x32)
         if self._avx2:
             return self._e.call("llvm.x86.avx2.pmadd.ub.sw", i16x16, x, y)
@@ -43,7 +49,9 @@ class Products:
         return self._e.call("llvm.x86.avx512.pmaddw.d.512", i32x16, b.bitcast(x, i16x32), b.bitcast(y, i16x32))
 
     def added(self, x: ir.Value) -> ir.Value:
-        """Return i32x8 sums of adjacent pairs of an i16x16."""
+        """Return i32x8 sums of adjacent pairs of an i16x16, or with AVX-512 i32x16 sums of an i16x32."""
+        if x.type == i16x32:
+            return self.of_wide_words(x, i16x32(1))
         return self.of_words(x, ir.Constant(i16x16, [1] * 16))
 
     def halves(self, pointer: ir.Value) -> ir.Value:

@@ -11,7 +11,7 @@ import llvmlite.binding as llvm
 from dsdpmodels.own.jit import host_cpu, host_features
 
 from ._arm import arm
-from ._portable import InstructionSet
+from ._portable import InstructionSet, nibbles
 from ._wasm import WebAssembly, with_short_scales
 from ._x86 import X86, x86
 
@@ -22,4 +22,4 @@ def instruction_set(cpu: str | None, features: str | None) -> InstructionSet:
     return arm(cpu, features) if llvm.get_process_triple().startswith(("aarch64", "arm64")) else x86(features)
 
 
-__all__ = ["X86", "InstructionSet", "WebAssembly", "instruction_set", "with_short_scales"]
+__all__ = ["X86", "InstructionSet", "WebAssembly", "instruction_set", "nibbles", "with_short_scales"]

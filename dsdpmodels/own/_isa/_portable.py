@@ -51,9 +51,13 @@ class InstructionSet:
         """Return how many 3- to 6-bit panels a batch of one or two rows reads in parallel; see `Kind.streams`."""
         return 1
 
-    def joined(self, panels: int) -> int:
-        """Return how many of a tile's panels `nibble_sums` combines in one vector."""
-        return 1
+    def long_streams(self) -> bool:
+        """Return `Kind.long_streams` for weights of 3 to 6 bits."""
+        return False
+
+    def lanes(self) -> int:
+        """Return the 32-bit lanes of the widest vector to use: 8 or 16."""
+        return LANES
 
     def halves(self, e: Emitter, pointer: ir.Value) -> ir.Value:
         """Load eight finite float16 values as float32."""
@@ -97,9 +101,9 @@ class InstructionSet:
         return lambda row, panel: e.floats(products.added(e.get(sums[row][panel])))
 
     def small_sums(self, e: Emitter, weights: Sequence[ir.Value], row: ir.Value, largest: int) -> ir.Value:
-        """Return i32x8: four vectors of byte weights (0 to `largest`) times the four words of bytes at `row`."""
+        """Return i32 dot products: each vector of byte weights (0 to `largest`) times one word of bytes at `row`."""
         b, products = e.b, self._products(e)
-        pairs = [products.of_bytes(q, e.splat(b.load(e.at(row, at)))) for at, q in enumerate(weights)]
+        pairs = [products.of_bytes(q, e.splat(b.load(e.at(row, at)), q.type.count)) for at, q in enumerate(weights)]
         fitting = 32767 // (2 * 127 * largest)  # this many can be added without overflowing 16 bits
         sums = [products.added(reduce(b.add, pairs[at : at + fitting])) for at in range(0, len(pairs), fitting)]
         return reduce(b.add, sums)

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 
 from llvmlite import ir
 
-from dsdpmodels.own.jit import LANES, Emitter, i16, i32, i32p
+from dsdpmodels.own.jit import LANES, Emitter, i32, i32p, i32x8
 from dsdpmodels.own.panels import AVX512_TILE_ROWS, FEW, TILE_ROWS, TOGETHER
-from dsdpmodels.own.products import Products, WordSums, has, i8, i16x32
+from dsdpmodels.own.products import Products, WordSums, has
 
 from ._portable import LOW_HALVES, VECTORS, Accumulator, InstructionSet, Places, Sums, nibbles
 
@@ -44,40 +44,34 @@ class X86(InstructionSet):
         return AVX2_TILE_ROWS if bits == 4 and self.avx2 and self.f16c and self.fma else TILE_ROWS
 
     def streams(self) -> int:
-        # One stream leaves a tenth of a Zen 3 core's bandwidth unused. A Zen 4 prefers one for 16-bit weights.
-        return 4 if self.avx2 and not (self.avx512 or self.vnni) else 1
+        # One stream leaves bandwidth unused on Zen 3 and Skylake. A Zen 4 prefers one for 16-bit weights.
+        return 4 if self.avx2 and not self.vnni else 1
 
-    def joined(self, panels: int) -> int:
-        return 2 if self.avx512 and panels % 2 == 0 else 1
+    def long_streams(self) -> bool:
+        return self.avx2 or self.avx512
+
+    def lanes(self) -> int:
+        return 2 * LANES if self.avx512 else LANES
 
     def word_sums(self, e: Emitter, rows: int, panels: int) -> Accumulator:
         return WordSums(e, self._products(e), rows, panels, self.avx512)
 
     def nibble_sums(self, e: Emitter, panels: Places, rows: Places) -> Sums:
-        joined = self.joined(len(panels))
-        if not self.vnni and joined == 1:
+        if not self.vnni:
             return InstructionSet.nibble_sums(self, e, panels, rows)
-        b, lanes = e.b, LANES * joined
-        kind = ir.VectorType(i32, lanes) if self.vnni else ir.VectorType(i16, 2 * lanes)
-        sums = [[e.var(ir.Constant(kind, None)) for _ in panels[::joined]] for _ in rows]
-        for weights, at in nibbles(e, panels, self.vnni, joined):
+        sums = [[i32x8(None) for _ in panels] for _ in rows]
+        for weights, at in nibbles(e, panels, unrolled=True):
             for row, cells in zip(rows, sums):
-                value = e.splat(b.load(e.at(row, at)), lanes)
-                for q, cell in zip(weights, cells):
-                    e.set(cell, (_dot if self.vnni else _pairs)(e, e.get(cell), q, value))
-
-        def found(row: int, panel: int) -> ir.Value:
-            whole = e.get(sums[row][panel // joined])
-            return e.floats(whole if self.vnni else self._products(e).of_wide_words(whole, i16x32([1] * 32)))
-
-        return found
+                value = e.splat(e.b.load(e.at(row, at)))
+                cells[:] = [_dot(e, cell, q, value) for q, cell in zip(weights, cells)]
+        return lambda row, panel: e.floats(sums[row][panel])
 
     def small_sums(self, e: Emitter, weights: Sequence[ir.Value], row: ir.Value, largest: int) -> ir.Value:
         if not self.vnni:
             return InstructionSet.small_sums(self, e, weights, row, largest)
         sums = ir.Constant(weights[0].type, None)
         for at, q in enumerate(weights):
-            sums = _dot(e, sums, q, e.splat(e.b.load(e.at(row, at))))
+            sums = _dot(e, sums, q, e.splat(e.b.load(e.at(row, at)), q.type.count))
         return sums
 
     def assembled(self, rows: int, panels: int) -> Callable[[Emitter, Places, Places, ir.Value], None] | None:
@@ -98,12 +92,6 @@ def x86(features: str) -> X86:
 def _dot(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value) -> ir.Value:
     """Emit VNNI's `vpdpbusd`, which adds four byte products to each lane."""
     return e.call(f"llvm.x86.avx512.vpdpbusd.{32 * sums.type.count}", sums.type, sums, weights, values)
-
-
-def _pairs(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value) -> ir.Value:
-    """Emit the AVX-512 fallback without VNNI, which adds two byte products to each 16-bit half of a lane."""
-    factors = (e.b.bitcast(each, ir.VectorType(i8, 64)) for each in (weights, values))
-    return e.b.add(sums, e.call("llvm.x86.avx512.pmaddubs.w.512", sums.type, *factors))
 
 
 def _assembled_block(e: Emitter, panels: Places, rows: Places, total: ir.Value) -> None:
