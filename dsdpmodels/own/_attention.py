@@ -1,25 +1,27 @@
 """Emit attention kernels over the KV cache slots of each row's path, in the operation order that `kernels` specifies.
 
 With a long context, attention is memory-bound. So each key and value is loaded once for as many queries as can use it:
-for query heads that share a KV head, or else for a *bundle*, a run of adjacent rows whose paths share a prefix. A row's
+for query heads that share a KV head, and for a *bundle*, a run of adjacent rows whose paths share a prefix. A row's
 result is bit-identical either way, since only the order between rows changes.
 
 A row is one token of the batch, and its *path* lists the cache slots that it attends to. The functions here generate
 LLVM IR through an `Emitter`, `e`, on vectors of `LANES` (8) floats. `shape.together` query heads are processed at once.
 `wide` is the work buffer with each row's queries; `ldw`, `lds` and `ldp` are the row strides of it, scores and paths.
+Where the CPU has `lanes` = 16, a vector holds two such groups of eight, so the order of operations stays the same.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import reduce
 
 from llvmlite import ir
 
-from .jit import LANES, Emitter, f32, f32p, f32x8, i16p, i32p, i64, i64p
-from .panels import least
+from .jit import LANES, Emitter, f32, f32p, f32x8, i16, i16p, i32p, i64, i64p
+from .panels import least, parts
 from .shape import Shape
-from .team import Part, share
+from .team import Part, share, thread_count
 
 AHEAD = 24
 """Prefetch distance for keys and values, in positions."""
@@ -35,6 +37,16 @@ def _length(e: Emitter, positions: ir.Value, row: ir.Value) -> ir.Value:
     return e.b.add(e.b.sext(e.b.load(e.at(positions, row)), i64), i64(1))
 
 
+def _tiles(e: Emitter, count: ir.Value, *sizes: int) -> Iterator[tuple[ir.Value, int]]:
+    """Emit loops that cover `count` items with tiles of descending `sizes`. Yields each tile's first item and size."""
+    start = i64(0)
+    for size in dict.fromkeys(sizes):
+        end = e.b.sub(count, e.b.urem(e.b.sub(count, start), i64(size)))
+        with e.loop(start, end, size) as first:
+            yield first, size
+        start = end
+
+
 class _Cells:
     """Accessor for one KV head's keys or values along a path of `length` positions, whose slots may be scattered."""
 
@@ -46,10 +58,17 @@ class _Cells:
         e, b = self._e, self._e.b
         return e.at(self._cells, b.mul(b.sext(b.load(e.at(self._path, position)), i64), i64(self._width)))
 
-    def vectors(self, position: ir.Value) -> Callable[[int], ir.Value]:
-        """Return a function that loads a position's vectors by index, as float32."""
-        e, cell = self._e, self._at(position)
-        return lambda j: (e.load8_bf16 if self._short else e.load8)(e.at(cell, j * LANES))
+    def vectors(self, *positions: ir.Value, lanes: int = LANES) -> Callable[[int], ir.Value]:
+        """Return a function that loads a vector by index, as float32. It has `lanes` elements of each position."""
+        e = self._e
+        cells = [self._at(position) for position in positions]
+        kind = ir.VectorType(i16 if self._short else f32, lanes)
+
+        def load(j: int) -> ir.Value:
+            vector = e.join([e.load8(e.at(cell, j * lanes), kind) for cell in cells])
+            return e.widen_bf16(vector) if self._short else vector
+
+        return load
 
     def fetch(self, position: ir.Value, part: Sequence[int]) -> None:
         """Prefetch the vectors `part` of the position that is `AHEAD` positions after this one."""
@@ -59,46 +78,85 @@ class _Cells:
         for line in sorted({j * LANES // in_line for j in part}):
             e.prefetch(e.at(cell, line * in_line))
 
-    def for_many(self, first: ir.Value, count: int) -> Callable[[ir.Value], Callable[[int], ir.Value]]:
-        """Like `vectors`, for `count` positions from `first` that several rows read. Each is widened only once."""
+    def for_many(
+        self, firsts: Sequence[ir.Value], count: int, lanes: int = LANES
+    ) -> Callable[[ir.Value], Callable[[int], ir.Value]]:
+        """Like `vectors`, for `count` positions from each of `firsts`. They are converted once for all queries."""
         e, b = self._e, self._e.b
-        if not self._short:
-            return lambda i: self.vectors(b.add(first, i))
-        wide = b.bitcast(e.entry.alloca(ir.ArrayType(f32x8, count * self._width // LANES)), f32p)
-        with e.loop(i64(0), i64(count)) as i:
-            vector = self.vectors(b.add(first, i))
-            for j in range(self._width // LANES):
-                e.store8(vector(j), e.at(wide, b.mul(i, i64(self._width)), j * LANES))
-        return lambda i: lambda j: e.load8(e.at(wide, b.mul(i, i64(self._width)), j * LANES))
 
-    def fetch_share(self, first: ir.Value, count: int, row: ir.Value, rows: ir.Value) -> None:
-        """Prefetch one row's share of `count` positions, to overlap memory access with the rows' computation."""
+        def vectors(i: ir.Value) -> Callable[[int], ir.Value]:
+            return self.vectors(*(b.add(first, i) for first in firsts), lanes=lanes)
+
+        if not self._short and len(firsts) == 1:
+            return vectors
+        kind = ir.VectorType(f32, lanes * len(firsts))
+        stride = self._width * len(firsts)
+        converted = e.buffer(count * stride)
+        with e.loop(i64(0), i64(count)) as i:
+            vector = vectors(i)
+            for j in range(self._width // lanes):
+                e.store8(vector(j), e.at(converted, b.mul(i, i64(stride)), j * kind.count))
+        return lambda i: lambda j: e.load8(e.at(converted, b.mul(i, i64(stride)), j * kind.count), kind)
+
+    def fetch_share(self, first: ir.Value, count: int, query: ir.Value, size: int, queries: ir.Value) -> None:
+        """Prefetch the share of `count` positions that falls to `size` queries, to overlap it with computation."""
         e, b = self._e, self._e.b
-        each = b.sdiv(b.add(rows, i64(count - 1)), rows)
-        begin = b.mul(row, each)
-        with e.loop(begin, least(b, b.add(begin, each), i64(count))) as i:
+        each = b.sdiv(b.add(queries, i64(count - 1)), queries)
+        end = b.mul(b.add(query, i64(size)), each)
+        with e.loop(b.mul(query, each), least(b, end, i64(count))) as i:
             self.fetch(b.add(first, i), range(self._width // LANES))
 
 
-def _dots(e: Emitter, shape: Shape, queries: ir.Value, keys: Sequence[Callable[[int], ir.Value]]) -> list[ir.Value]:
-    """Return the dot product of each head's query with each key, head by head, with the lanes not yet summed."""
+def _dots(
+    e: Emitter, shape: Shape, queries: ir.Value, count: int, keys: Sequence[Callable[[int], ir.Value]]
+) -> list[ir.Value]:
+    """Return the dot product of `count` queries with each key, query by query, with the lanes not yet summed."""
     dots: dict[tuple[int, int], ir.Value] = {}
     for j in range(shape.head_dim // LANES):
         loaded = [key(j) for key in keys]
-        for h in range(shape.together):
+        for h in range(count):
             q = e.load8(e.at(queries, h * shape.head_dim + j * LANES))
+            q = e.join([q] * (loaded[0].type.count // LANES))
             for i, k in enumerate(loaded):
                 dots[h, i] = e.fma(q, k, dots[h, i]) if j else e.b.fmul(q, k)
     return list(dots.values())
 
 
-def _parts(e: Emitter, shape: Shape) -> list[range]:
-    """Split a head's vectors into groups whose accumulators fit in registers."""
-    vectors, at_once = shape.head_dim // LANES, max(1, (6 if e.wasm else 12) // shape.together)
+def _parts(e: Emitter, shape: Shape, queries: int, lanes: int) -> list[range]:
+    """Split a head's vectors into groups whose accumulators for `queries` queries fit in registers."""
+    registers = 6 if e.wasm else 12 if lanes == LANES else 16
+    vectors = shape.head_dim // lanes
+    at_once = max(1, registers // queries)
     return [range(first, min(first + at_once, vectors)) for first in range(0, vectors, at_once)]
 
 
-def _weights(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Function:
+def _softmax(e: Emitter, scores: ir.Value, length: ir.Value, lanes: int) -> ir.Value:
+    """Replace one query's scores by their unnormalized softmax weights, and return the sum of those."""
+    b = e.b
+    full = b.and_(b.add(length, i64(LANES - 1)), i64(-LANES))
+    with e.loop(length, full) as p:
+        b.store(f32(-math.inf), e.at(scores, p))
+
+    def larger(x: ir.Value, y: ir.Value) -> ir.Value:
+        return b.select(b.fcmp_ordered(">", x, y), x, y)
+
+    # Independent maxima hide the latency of the comparison.
+    maxima = [e.var(e.const8(-math.inf)) for _ in range(4)]
+    for p, size in _tiles(e, full, len(maxima) * LANES, LANES):
+        for best, at in zip(maxima, range(0, size, LANES)):
+            e.set(best, larger(e.load8(e.at(scores, p, at)), e.get(best)))
+    top = e.max8(reduce(larger, map(e.get, maxima)))
+    total = e.var(e.const8(0.0))
+    for p, size in _tiles(e, full, LANES if e.wasm else 2 * lanes, LANES):
+        score = e.load8(e.at(scores, p), ir.VectorType(f32, size))
+        weights = e.exp8(b.fsub(score, e.splat(top, size)))
+        e.store8(weights, e.at(scores, p))
+        for at in range(0, size, LANES):
+            e.set(total, b.fadd(e.get(total), e.lanes(range(at, at + LANES), weights)))
+    return e.sum8(e.get(total))
+
+
+def _weights(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.Function:
     """Emit one row's scores from position `first` (a multiple of 8) on, then its softmax except for the division.
 
     The divisors are written to `norms`. The queries are overwritten with zeros, to accumulate the weighted sums.
@@ -110,9 +168,9 @@ def _weights(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Function:
 
     def dots_at(p: ir.Value) -> list[ir.Value]:
         keys.fetch(p, range(shape.head_dim // LANES))
-        return _dots(e, shape, queries, [keys.vectors(p)])
+        return _dots(e, shape, queries, shape.together, [keys.vectors(p)])
 
-    eights, full = b.and_(length, i64(-LANES)), b.and_(b.add(length, i64(LANES - 1)), i64(-LANES))
+    eights = b.and_(length, i64(-LANES))
     unsummed = b.bitcast(e.entry.alloca(ir.ArrayType(f32x8, LANES * shape.together)), f32p)
     with e.loop(first, eights, LANES) as p:
         with e.loop(i64(0), i64(LANES)) as i:
@@ -124,104 +182,107 @@ def _weights(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Function:
     with e.loop(eights, length) as p:
         for h, dots in enumerate(dots_at(p)):
             b.store(e.sum8(dots), e.at(score_row[h], p))
-    for h in heads:
-        with e.loop(length, full) as p:
-            b.store(f32(-math.inf), e.at(score_row[h], p))
-        best, total = e.var(e.const8(-math.inf)), e.var(e.const8(0.0))
-        with e.loop(i64(0), full, LANES) as p:
-            score = e.load8(e.at(score_row[h], p))
-            e.set(best, b.select(b.fcmp_ordered(">", score, e.get(best)), score, e.get(best)))
-        top = e.splat(e.max8(e.get(best)))
-        with e.loop(i64(0), full, LANES) as p:
-            weight = e.exp8(b.fsub(e.load8(e.at(score_row[h], p)), top))
-            e.store8(weight, e.at(score_row[h], p))
-            e.set(total, b.fadd(e.get(total), weight))
-        b.store(e.sum8(e.get(total)), e.at(norms, h))
+    with e.loop(i64(0), i64(shape.together)) as h:
+        b.store(_softmax(e, e.at(scores, b.mul(lds, h)), length, lanes), e.at(norms, h))
     for place in range(0, shape.together * shape.head_dim, LANES):
         e.store8(e.const8(0.0), e.at(queries, place))
     return e.finish()
 
 
-def _weighted(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Function:
+def _weighted(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.Function:
     """Emit a function that adds one row's weighted values from position `first` on, then divides by `norms`."""
     e = Emitter(module, "attention_sums", [f32p, i32p, i64, i64, cell, f32p, i64, f32p])
     sums, path, first, length, all_values, scores, lds, norms = e.fn.args
     b, heads, values = e.b, range(shape.together), _Cells(e, shape, all_values, path, length)
-    for part in _parts(e, shape):
-        places = {(h, j): e.at(sums, h * shape.head_dim + j * LANES) for h in heads for j in part}
-        acc = {at: e.var(e.load8(place)) for at, place in places.items()}
+    for part in _parts(e, shape, shape.together, lanes):
+        places = {(h, j): e.at(sums, h * shape.head_dim + j * lanes) for h in heads for j in part}
+        acc = {at: e.var(e.load8(place, ir.VectorType(f32, lanes))) for at, place in places.items()}
         with e.loop(first, length) as p:
-            values.fetch(p, part)
-            value = values.vectors(p)
-            weights = [e.splat(b.load(e.at(scores, b.mul(lds, i64(h)), p))) for h in heads]
+            values.fetch(p, [j * lanes // LANES for j in part])
+            value = values.vectors(p, lanes=lanes)
+            weights = [e.splat(b.load(e.at(scores, b.mul(lds, i64(h)), p)), lanes) for h in heads]
             for j in part:
                 v = value(j)
                 for h in heads:
                     e.set(acc[h, j], e.fma(weights[h], v, e.get(acc[h, j])))
         for (h, j), place in places.items():
-            e.store8(b.fdiv(e.get(acc[h, j]), e.splat(b.load(e.at(norms, h)))), place)
+            e.store8(b.fdiv(e.get(acc[h, j]), e.splat(b.load(e.at(norms, h)), lanes)), place)
     return e.finish()
 
 
-def _shared_scores(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Function:
-    """Emit a function that scores a bundle's rows at the `shared` positions that they have in common."""
-    e = Emitter(module, "attention_shared_scores", [f32p, i64, i64, i32p, i64, cell, f32p, i64])
-    queries, ldw, rows, path, shared, all_keys, scores, lds = e.fn.args
+def _shared_scores(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.Function:
+    """Emit a function that scores a bundle's queries at the `shared` positions that they have in common."""
+    e = Emitter(module, "attention_shared_scores", [f32p, i64, i32p, i64, cell, f32p, i64])
+    queries, count, path, shared, all_keys, scores, lds = e.fn.args
     b, keys = e.b, _Cells(e, shape, all_keys, path, shared)
-    with e.loop(i64(0), shared, LANES) as p:
-        key = keys.for_many(p, LANES)
+    with e.loop(i64(0), shared, lanes) as p:
+        key = keys.for_many([b.add(p, i64(at)) for at in range(0, lanes, LANES)], LANES)
         eight = [key(i64(i)) for i in range(LANES)]
-        with e.loop(i64(0), rows) as r:
-            keys.fetch_share(p, LANES, r, rows)
-            e.store8(e.sums8(_dots(e, shape, e.at(queries, b.mul(r, ldw)), eight)), e.at(scores, b.mul(r, lds), p))
+        # A query takes eight accumulators. CPUs with wider vectors also have twice the registers.
+        for n, size in _tiles(e, count, lanes // LANES, 1):
+            keys.fetch_share(p, lanes, n, size, count)
+            dots = _dots(e, shape, e.at(queries, b.mul(n, i64(shape.head_dim))), size, eight)
+            for h in range(size):
+                summed = e.sums8(dots[h * LANES : (h + 1) * LANES])
+                e.store8(summed, e.at(scores, b.mul(b.add(n, i64(h)), lds), p))
     return e.finish()
 
 
-def _shared_sums(module: ir.Module, shape: Shape, cell: ir.Type) -> ir.Function:
-    """Emit a function that adds the weighted values of the shared positions to each row's sums."""
-    e = Emitter(module, "attention_shared_sums", [f32p, i64, i64, i32p, i64, cell, f32p, i64])
-    sums, ldw, rows, path, shared, all_values, scores, lds = e.fn.args
+def _shared_sums(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.Function:
+    """Emit a function that adds the weighted values of the shared positions to each query's sums."""
+    e = Emitter(module, "attention_shared_sums", [f32p, i64, i32p, i64, cell, f32p, i64])
+    sums, count, path, shared, all_values, scores, lds = e.fn.args
     b, values = e.b, _Cells(e, shape, all_values, path, shared)
     with e.loop(i64(0), shared, SPAN) as p:
-        span = values.for_many(p, SPAN)
-        with e.loop(i64(0), rows) as r:
-            values.fetch_share(p, SPAN, r, rows)
-            for part in _parts(e, shape):
-                places = {j: e.at(sums, b.mul(r, ldw), j * LANES) for j in part}
-                acc = {j: e.var(e.load8(place)) for j, place in places.items()}
+        span = values.for_many([p], SPAN, lanes)
+        for n, size in _tiles(e, count, 3 if lanes == LANES else 4, 1):
+            values.fetch_share(p, SPAN, n, size, count)
+            tile = e.at(sums, b.mul(n, i64(shape.head_dim)))
+            score_rows = [e.at(scores, b.mul(b.add(n, i64(h)), lds), p) for h in range(size)]
+            for part in _parts(e, shape, size, lanes):
+                places = {(h, j): e.at(tile, h * shape.head_dim + j * lanes) for j in part for h in range(size)}
+                acc = {at: e.var(e.load8(place, ir.VectorType(f32, lanes))) for at, place in places.items()}
                 with e.loop(i64(0), i64(SPAN)) as i:
-                    weight, value = e.splat(b.load(e.at(scores, b.mul(r, lds), p, i))), span(i)
-                    for j in part:
-                        e.set(acc[j], e.fma(weight, value(j), e.get(acc[j])))
-                for j, place in places.items():
-                    e.store8(e.get(acc[j]), place)
+                    weights = [e.splat(b.load(e.at(row, i)), lanes) for row in score_rows]
+                    value = span(i)
+                    for (h, j), total in acc.items():
+                        e.set(total, e.fma(weights[h], value(j), e.get(total)))
+                for at, place in places.items():
+                    e.store8(e.get(acc[at]), place)
     return e.finish()
 
 
 class Attention:
     """Emits attention into a forward pass. `short` means that the KV cache holds bfloat16."""
 
-    def __init__(self, e: Emitter, shape: Shape, short: bool, rows: Sequence[ir.Value]) -> None:
+    def __init__(
+        self, e: Emitter, shape: Shape, short: bool, rows: Sequence[ir.Value], team: ir.Value, lanes: int
+    ) -> None:
         """`rows` is (count, positions, paths, path stride). Rows are bundled here, once for all layers."""
         self._e, self._shape, self._rows = e, shape, rows
+        self._team = team
+        self._lanes = LANES if shape.head_dim % lanes else lanes
         # A browser has too few registers for bundles.
         self._most = 1 if e.wasm else shape.bundle
         self._part = self._attend(i16p if short else f32p)
         self._tops, self._shared = (e.b.alloca(i64, e.b.add(rows[0], i64(1))) for _ in range(2))
         self._bundles = self._bundle()
 
-    def emit(self, team: ir.Value, wide: ir.Value, ldw: int, room: Sequence[ir.Value]) -> None:
+    def emit(self, wide: ir.Value, ldw: int, room: Sequence[ir.Value]) -> None:
         """Emit one layer's attention. The output overwrites the queries in `wide`.
 
         `room` is (keys, values, slot stride between heads, score buffer, score buffer stride).
         """
         given = [self._bundles, self._tops, self._shared, wide, i64(ldw), *self._rows[1:], *room]
         units = self._e.b.mul(self._bundles, i64(self._shape.heads // self._shape.together))
-        share(self._e, team, self._part, given, units)
+        share(self._e, self._team, self._part, given, units)
 
     def _bundle(self) -> ir.Value:
         """Record each bundle's first row and number of shared positions. Returns the number of bundles."""
         e, b, (rows, positions, paths, ldp) = self._e, self._e.b, self._rows
+        # With few KV heads, smaller bundles leave about two units of work for each thread.
+        work = b.mul(rows, i64(self._shape.heads // self._shape.together))
+        max_rows = least(b, i64(self._most), parts(b, b.sdiv(work, thread_count(e, self._team)), 2))
         count = e.var(i64(0))
         b.store(i64(0), self._tops)
         with e.loop(i64(0), rows) as r:
@@ -233,7 +294,7 @@ class Attention:
                     most = least(b, b.load(e.at(self._shared, last)), _length(e, positions, r))
                     e.set(same, self._common(e.at(paths, b.mul(top, ldp)), e.at(paths, b.mul(r, ldp)), most))
                     alike = b.icmp_signed(">=", b.add(e.get(same), i64(MAX_UNSHARED)), _length(e, positions, top))
-                    e.set(joins, b.and_(alike, b.icmp_signed("<", b.sub(r, top), i64(self._most))))
+                    e.set(joins, b.and_(alike, b.icmp_signed("<", b.sub(r, top), max_rows)))
             with b.if_else(e.get(joins)) as (then, otherwise):
                 with then:
                     b.store(e.get(same), e.at(self._shared, last))
@@ -264,21 +325,29 @@ class Attention:
         b = e.b
         scores = e.at(all_scores, b.mul(b.mul(e.worker, i64(together * self._most)), lds))
         norms = b.bitcast(e.entry.alloca(ir.ArrayType(f32, together * self._most)), f32p)
+        # Rows of `wide` are often a multiple of 4 KiB apart, so in place they would evict each other from the L1 cache.
+        width = together * shape.head_dim
+        queries = e.buffer(self._most * width)
         with e.loop(e.first, e.last) as unit:
             head, bundle = b.mul(b.sdiv(unit, bundles), i64(together)), b.srem(unit, bundles)
             plane = b.mul(b.sdiv(head, i64(shape.heads // shape.kv_heads)), b.mul(pool, i64(shape.head_dim)))
             top = b.load(e.at(tops, bundle))
             rows = b.sub(b.load(e.at(tops, bundle, 1)), top)
-            queries = e.at(wide, b.mul(top, ldw), b.mul(head, i64(shape.head_dim)))
+            source = e.at(wide, b.mul(top, ldw), b.mul(head, i64(shape.head_dim)))
+            with e.loop(i64(0), rows) as r, e.loop(i64(0), i64(width), LANES) as i:
+                e.store8(e.load8(e.at(source, b.mul(r, ldw), i)), e.at(queries, b.mul(r, i64(width)), i))
             paths, spans = e.at(all_paths, b.mul(top, ldp)), b.and_(b.load(e.at(all_shared, bundle)), i64(-SPAN))
             shared = b.select(b.icmp_signed(">", rows, i64(1)), spans, i64(0))
             for cells, for_all, for_each in ((keys, _shared_scores, _weights), (values, _shared_sums, _weighted)):
                 if self._most > 1:
-                    given = [queries, ldw, rows, paths, shared, e.at(cells, plane), scores, lds]
-                    b.call(for_all(module, shape, cell), given)
+                    given = [queries, b.mul(rows, i64(together)), paths, shared, e.at(cells, plane), scores, lds]
+                    b.call(for_all(module, shape, cell, self._lanes), given)
                 with e.loop(i64(0), rows) as r:
                     length = _length(e, positions, b.add(top, r))
-                    given = [e.at(queries, b.mul(r, ldw)), e.at(paths, b.mul(r, ldp)), shared, length]
-                    given += [e.at(cells, plane), e.at(scores, b.mul(r, lds)), lds, e.at(norms, r)]
-                    b.call(for_each(module, shape, cell), given)
+                    query = b.mul(r, i64(together))
+                    given = [e.at(queries, b.mul(r, i64(width))), e.at(paths, b.mul(r, ldp)), shared, length]
+                    given += [e.at(cells, plane), e.at(scores, b.mul(query, lds)), lds, e.at(norms, query)]
+                    b.call(for_each(module, shape, cell, self._lanes), given)
+            with e.loop(i64(0), rows) as r, e.loop(i64(0), i64(width), LANES) as i:
+                e.store8(e.load8(e.at(queries, b.mul(r, i64(width)), i)), e.at(source, b.mul(r, ldw), i))
         return e.finish()

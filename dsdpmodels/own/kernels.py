@@ -50,7 +50,7 @@ FORWARD = [i64, i32p, i32p, i32p, i64, i64p, i64, f32p, f32p, f32p, f32p, f32p, 
 wide, scores (`Shape.together` times `Shape.bundle` rows for each thread), their stride, out, scratch"""
 
 
-def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], short: bool) -> None:
+def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], short: bool, lanes: int) -> None:
     """Emit `forward`, which takes FORWARD, and `team_forward`, which also takes a layer count and a team (or 0)."""
     norm = norm_rows(module, rmsnorm(module, "rmsnorm", shape.hidden, shape.eps))
     silu, rope = silu_rows(module, shape.intermediate), rope_rows(module, shape, short)
@@ -58,7 +58,7 @@ def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], shor
     e = Emitter(module, "team_forward", [*FORWARD, i64, i64p], public=True)
     rows, positions, slots, paths, ldp, table, pool, final, cos, sin, *buffers, layers, team = e.fn.args
     x, normed, wide, scores, lds, out, scratch = buffers
-    b, attention = e.b, Attention(e, shape, short, [rows, positions, paths, ldp])
+    b, attention = e.b, Attention(e, shape, short, [rows, positions, paths, ldp], team, lanes)
     with e.loop(i64(0), layers) as layer:
         record = e.at(table, b.mul(layer, i64(len(LAYER_FIELDS))))
         kinds = dict.fromkeys((*MATRICES, VALUE), i32p)
@@ -89,7 +89,7 @@ def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], shor
         given = [wide, i64(qkv_width), positions, slots, cos, sin, keys, values, pool]
         given += [at[name] for name in ("qkv_bias", "query_norm", "key_norm")]
         share(e, team, rope, given, rows, MANY)
-        attention.emit(team, wide, qkv_width, [keys, values, pool, scores, lds])
+        attention.emit(wide, qkv_width, [keys, values, pool, scores, lds])
         product(wide, qkv_width, shape.heads * shape.head_dim, "output", x, hidden, 1)
         share(e, team, norm, [x, i64(hidden), at["post_norm"], normed, i64(hidden)], rows, MANY)
         product(normed, hidden, shape.hidden, "gate_up", wide, mlp_width, 0)
@@ -129,13 +129,14 @@ def compile_forward(
     occur, 16, 8 or 4 (`q4` means 4 alone); where four are among them, the key/value pool is bfloat16.
     """
     module, bits = ir.Module("dsdp_llama"), (4,) if q4 else bits
-    _forward(module, shape, [_product(module, kind, cpu, features) for kind in bits], short=4 in bits)
+    gemms = [_product(module, kind, cpu, features) for kind in bits]
+    _forward(module, shape, gemms, short=4 in bits, lanes=instruction_set(cpu, features).lanes())
     return Library(module, cpu, features)
 
 
 def emit_four_bits(module: ir.Module, shape: Shape, isa: InstructionSet) -> None:
     """Put `forward` and `gemm` for four-bit weights into a module that is compiled for another machine."""
-    _forward(module, shape, [product(module, Nibbles(isa=isa))], short=True)
+    _forward(module, shape, [product(module, Nibbles(isa=isa))], short=True, lanes=isa.lanes())
 
 
 @lru_cache(maxsize=16)

@@ -42,5 +42,5 @@ class Shape:
 
     @property
     def bundle(self) -> int:
-        """Maximum rows that attention processes together. If heads are already grouped, more rows gain nothing."""
-        return 32 if self.together == 1 else 1
+        """Maximum rows that attention processes together. Their queries must stay in the L1 cache."""
+        return 32 // self.together

@@ -67,6 +67,14 @@ def share(
             b.call(known, [team, b.ptrtoint(work, i64), arguments, count])
 
 
+def thread_count(e: Emitter, team: ir.Value) -> ir.Value:
+    """Emit the number of threads in `team`, which is 1 if it is null."""
+    count = e.var(i64(1))
+    with e.b.if_then(e.b.icmp_signed("!=", e.b.ptrtoint(team, i64), i64(0))):
+        e.set(count, e.b.load(e.at(team, THREADS)))
+    return e.get(count)
+
+
 def _share(module: ir.Module) -> ir.Function:
     """Emit a function that posts a job, runs parts until none is left, and waits for those that others took."""
     take, rest = _take(module), _spin_wait(module)

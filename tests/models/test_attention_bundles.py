@@ -16,13 +16,21 @@ from tests.backend_models import SMALL, write_model
 from tests.test_backend_identity import Alone, path_of, random_tree
 
 SEED = 3
-SHAPE = SMALL | {"layers": 2, "heads": 2, "kv_heads": 2, "head_dim": 128}
-"""No heads share keys, and a head has more vectors than fit the registers."""
+SHAPE = SMALL | {"layers": 2, "head_dim": 128}
+"""A head has more vectors than fit the registers."""
 
 
-@pytest.mark.parametrize(("form", "threads"), [("q4", 2), pytest.param("", 1, marks=pytest.mark.slow)])
-def test_sessions_that_share_slots_and_part_anywhere(tmp_path: Path, form: str, threads: int) -> None:
-    files, rng = ModelFiles("llama", "random", write_model(tmp_path, SHAPE), form), np.random.default_rng(SEED)
+@pytest.mark.usual("q4-2-2-2", "q4-1-3-1")
+@pytest.mark.parametrize(
+    ("form", "threads", "heads", "kv_heads"),
+    [("q4", 2, 2, 2), ("q4", 1, 3, 1), ("", 1, 2, 2), ("", 2, 7, 1), ("q4", 3, 8, 1)],
+)
+def test_sessions_that_share_slots_and_part_anywhere(
+    tmp_path: Path, form: str, threads: int, heads: int, kv_heads: int
+) -> None:
+    folder = write_model(tmp_path, SHAPE | {"heads": heads, "kv_heads": kv_heads})
+    files = ModelFiles("llama", "random", folder, form)
+    rng = np.random.default_rng(SEED)
     target, alone = load_target(files, compute=Compute("own", threads=threads)), Alone(load_target(files))
     text = rng.integers(0, 512, 5 * SPAN + 3).tolist()
     target.prefill("all", text, len(text))

@@ -17,6 +17,7 @@ from dsdpmodels.files.gguf_blocks import Matrix
 from dsdpmodels.files.hf_files import LlamaConfig
 from dsdpmodels.files.rope import tables
 from dsdpmodels.own._attention import Attention
+from dsdpmodels.own._isa import instruction_set
 from dsdpmodels.own._steps import rope_rows, sigmoid
 from dsdpmodels.own.jit import LANES, aligned, f32p, i16p, i32p, i64
 from dsdpmodels.own.panels import GROUP, MANY, padded
@@ -81,8 +82,9 @@ class AttentionKind(Kind):
         norms = [e.own(f"{each} norm") if shape.head_norms else i64(0) for each in "qk"]
         given = [e.wide, i64(self.width), positions, e.common("slots"), e.common("cos"), e.common("sin"), *cache]
         e.for_rows(rope_rows(e.module, shape, self.short), [*given, i64(0), *norms], MANY)
-        attention = Attention(e, shape, self.short, [e.rows, positions, e.common("paths", i32p), e.common("longest")])
-        attention.emit(e.team, e.wide, self.width, [*cache, e.common("scores"), e.common("most scores")])
+        rows = [e.rows, positions, e.common("paths", i32p), e.common("longest")]
+        attention = Attention(e, shape, self.short, rows, e.team, instruction_set(None, None).lanes())
+        attention.emit(e.wide, self.width, [*cache, e.common("scores"), e.common("most scores")])
         if self.gated:
             e.for_rows(self._gate(e.module), [e.wide], MANY)
         e.product(e.matrix("out"), (self.hidden, self._columns["q"]), (e.wide, self.width), e.x, add=True)
