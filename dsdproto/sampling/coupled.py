@@ -29,6 +29,8 @@ _FIELD = 8
 _SAMPLE = 1024
 # Tokens this many bits below the best rarely weigh enough, even together, to change a nucleus.
 _TAIL_BITS = 26
+# One token in 256 may draw this much noise. The others can win only with a logit close to the best.
+_RARE_NOISE_BITS = 8
 
 # A score of n or more whole bits of noise takes a word of at least _WORD_FLOOR[n].
 _WORD_FLOOR = np.array([0, *((1 << 32) - (1 << (32 - n)) for n in range(1, 33))], np.uint32)
@@ -236,7 +238,8 @@ class CoupledSampler:
             # Most blocks are wanted anyway: take them all and spare the gathering.
             blocks = words_array(self.seed, DOMAIN_COUPLED, position, np.arange((len(logits) + 3) // 4))
             noise_words = blocks.reshape(-1)[: len(logits)]
-            near = np.flatnonzero(reached & (noise_words >= self._least_words(logits, peak, floor)))
+            close = logits >= self._reach(peak, max(_RARE_NOISE_BITS - floor / fixed.ONE, 0))
+            near = np.flatnonzero(reached & (close | (noise_words >= _WORD_FLOOR[_RARE_NOISE_BITS])))
             tokens, noise_words = near, noise_words[near]
         else:
             tokens = near if ids is None else ids[near]
@@ -244,17 +247,6 @@ class CoupledSampler:
         drops = self._drops(logits[near], peak)
         alive = np.flatnonzero(noise_words >= _WORD_FLOOR[np.clip((drops + floor) >> 24, 0, 32)])
         return _best(fixed.noise_q24_array(noise_words[alive]) - drops[alive], tokens[alive], width)
-
-    def _least_words(self, logits: np.ndarray, peak: float, floor: int) -> np.ndarray:
-        """For every token a bound at or below each word that lets it score `floor`, in coarse float32 arithmetic."""
-        bits_per_logit = self._factor / 2.0**32
-        top = np.float32(min(peak, fixed.LOGIT_MAX))
-        # float32 is good to 2^-18 of a bit where the table still counts; the slack is far more than that.
-        bits = (top - np.maximum(logits, np.float32(-fixed.LOGIT_MAX))) * np.float32(bits_per_logit)
-        np.minimum(bits, np.float32(fixed.DROP_MAX >> 24), out=bits)
-        bits += np.float32(floor / fixed.ONE - 0.01)
-        np.clip(bits, 0, 32, out=bits)
-        return _WORD_FLOOR.take(bits.astype(np.intp))
 
 
 def nucleus(total: int, top_p_q16: int) -> int:
