@@ -17,11 +17,13 @@ from dsdproto.registry import STATE_BLOCK
 from ._trail import Advice, Recurs
 from .kv import Node, SessionCache, Slots
 from .rows import ComputesRows as ComputesRows
-from .rows import MovesState, TakesRows
+from .rows import MovesState, SelectsRows, TakesRows
 
 BEFORE_END = 16
 """Positions before the end of a prompt at which a recurrent state is kept. Many chat templates write the beginning of
 an answer otherwise once it is over, so the next turn parts from this one a few tokens before the prompt's end."""
+PROMPT_TAIL = 64
+"""Final positions of a prompt whose hidden states a prefill computes, since the first verification may read them."""
 
 
 @dataclass
@@ -34,6 +36,7 @@ class _Plan:
     chains: list[np.ndarray] = field(default_factory=list)  # slots of the committed part of the row's path
     tails: list[list[int]] = field(default_factory=list)  # slots of its draft part
     caches: list[SessionCache] = field(default_factory=list)
+    wanted_from: int = 0  # earlier positions need a hidden state only at the end of a block, for `export`
 
     def add(self, token: int, slot: int, chain: np.ndarray, tail: list[int], cache: SessionCache) -> None:
         self.caches.append(cache)
@@ -72,8 +75,10 @@ class Engine:
         self.counters = Counters()
         self._slots = Slots(model.slots)
         self._trail = model.trail if isinstance(model, Recurs) else None
+        # With a recurrent state, computing a skipped row later could mean replaying the whole prompt.
+        self._selects = model if isinstance(model, SelectsRows) and not every_row and self._trail is None else None
         self._hidden = np.empty((model.slots, 0), np.float32)  # in the form of the first rows that come
-        self._blank = np.zeros(model.slots, bool)  # slots without a hidden state: computed elsewhere
+        self._blank = np.zeros(model.slots, bool)  # slots without a hidden state: computed elsewhere, or skipped
         self.unread = np.zeros(model.slots, bool)
         """slots that were computed since a draft head last read them"""
         self._sessions: dict[Hashable, SessionCache] = {}  # least recently used first
@@ -148,9 +153,9 @@ class Engine:
         if count:
             cache.keep_only(())
             self._reserve(count, {key})
-            plan = _Plan()
+            plan = _Plan(wanted_from=0 if self._selects is None else len(prefix) - PROMPT_TAIL)
             self._extend(cache, prefix[have : have + count], plan)
-            cache.borrowed |= self._takes is not None
+            cache.borrowed |= self._takes is not None or have < plan.wanted_from
             self._run(plan, {key: ()}, wanted=False)
         return have + count
 
@@ -284,9 +289,7 @@ class Engine:
         slots = self._touch(key).chain[start : start + len(hidden)]
         if len(slots) < len(hidden):
             raise BadRequest(f"cannot finish the forward pass: positions from {start} on are not cached")
-        if not self._hidden.size:
-            self._hidden = np.empty((self.model.slots, hidden.shape[1]), np.float32)
-        self._hidden[slots], self._blank[slots] = hidden, False
+        self._store(slots, hidden)
         return slots
 
     def vouch(self, key: Hashable, length: int, seam: int | None = None, tail: Sequence[int] = ()) -> None:
@@ -429,6 +432,12 @@ class Engine:
             for key in keys:
                 del self._computing[key]
 
+    def _store(self, slots: np.ndarray, hidden: np.ndarray) -> None:
+        if not self._hidden.size:
+            self._hidden = np.empty((self.model.slots, hidden.shape[1]), hidden.dtype)
+        self._hidden[slots] = hidden
+        self._blank[slots] = False
+
     def _compute(self, plan: _Plan, wanted: bool) -> None:
         """`wanted`: somebody is about to ask for the hidden states."""
         for start in range(0, len(plan.tokens), self.max_rows):
@@ -445,11 +454,12 @@ class Engine:
             if not wanted and self._takes is not None:
                 self._takes.take(tokens, positions, slots, paths)
                 self._blank[slots] = True
+            elif self._selects is not None and positions[0] < plan.wanted_from:
+                selected = (positions >= plan.wanted_from) | ((positions + 1) % STATE_BLOCK == 0)
+                self._blank[slots] = True
+                self._store(slots[selected], self._selects.forward_selected(tokens, positions, slots, paths, selected))
             else:
-                hidden = self.model.forward(tokens, positions, slots, paths)
-                if not self._hidden.size:
-                    self._hidden = np.empty((self.model.slots, hidden.shape[1]), hidden.dtype)
-                self._hidden[slots], self._blank[slots] = hidden, False
+                self._store(slots, self.model.forward(tokens, positions, slots, paths))
             self.unread[slots] = True
             self.counters.forwards += 1
             self.counters.rows += len(positions)

@@ -51,12 +51,15 @@ wide, scores (`Shape.together` times `Shape.bundle` rows for each thread), their
 
 
 def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], short: bool, lanes: int) -> None:
-    """Emit `forward`, which takes FORWARD, and `team_forward`, which also takes a layer count and a team (or 0)."""
+    """Emit `forward`, which takes FORWARD, and `team_forward`.
+
+    That also takes a layer count, whether the last layer stops after its keys and values, and a team (or 0).
+    """
     norm = norm_rows(module, rmsnorm(module, "rmsnorm", shape.hidden, shape.eps))
     silu, rope = silu_rows(module, shape.intermediate), rope_rows(module, shape, short)
     hidden, qkv_width, mlp_width = padded(shape.hidden), padded(shape.qkv), padded(2 * shape.intermediate)
-    e = Emitter(module, "team_forward", [*FORWARD, i64, i64p], public=True)
-    rows, positions, slots, paths, ldp, table, pool, final, cos, sin, *buffers, layers, team = e.fn.args
+    e = Emitter(module, "team_forward", [*FORWARD, i64, i64, i64p], public=True)
+    rows, positions, slots, paths, ldp, table, pool, final, cos, sin, *buffers, layers, kv_only, team = e.fn.args
     x, normed, wide, scores, lds, out, scratch = buffers
     b, attention = e.b, Attention(e, shape, short, [rows, positions, paths, ldp], team, lanes)
     with e.loop(i64(0), layers) as layer:
@@ -89,6 +92,9 @@ def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], shor
         given = [wide, i64(qkv_width), positions, slots, cos, sin, keys, values, pool]
         given += [at[name] for name in ("qkv_bias", "query_norm", "key_norm")]
         share(e, team, rope, given, rows, MANY)
+        is_last = b.icmp_signed("==", layer, b.sub(layers, i64(1)))
+        with b.if_then(b.and_(is_last, b.icmp_signed("!=", kv_only, i64(0)))):
+            b.ret_void()
         attention.emit(wide, qkv_width, [keys, values, pool, scores, lds])
         product(wide, qkv_width, shape.heads * shape.head_dim, "output", x, hidden, 1)
         share(e, team, norm, [x, i64(hidden), at["post_norm"], normed, i64(hidden)], rows, MANY)
@@ -98,7 +104,7 @@ def _forward(module: ir.Module, shape: Shape, gemms: Sequence[ir.Function], shor
     share(e, team, norm, [x, i64(hidden), final, out, i64(shape.hidden)], rows, MANY)
     shared = e.finish()
     e = Emitter(module, "forward", FORWARD, public=True)
-    e.b.call(shared, [*e.fn.args, i64(shape.layers), ir.Constant(i64p, None)])
+    e.b.call(shared, [*e.fn.args, i64(shape.layers), i64(0), ir.Constant(i64p, None)])
     e.finish()
 
 

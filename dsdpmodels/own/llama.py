@@ -195,6 +195,18 @@ class Llama:
         """
         return self._compute(floats(self.embedding[tokens]), positions, slots, paths)
 
+    def forward_selected(
+        self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, selected: np.ndarray
+    ) -> np.ndarray:
+        """See `SelectsRows`. For the other rows, the last layer stops after their keys and values."""
+        out = self._compute(floats(self.embedding[tokens]), positions, slots, paths, kv_only=True)
+        if not selected.any():
+            return out[:0]
+        assert self._buffers is not None
+        residual = self._buffers[0][: len(tokens), : self.config.hidden]
+        rows = residual[selected], positions[selected], slots[selected], paths[selected]
+        return self._compute(*rows, skipped=len(self.part) - 1)
+
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """`through` of the first layers, from tokens."""
         return self.through(floats(self.embedding[tokens]), positions, slots, paths)
@@ -232,6 +244,7 @@ class Llama:
         paths: np.ndarray,
         layers: int | None = None,
         skipped: int = 0,
+        kv_only: bool = False,
     ) -> np.ndarray:
         rows, width = len(given), padded(self.config.hidden)
         if self._buffers is None or self._buffers[0].shape[0] < rows:
@@ -253,6 +266,6 @@ class Llama:
             self._table[skipped:].ctypes.data, self.pool.block, self._final.ctypes.data, self._cos.ctypes.data,
             self._sin.ctypes.data, x.ctypes.data, normed.ctypes.data, wide.ctypes.data, self._scores.ctypes.data,
             self._scores.shape[1], out.ctypes.data, self.scratch.ctypes.data,
-            (len(self.part) if layers is None else layers) - skipped,
+            (len(self.part) if layers is None else layers) - skipped, kv_only,
         )  # fmt: skip
         return out

@@ -32,6 +32,17 @@ class MovesState(ComputesRows, Protocol):
 
 
 @runtime_checkable
+class SelectsRows(ComputesRows, Protocol):
+    """A model that saves work if only some rows of a pass need hidden states."""
+
+    def forward_selected(
+        self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, selected: np.ndarray
+    ) -> np.ndarray:
+        """Like `forward`, but return only the rows where `selected` (bool [rows]) is set."""
+        ...
+
+
+@runtime_checkable
 class TakesRows(ComputesRows, Protocol):
     """A model with a faster path for rows whose hidden states are not needed."""
 

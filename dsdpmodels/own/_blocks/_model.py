@@ -77,6 +77,12 @@ class StackModel(Llama):
         """Return the final hidden state of each token, for an unsplit model."""
         return self.end(self._along(tokens, positions, slots, paths))
 
+    def forward_selected(
+        self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, selected: np.ndarray
+    ) -> np.ndarray:
+        """See `SelectsRows`. Blocks cannot stop early, so this saves nothing."""
+        return self.forward(tokens, positions, slots, paths)[selected]
+
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Embed the tokens and run this stage's layers. Each returned row has `width` floats."""
         advice = None if self.trail is None else self.trail.advice
