@@ -214,6 +214,7 @@ def role_machine(
                 prefix_cache=cache,
                 max_retention_s=config.max_retention_s,
                 lookahead=LOOKAHEAD,
+                shared_cores=config.leader.shared_cores,
             )
             return Drafter(drafting)
         case Role.STAGE:
