@@ -20,6 +20,10 @@ MAX_DRAFTS = 7
 """Drafts per round that an estimate considers."""
 ROUTING_MARGIN = 1.25
 """Speedup over the default verifier that justifies another one. It covers the error of the estimates."""
+STALE_MARGIN, STALE_S = 1.1, 15.0
+"""Further speedup that it needs if its measurement is older than this, because it may have become busy."""
+HELPER_EFFICIENCY = 0.4
+"""Share of its own prefill speed that an idle verifier is expected to add to another's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +50,10 @@ class Route:
     queued: int = 0
     """positions that those have yet to prefill"""
     drafts: Sequence[Option] = ()
+    shares_prefill: bool = False
+    """whether it may share this prefill with other such verifiers (clause PF-6)"""
+    age: float = 0.0
+    """time since it was measured"""
 
     @property
     def measured(self) -> bool:
@@ -98,5 +106,12 @@ def choose_route(routes: Sequence[Route], response: Response) -> int:
     if not routes[0].measured:
         return 0
     costs = [route.cost(response) if route.measured else inf for route in routes]
-    costs[0] /= ROUTING_MARGIN
+    # A shared prefill takes about as long wherever the session runs, so it is little reason to leave the default.
+    sharing = [index for index, route in enumerate(routes) if route.measured and route.shares_prefill]
+    rates = {index: 1.0 / routes[index].position_seconds(response) for index in sharing if not routes[index].sessions}
+    for index, own in rates.items():
+        together = own + HELPER_EFFICIENCY * (sum(rates.values()) - own)
+        costs[index] -= routes[index].uncached * (1.0 / own - 1.0 / together)
+    for index, route in enumerate(routes[1:], start=1):
+        costs[index] *= ROUTING_MARGIN * (STALE_MARGIN if route.age > STALE_S else 1.0)
     return costs.index(min(costs))

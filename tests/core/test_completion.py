@@ -54,10 +54,14 @@ def test_growth_with_the_context_is_learned(growth):
     assert planner.forward.without_context == pytest.approx(0.1, rel=0.1)
 
 
+SHARED = {"uncached": 4000, "shares_prefill": True}
 ROUTES = {
     "equal": ({}, {}, 0),
     "faster within the margin": ({}, {"slowdown": 0.92}, 0),
     "faster": ({}, {"slowdown": 0.7}, 1),
+    "a little faster": ({}, {"slowdown": 0.76}, 1),
+    "a little faster, a while ago": ({}, {"slowdown": 0.76, "age": 60}, 0),
+    "faster, but helps with the prefill anyway": (SHARED, SHARED | {"slowdown": 0.7}, 0),
     "faster but distant": ({}, {"slowdown": 0.7, "rtt": 0.25}, 0),
     "distant, for a long prefill": ({"uncached": 4000}, {"slowdown": 0.5, "rtt": 0.25, "uncached": 4000}, 1),
     "faster without the cached prefix": ({}, {"slowdown": 0.5, "uncached": 2000}, 0),

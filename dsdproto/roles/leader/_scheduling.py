@@ -71,12 +71,15 @@ def response_of(session: Session, routes: Sequence[Route]) -> Response:
 def route_of(leader: LeaderState, session: Session, link: int, model: str) -> Route:
     """Describe the verifier on ``link`` as a place for ``session``, whether or not it is there already."""
     others = [each for each in leader.served_at(link) if each is not session]
+    planner = leader.planner_at(link, model)
     return Route(
-        leader.planner_at(link, model),
+        planner,
         uncached=uncached(leader, session, link),
         sessions=len(others) + leader.links[link].foreign_sessions,
         queued=sum([uncached(leader, each, link) for each in others]),
         drafts=_draft_options(leader, session, link, model),
+        shares_prefill=session.max_followers > 0 and leader.links[link].has(Feature.ASSIST),
+        age=leader.now - planner.times.measured_at,
     )
 
 
