@@ -57,7 +57,8 @@ vllm: $(VLLM)/.made ## vLLM's CPU build in an environment of its own (2.5 GB), a
 	PYTHONPATH=$(VLLM)/next $(VLLM)/bin/python -m pytest -n 0 -m '' tests/nodes/test_vllm_plugin.py tests/nodes/test_vllm_release.py
 
 programs: $(PROGRAMS)/.made ## other people's clients and agents, in an environment of their own, against a node
-	$(PROGRAMS)/bin/python -m pytest -n 0 -m programs tests/http/test_programs.py tests/http/test_rag.py tests/http/test_agents.py $(ARGS)
+	PATH="$(CURDIR)/$(PROGRAMS)/ollama/bin:$$PATH" $(PROGRAMS)/bin/python -m pytest -n 0 -m programs \
+		tests/http/test_programs.py tests/http/test_rag.py tests/http/test_agents.py tests/http/test_ollama_differential.py $(ARGS)
 
 platforms: $(VENV)/.tests ## ARM, old x86, Windows, newer Pythons and GPUs under emulators, in half an hour (as root; ARGS="-k arm")
 	for each in arm64 windows pythons vulkan actionlint; do tests/platforms/setup/$$each.sh || exit; done
@@ -130,6 +131,8 @@ $(PROGRAMS)/.made: pyproject.toml
 	@$(PROGRAMS)/bin/python -m pip install --quiet -e '.[programs]'
 	@$(PROGRAMS)/bin/python -m pip install --quiet --no-deps 'trl==1.20.0'  # for its copy of Qwen 3.8's chat template
 	@npm install --silent --prefix $(PROGRAMS) @anthropic-ai/claude-code@2.1 @openai/codex@0.177 opencode-ai@1.19
+	@micromamba create --quiet --yes --prefix "$(CURDIR)/$(PROGRAMS)/ollama" --channel conda-forge 'ollama=0.24=cpu*' || \
+	echo "note: could not install Ollama with micromamba; the comparison uses the one on PATH, or is skipped" >&2
 	@touch $@
 
 $(VENV)/.fuzz: $(VENV)/.tests

@@ -165,6 +165,8 @@ def _check(args: argparse.Namespace) -> None:
         raise UsageError("--remember stores responses of the web UI and the API, which --no-http disables")
     if args.no_http and getattr(args, "public_url", None) is not None:
         raise UsageError("--public-url is for phones using the web UI, which --no-http disables")
+    if args.no_http and getattr(args, "allow_origin", None):
+        raise UsageError("--allow-origin is for the HTTP API, which --no-http disables")
     if not args.no_http:
         http_options(argparse.Namespace(**vars(args) | {"http": args.http or str(HTTP_PORT)}))
 

@@ -86,7 +86,8 @@ def test_the_bodies_are_right_and_leave_out_no_address(side: HttpSide) -> None:
     routes: Any = make_app(Mock()).routes
     posted = {route.path for route in routes if "POST" in (route.methods or ())}
     for_the_owner, no_json = {"/dsdp/models", "/dsdp/tokens", "/dsdp/wish"}, {"/dsdp/text"}
-    assert posted - {path for path, _ in BODIES.values()} == for_the_owner | no_json
+    embeddings = {"/v1/embeddings", "/api/embed", "/api/embeddings"}  # test_embeddings.py fuzzes their bodies.
+    assert posted - {path for path, _ in BODIES.values()} == for_the_owner | no_json | embeddings
 
 
 def test_some_changed_bodies_are_answered_or_refused(side: HttpSide) -> None:
