@@ -13,6 +13,7 @@ from dsdplab.cli import (
     _phone_command,
     _prefill_command,
     _quality_command,
+    _weights_command,
     engines_command,
     fidelity_command,
     http_command,
@@ -125,6 +126,7 @@ def add(parsers: Any) -> None:
     _add_quorum(kinds)
     takeover_command.add(kinds)
     state_command.add(kinds)
+    _weights_command.add(kinds)
     _prefill_command.add(kinds)
     _elastic_command.add(kinds)
     _add_simulator(kinds)

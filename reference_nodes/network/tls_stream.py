@@ -80,13 +80,13 @@ class TlsStream(trio.abc.Stream):
             # Asking TLS for what it cannot have costs an exception.
             data = None
             if self._incoming.pending or self._incoming.eof or self.tls.pending():
-                data = self._call(self.tls.read, max_bytes)
+                data = self._decrypt(max_bytes) if max_bytes > CHUNK else self._call(self.tls.read, max_bytes)
                 if self._outgoing.pending:
                     # The answer to a change of keys. Whoever is sending takes it along.
                     await self._push()
             if data is not None:
                 break
-            await self._pull()
+            await self._pull(max(CHUNK, max_bytes))
             waited = True
         if not waited:
             await trio.lowlevel.cancel_shielded_checkpoint()
@@ -151,6 +151,15 @@ class TlsStream(trio.abc.Stream):
         while rest:
             rest = rest[self._call(self.tls.write, rest) :]
 
+    def _decrypt(self, max_bytes: int) -> bytes | None:
+        """Read all buffered records, for bulk transfers: a task switch costs more than decrypting a record."""
+        records = []
+        while record := self._call(self.tls.read, RECORD):
+            records.append(record)
+            if (len(records) + 1) * RECORD > max_bytes:
+                break
+        return b"".join(records) or record
+
     def _check(self) -> None:
         if self._closed:
             raise trio.ClosedResourceError
@@ -168,8 +177,8 @@ class TlsStream(trio.abc.Stream):
             self._broken = True
             raise trio.BrokenResourceError from fault
 
-    async def _pull(self) -> None:
-        data = await self.transport_stream.receive_some(CHUNK)
+    async def _pull(self, max_bytes: int = CHUNK) -> None:
+        data = await self.transport_stream.receive_some(max_bytes)
         if data:
             self._incoming.write(data)
         else:

@@ -8,7 +8,7 @@ from typing import Any
 import trio
 
 from dsdproto.errors import PeerError
-from dsdproto.registry import ErrorCode
+from dsdproto.registry import CHUNK_BYTES, ErrorCode
 from dsdproto.wire.codec import decode_message, encode_message
 from dsdproto.wire.frames import Frame, FrameDecoder
 
@@ -20,6 +20,8 @@ class MessageStream:
     """Both methods raise :data:`STREAM_ERRORS`."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
+        # Freeing a large block raises glibc's trim threshold. Otherwise each copy of a chunk faults in fresh pages.
+        bytes(16 * CHUNK_BYTES)
         self._stream = stream
         self._decoder = FrameDecoder()
         self._frames: deque[Frame] = deque()
@@ -34,7 +36,7 @@ class MessageStream:
         with trio.fail_after(MESSAGE_TIMEOUT_S):
             while message is None:
                 while not self._frames:
-                    if not (data := await self._stream.receive_some()):
+                    if not (data := await self._stream.receive_some(CHUNK_BYTES)):
                         raise trio.BrokenResourceError
                     self._frames.extend(self._decoder.feed(bytes(data)))
                 frame = self._frames.popleft()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import islice
@@ -33,6 +34,7 @@ WINDOW = 16
 """Outstanding range requests. 8 MiB fill a gigabit link with a round trip of 60 ms."""
 
 Address = tuple[str, int]
+OnData = Callable[[m.RangeRequest, bytes], None]
 
 
 def find_sources(identity: NodeIdentity, addresses: Iterable[Address], request: m.ManifestRequest) -> list[Source]:
@@ -57,7 +59,7 @@ def find_sources(identity: NodeIdentity, addresses: Iterable[Address], request: 
             return
         manifest = response if isinstance(response, m.Manifest) else None
         trusted = certified_roles(tls.peer_certificate(connection)) is None
-        read = partial(trio.run, _read, identity, address)
+        read = partial(_read, identity, address)
         sources.setdefault(node_id, Source(tls.peer_called(connection), trusted, manifest, read))
         for scope in dialing.values() if trusted and manifest else ():
             scope.deadline = trio.current_time() + STRAGGLER_WAIT_S
@@ -71,12 +73,23 @@ def find_sources(identity: NodeIdentity, addresses: Iterable[Address], request: 
     return list(sources.values())
 
 
-async def _read(
-    identity: NodeIdentity,
-    address: Address,
-    requests: Iterable[m.RangeRequest],
-    on_data: Callable[[m.RangeRequest, bytes], None],
-) -> None:
+def _read(identity: NodeIdentity, address: Address, requests: Iterable[m.RangeRequest], on_data: OnData) -> None:
+    """Implement `Source.read`. A second thread verifies and writes each chunk while the next one arrives."""
+    with ThreadPoolExecutor(1) as pool:
+        previous = pool.submit(lambda: None)
+
+        def hand_over(request: m.RangeRequest, data: bytes) -> None:
+            nonlocal previous
+            previous.result()
+            previous = pool.submit(on_data, request, data)
+
+        try:
+            trio.run(_pull, identity, address, requests, hand_over)
+        finally:
+            previous.result()
+
+
+async def _pull(identity: NodeIdentity, address: Address, requests: Iterable[m.RangeRequest], on_data: OnData) -> None:
     unsent = iter(requests)
     pending: deque[m.RangeRequest] = deque()
     async with _connect(identity, address) as (_, stream):

@@ -29,7 +29,7 @@ INDEX_WAIT_S = 2.0
 """Seconds that a request waits for files to be hashed. Hashing continues after it has been refused."""
 GRANT_TTL_S = 10.0
 """Seconds after which a connection checks again that its model is still shared."""
-BUSY_BYTES_PER_S = 8e6
+BUSY_BYTES_PER_S = 4e6
 """The total sending rate while the cluster is generating a response (clause WT-7)."""
 BUSY_HASHED_BYTES_PER_S = 50e6
 
