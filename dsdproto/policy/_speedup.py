@@ -1,4 +1,4 @@
-"""The cost model of speculative decoding. Every decision on whether, with what and how far to draft comes from here.
+"""The cost model of speculative decoding. The draft planner uses it to choose whether and with what to draft.
 
 ``rounds[k]`` is the duration of a round that verifies ``k`` draft tokens, so ``rounds[0]`` is one token of the target
 alone. All times are in seconds. Acceptance is the probability that a drafter's first choice is the target's token.
