@@ -52,7 +52,7 @@ class _PeakMemory:
 async def bench_weights(model: str, runs: int) -> dict[str, Any]:
     """Return the report of ``dsdp bench weights``. Raises ModelError and BackendError."""
     files = ensure_model(model)
-    say(f"serving {model}, and downloading it from a second process")
+    say(f"loading {model}")
     shared = SharedModel(NAME, _peers.shared_files(files.directory, files.gguf), is_target=True)
     with TemporaryDirectory() as folder:
         home = Path(folder)
@@ -66,10 +66,12 @@ async def bench_weights(model: str, runs: int) -> dict[str, Any]:
             identity = create_identity(cluster, home, "fetcher")
             command = [sys.executable, "-m", __name__, str(identity.directory), str(node.port)]
             environment = os.environ | {"DSDP_HOME": folder}
+            say("downloading it from a second process")
             memory = _PeakMemory()
             fetcher = await trio.lowlevel.open_process(command, env=environment, stdout=subprocess.PIPE)
             try:
                 report = await _first_download(fetcher, memory)
+                say(f"downloaded in {report['transfer_s']:.1f} s; timing responses")
                 ratios = [await _slowdown(node, psutil.Process(fetcher.pid)) for _ in range(runs)]
             finally:
                 fetcher.kill()
