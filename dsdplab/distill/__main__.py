@@ -6,6 +6,7 @@ import argparse
 import json
 import sys
 from dataclasses import fields
+from importlib.util import find_spec
 from pathlib import Path
 
 from dsdpsystem._install import pip_command
@@ -82,7 +83,7 @@ def _target(a: argparse.Namespace) -> None:
             folder, gguf_file=file, dtype=torch.bfloat16, quantization_config=GgufConfig(dequantize=True)
         )
     except ValueError as error:
-        if "accelerate" not in str(error):
+        if find_spec("accelerate") is not None:
             raise
         raise SystemExit(
             f"transformers reads GGUF files only where 'accelerate' is installed: {pip_command('accelerate')}"

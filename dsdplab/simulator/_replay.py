@@ -112,7 +112,7 @@ def _check(seed: int, history: History, folder: Path) -> Failure | None:
     said = ran.stdout + ran.stderr
     begun = len(re.findall(r"^\s*step$", said, re.M))
     broken = re.search(r"failed assertion: assert\((.*)\)", said)
-    if not begun or (broken is None and "Error" in said):
+    if not begun or (broken is None and ran.returncode):
         raise LocalError(f"Spin cannot run the model: {said.strip()[:500]}")
     if begun > len(history.steps):
         return None

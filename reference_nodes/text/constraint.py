@@ -96,8 +96,6 @@ def _engine(target: Target, param: str) -> str:
 
 SHARED = ("$defs", "definitions", "x-guidance")
 """Top-level schema keywords that its subschemas also need."""
-UNKEPT = ("Unimplemented keys", "Unknown format")
-"""Prefixes of the engine's error messages for unsupported keywords."""
 MOST_TRIED, SEARCH_SECONDS = 60, 0.5
 """Limits on the search for an invalid subschema. Most checks take a millisecond, but any may use its whole budget."""
 _check = lru_cache(maxsize=64)(check_grammar)
@@ -113,10 +111,23 @@ def _refusal(request: Request, shape: Shape, error: GrammarError) -> RequestErro
             shape, error = part, found
             break
     place = "" if isinstance(error, OverBudget) else _locate_error(shape, str(error))
-    unkept = str(error).startswith(UNKEPT)
+    unkept = not isinstance(error, OverBudget) and _compiles_if_lenient(shape)
     advice = f' Set `"{STRICT}": false` at the top of the schema to ignore it.' if unkept else ""
     text = f"`{shape.param}` was rejected: {error}{place}.{advice}"
     return RequestError(text, param=shape.param, code="invalid_value")
+
+
+def _compiles_if_lenient(shape: Shape) -> bool:
+    """Return whether a schema fails only because of keywords that the engine could ignore."""
+    schema = json.loads(shape.text) if shape.kind == GrammarKind.JSON_SCHEMA else None
+    if not isinstance(schema, dict):
+        return False
+    schema["x-guidance"] = {**schema.get("x-guidance", {}), "lenient": True}
+    try:
+        check_grammar(shape.kind, json.dumps(schema).encode())
+    except GrammarError:
+        return False
+    return True
 
 
 def _until_deadline(parts: Iterable[Part]) -> Iterator[Part]:

@@ -1,0 +1,18 @@
+"""A rejected schema suggests lenient mode only if that would accept it."""
+
+import pytest
+
+from reference_nodes.text.constraint import _compiles_if_lenient
+from reference_nodes.text.shapes import json_shape
+
+
+@pytest.mark.parametrize(
+    ("schema", "compiles"),
+    [
+        ({"type": "array", "uniqueItems": True}, True),
+        ({"type": "string", "format": "unknown"}, True),
+        ({"type": "array", "items": {"enum": []}, "minItems": 1}, False),
+    ],
+)
+def test_lenient_mode_is_suggested_only_for_unsupported_keywords(schema, compiles):
+    assert _compiles_if_lenient(json_shape(schema, "format")) == compiles
