@@ -207,7 +207,7 @@ def test_a_trial_beside_other_peoples_answers_decides_nothing_for_good(tmp_path:
         third = typed.join("three")
         for terminal in asked:
             terminal.close()
-        measured = "it takes over if|it has no useful draft model|a token takes .* less than|other machines run"
+        measured = "it takes over if|it has no useful draft model|a token takes .* sooner|other machines run"
         third.shows(f"reason +({measured})", LOADED)
 
 
