@@ -23,6 +23,7 @@ def authorized(report: PeerReport, certified: Container[int] | None) -> PeerRepo
     return PeerReport(
         addresses=report.addresses and replace(report.addresses, neighbours=()),
         wanted=report.wanted if Role.CLIENT in certified else (),
+        keep_alive=report.keep_alive if Role.CLIENT in certified else (),
         head=report.head if Role.VERIFIER in certified else None,
         load=report.load if Role.LEADER in certified else None,
     )

@@ -244,6 +244,7 @@ class ModelState(IntEnum):
     LOADED = 4
     ACTIVE = 6
     FAILED = 8
+    DRAINING = 9
 
 
 class Method(IntEnum):

@@ -229,6 +229,16 @@ class ModelName:
 
 
 @record
+class KeepAlive:
+    """A client's request to change how long an idle model stays loaded (clause PL-12)."""
+
+    name: str = tstr(1, max=128)
+    request: int = uint(2, max=U32)
+    """a random number that tells repeated requests apart"""
+    seconds: int = uint(3, max=U32)
+
+
+@record
 class HeadReport:
     """The split model of which the sender holds the first layers. HELLO does not show these."""
 
@@ -272,6 +282,8 @@ class LocalModel:
     state: int = uint(2, max=U16)
     """a :class:`~dsdproto.registry.ModelState`"""
     reason: str | None = tstr(3, max=MAX_REASON, default=None)
+    expires: int | None = uint(5, max=U64, default=None)
+    """when the model is unloaded if it stays idle, in seconds since 1970"""
 
 
 @record
@@ -333,6 +345,7 @@ class PeerReport:
     node: NodeReport | None = sub(7, NodeReport, default=None)
     load: LeaderLoad | None = sub(9, LeaderLoad, default=None)
     """in the first report on a link only"""
+    keep_alive: tuple[KeepAlive, ...] = array(13, KeepAlive, max_items=MAX_MODELS, default=())
 
 
 # ---------------------------------------------------------------- the session contract

@@ -8,7 +8,7 @@ GROUPS = {
         "run": "generate a response to a prompt",
         "chat": "chat with the model",
         "status": "show the cluster's health and what each machine does",
-        "stop": "stop this machine's node",
+        "stop": "unload a model, or stop this machine's node",
         "qr": "show a QR code that connects a phone",
         "demo": "compare speed with and without drafters on this machine",
     },

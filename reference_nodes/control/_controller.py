@@ -174,7 +174,8 @@ class Controller:
         return replace(seen, forward_s=self.runner.forward_times())
 
     def _refresh(self) -> None:
-        if (seen := self._observe()) != self._reconciler.observed or trio.current_time() >= self._reconciler.deadline:
+        seen = replace(self._observe(), keep_alive=self._node.reports.keep_alive())
+        if seen != self._reconciler.observed or trio.current_time() >= self._reconciler.deadline:
             self._dispatch(seen)
 
     def _dispatch(self, event: e.Event) -> None:
@@ -196,6 +197,9 @@ class Controller:
             case e.Save(memory):
                 self._save(memory)
             case e.Publish(report, preferred):
+                offset = round(time.time() - trio.current_time())
+                models = (replace(each, expires=each.expires and each.expires + offset) for each in report.models)
+                report = replace(report, models=tuple(models))
                 self._node.placement = replace(report, api=self._node.api and clipped(self._node.api, 256))
                 self._node.reports.publish()
                 self._preferred = tuple(map(parse_node_id, preferred))

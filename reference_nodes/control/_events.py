@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from dsdproto.registry import Role
-from dsdproto.wire.messages import HeadReport, Hello, ModelOffer, NodeReport
+from dsdproto.wire.messages import HeadReport, Hello, KeepAlive, ModelOffer, NodeReport
 from reference_nodes.control._assignment import Part
 from reference_nodes.control._draft_results import Found
 from reference_nodes.control._saved_state import Memory
@@ -186,6 +186,7 @@ class Publish:
     """Send the report to peers, and route sessions to the ``preferred`` verifiers, best first."""
 
     report: NodeReport
+    """its expiry times are on the Reconciler's clock"""
     preferred: tuple[str, ...]
 
 
@@ -235,6 +236,8 @@ class Observed:
     head: HeadReport | None = None
     """the state of the pipeline, if this node holds the first layers of a split model"""
     initial: tuple[Model, ...] = ()
+    keep_alive: tuple[KeepAlive, ...] = ()
+    """the recent requests of local clients"""
     forward_s: Mapping[str, float] = field(default_factory=dict)
     """forward pass times of the loaded targets, by name, as this node's leader has measured them"""
 

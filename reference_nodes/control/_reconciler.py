@@ -163,6 +163,7 @@ class Reconciler:
         state.failures = {name: x for name, x in state.failures.items() if name == pending or not state.reached(x[1])}
         self._bridge_relinks()
         _model_changes.reconcile(state)
+        _targets.update_keep_alive(state)
         self._update_speed()
         retries = state.startup_error and state.saved.pinned and state.model not in state.failures
         if retries and state.location(state.model or "") == state.part.model:
@@ -205,14 +206,13 @@ class Reconciler:
         stuck = state.lasted("stuck", free and self._lacks_stages(), GRACE)
         if not free:
             return
-        # Evicted layers are reloaded when a request needs them, or when the other model has been unloaded.
-        needed = not state.evicted or state.model in state.wanted() or not state.having(Role.VERIFIER)
-        if pending and needed and self._fetched == goal:
-            self._start("models", _targets.take_share(state), lambda: self._goal() == goal)
-        elif name := _targets.due_on_demand(state):
-            self._start("models", _targets.load_on_demand(state, name))
-        elif (model := _targets.unneeded(state, state.previous_model)) and model.source.name not in state.seen.active:
-            self._start("models", self._switch(_targets.unload(state, model)))
+        name = _targets.due_on_demand(state)
+        if pending and self._needs_share() and self._fetched == goal and not (state.evicted and name):
+            self._start("models", _targets.take_share(state), lambda: self._goal() == goal and self._needs_share())
+        elif name:
+            self._start("models", _targets.load_on_demand(state, name), lambda: self._is_awaited(name))
+        elif model := _targets.unneeded(state, state.previous_model):
+            self._start("models", self._switch(_targets.retire(state, model)))
         elif stuck and (head := state.share()):
             # A head keeps the context length that its first stages allowed, but later ones may have less memory.
             self._start("models", self._switch(_once(e.Switch((head,), head, force=True))))
@@ -225,6 +225,16 @@ class Reconciler:
             self._start("models", _drafting.improve(state), lambda: self._goal() == goal)
         elif not pending and not surplus:
             self._record_part()
+
+    def _needs_share(self) -> bool:
+        """Evicted layers are reloaded when a request needs them, or when the other models have been unloaded."""
+        state = self.state
+        return not state.evicted or self._is_awaited(state.model) or not state.having(Role.VERIFIER)
+
+    def _is_awaited(self, name: str | None) -> bool:
+        """An engine cannot be interrupted, so a Load always finishes. Otherwise a retry would load a second copy."""
+        job = self._jobs.get("models")
+        return name in self.state.wanted() or (job is not None and isinstance(job.request, e.Load))
 
     def _switch(self, attempt: Steps[bool]) -> Steps[None]:
         if not (yield from attempt):

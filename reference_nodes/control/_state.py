@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import inf
+from math import ceil, inf
 
 from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_REASON, ModelState, Role
 from dsdproto.wire import messages as m
@@ -49,6 +49,12 @@ class NodeState:
         self.disk: Mapping[str, str] = {}
         """locations of the models on this machine's disk, by name"""
         self.last_used: dict[str, float] = {}
+        self.keep_alive_s: dict[str, float] = {}
+        """by target: the idle time after which it is unloaded, unless it is the desired model"""
+        self.keep_alive_requests: list[m.KeepAlive] = []
+        """the reported requests that have been applied"""
+        self.draining: str | None = None
+        """the target for which clients should open no new sessions (clause PL-11)"""
         self.failures: dict[str, tuple[str, float]] = {}
         """by model: why it could not be loaded, and when to try again"""
         self.loading: str | None = None
@@ -202,6 +208,7 @@ class NodeState:
         failed |= {self.model: self.unfit} if self.model and self.unfit else {}
         states = [(name, ModelState.FAILED) for name in failed]
         states += [(self.loading, ModelState.LOADING)] if self.loading else []
+        states += [(self.draining, ModelState.DRAINING)] if self.draining else []
         for name in (model.source.name for model in self.having(Role.VERIFIER)):
             active = name in self.seen.active or not self.reached(self.last_used[name] + ACTIVE_S)
             states.append((name, ModelState.ACTIVE if active else ModelState.LOADED))
@@ -210,8 +217,14 @@ class NodeState:
             others = [peer.hello for peer in self.seen.peers if not (peer.report and peer.report.node)]
             served = {offer.name for hello in others for offer in hello.models if offer.role == Role.VERIFIER}
             states += [(name, ModelState.STORED) for name in self.disk if name not in failed and name not in served]
+        expiries = {name: ceil(self.last_used[name] + seconds) for name, seconds in self.keep_alive_s.items()}
         return tuple(
-            m.LocalModel(name=name, state=int(state), reason=clipped(failed.get(name, ""), MAX_REASON) or None)
+            m.LocalModel(
+                name=name,
+                state=int(state),
+                reason=clipped(failed.get(name, ""), MAX_REASON) or None,
+                expires=None if name == self.model else expiries.get(name),
+            )
             for name, state in states[:MAX_LOCAL_MODELS]
         )
 

@@ -22,7 +22,10 @@ MAX_TARGETS = 3
 SHARED_MEMORY = 0.75
 """The fraction of memory that several models may fill together. Their KV caches grow into the rest."""
 EVICTION_DELAY_S = 5.0
-"""Seconds after a model's last response before it may be evicted, since an agent's next request follows at once."""
+"""Seconds after a model's last response before it may be evicted, since an agent's next request follows at once.
+A load waits this long for an idle model, and then drains a busy one."""
+DRAIN_NOTICE_S = 1.0
+"""Seconds for clients to learn that a model is draining, and to open the sessions that they were preparing."""
 EVICTION_TIMEOUT_S = 600.0
 IDLE_UNLOAD_S = 300.0
 """Seconds after which an idle model that was loaded on demand is unloaded. Same as Ollama's default."""
@@ -67,8 +70,16 @@ def _give_up(state: NodeState, error: ModelError) -> None:
 
 
 def due_on_demand(state: NodeState) -> str | None:
-    """Return a model that a request waits for, and that this machine is the best one to load (clause PL-6)."""
-    for name in sorted((state.wanted() & state.disk.keys()) - state.offers().keys() - {state.model}):
+    """Return a model that a request waits for, and that this machine is the best one to load (clause PL-6).
+
+    The least recently used model goes first, so that each gets a turn. An evicted desired model queues like the others.
+    """
+    waiting = (state.wanted() & {*state.disk, state.model}) - state.offers().keys()
+    for name in sorted(waiting, key=lambda name: (state.last_used.get(name, -inf), name)):
+        if name == state.model:
+            if state.evicted and state.holds is not None:
+                return None
+            continue
         able = []
         for node, report in state.members().items():
             states = {model.state for model in report.models if model.name == name}
@@ -100,14 +111,58 @@ def _load(state: NodeState, name: str, span: tuple[int, int], *, force: bool = F
         needed = size_text(int(size))
         raise ModelError(f"{location} needs {needed} of memory, and this machine has {size_text(capacity)}")
     end = state.now + EVICTION_TIMEOUT_S
+    drain_at = state.now + EVICTION_DELAY_S
     while not fits(state, size, capacity, Role.VERIFIER):
         if state.reached(end):
             raise ModelError(f"no free memory for {location}: other models were busy for {EVICTION_TIMEOUT_S:.0f} s")
-        if (victim := _next_victim(state)) is None or not (yield from unload(state, victim)):
+        victim = _next_victim(state)
+        if victim is None or victim.role != Role.VERIFIER or _is_idle(state, victim):
+            unloaded = victim is not None and (yield from unload(state, victim))
+        else:
+            unloaded = state.reached(drain_at) and (yield from _drain(state, victim, end))
+        if victim is None or not unloaded:
             yield from state.sleep(RETRY_S)
         elif victim.source.name == state.model and state.holds != state.loaded_span():
             state.evicted = name != state.model
-    yield from install(state, (yield Load(name, location, span)), force=force)
+    model = yield Load(name, location, span)
+    if name == state.loading and name not in {*state.wanted(), state.model}:
+        state.actions.append(Discard())
+    else:
+        yield from install(state, model, force=force)
+
+
+def _drain(state: NodeState, model: Model, deadline: float) -> Steps[bool]:
+    """Hold back new requests for a target, and unload it when its responses end. Return False at ``deadline``."""
+    state.draining = model.source.name
+    try:
+        yield from state.sleep(DRAIN_NOTICE_S)
+        while not (yield from unload(state, model)):
+            if state.reached(deadline):
+                return False
+            yield from state.sleep(RETRY_S)
+        return True
+    finally:
+        state.draining = None
+
+
+def retire(state: NodeState, model: Model) -> Steps[bool]:
+    """Unload an :func:`unneeded` model. With a short keep-alive, another request may be about to use it."""
+    if model.role == Role.VERIFIER and state.keep_alive_s.get(model.source.name, inf) < IDLE_UNLOAD_S:
+        return _drain(state, model, state.now)
+    return unload(state, model)
+
+
+def update_keep_alive(state: NodeState) -> None:
+    """Apply new keep-alive requests to the loaded targets (clause PL-12)."""
+    loaded = [model.source.name for model in state.having(Role.VERIFIER) if model.source.name != state.model]
+    state.keep_alive_s = {name: state.keep_alive_s.get(name, IDLE_UNLOAD_S) for name in loaded}
+    requests = [each for peer in state.seen.peers if peer.report for each in peer.report.keep_alive]
+    requests += state.seen.keep_alive
+    for request in requests:
+        if request.name in loaded and request not in state.keep_alive_requests:
+            state.keep_alive_s[request.name] = request.seconds
+            state.last_used[request.name] = state.now
+    state.keep_alive_requests = requests
 
 
 def install(state: NodeState, model: Model, *, force: bool = False) -> Steps[None]:
@@ -154,8 +209,12 @@ def _next_victim(state: NodeState) -> Model | None:
         return stages[0] if state.quiet() else None
     if not (targets := state.having(Role.VERIFIER)):
         return state.models[0]
-    oldest = min(targets, key=lambda each: state.last_used[each.source.name])
-    return oldest if state.reached(state.last_used[oldest.source.name] + EVICTION_DELAY_S) else None
+    return min(targets, key=lambda each: (each.source.name in state.seen.active, state.last_used[each.source.name]))
+
+
+def _is_idle(state: NodeState, target: Model) -> bool:
+    name = target.source.name
+    return name not in state.seen.active and state.reached(state.last_used[name] + EVICTION_DELAY_S)
 
 
 def unneeded(state: NodeState, previous: str | None) -> Model | None:
@@ -170,7 +229,7 @@ def unneeded(state: NodeState, previous: str | None) -> Model | None:
         elif name == previous and since is not None and state.last_used[name] <= since:
             due = since + SETTLE
         else:
-            due = state.last_used[name] + IDLE_UNLOAD_S
-        if state.reached(due):
+            due = state.last_used[name] + state.keep_alive_s.get(name, IDLE_UNLOAD_S)
+        if name not in state.seen.active and state.reached(due):
             return model
     return None

@@ -68,6 +68,7 @@ class Answering:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         api, sender = self._api(), Sender(send)
+        api.user_agent = Http(scope).headers.get("user-agent", "")
 
         async def refuse(error: ApiError) -> None:
             self._service.metrics.refused(error.code)

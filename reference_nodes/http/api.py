@@ -22,6 +22,7 @@ class Api(ABC):
 
     several = False
     """Whether a response may have several choices (``n`` > 1)."""
+    user_agent = ""
 
     @abstractmethod
     def read(self, document: object) -> Request:

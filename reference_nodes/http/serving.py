@@ -46,6 +46,7 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(catalogue.watch)
+            nursery.start_soon(service.embeddings.follow_keep_alive, node.reports)
             if options.host in EVERYWHERE:
                 nursery.start_soon(_follow_address, node, options.host, port)
             await serve_app(make_app(service, guests), listeners, partial(_identify, service.access))

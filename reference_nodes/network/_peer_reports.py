@@ -6,15 +6,16 @@ find each other and to decide which machine loads what.
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, replace
-from math import inf
+from math import ceil, inf
 from typing import Any
 
 import trio
 
 from dsdproto.registry import Feature, ModelState, Role
-from dsdproto.wire.messages import Hello, NodeReport, PeerReport
+from dsdproto.wire.messages import MAX_MODELS, U32, Hello, KeepAlive, NodeReport, PeerReport
 from reference_nodes.network import _legacy_reports as _legacy
 from reference_nodes.network.link import Link
 from reference_nodes.network.peers import Peers
@@ -24,6 +25,8 @@ MIN_INTERVAL_S = 0.125
 RECHECK_S = 1.0
 """Seconds between checks for changes to the report. Polling is needed because nothing signals a new address."""
 GATHER_TIMEOUT_S = 1.0
+KEEP_ALIVE_TTL_S = 3.0
+"""Seconds for which a keep-alive request stays in the report (clause PL-12)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +48,7 @@ class PeerReports:
         self._sent: dict[Link, tuple[PeerReport, float]] = {}
         self._wake, self._arrived = trio.Event(), trio.Event()
         self._polled: set[Link] = set()
+        self._keep_alive: dict[KeepAlive, float] = {}
         self.polls_legacy = False
         """whether to keep polling peers of version 0.4.0, which a `dsdp up` node must do"""
 
@@ -81,6 +85,17 @@ class PeerReports:
         """Wait until any peer has sent a report."""
         await self._arrived.wait()
 
+    def request_keep_alive(self, name: str, seconds: float) -> None:
+        """Ask all members to unload a model once it has been idle for ``seconds``, which may be infinite."""
+        self._keep_alive = {each: self._keep_alive[each] for each in self.keep_alive() if each.name != name}
+        request = KeepAlive(name=name, request=secrets.randbits(32), seconds=ceil(min(seconds, U32)))
+        self._keep_alive[request] = trio.current_time() + KEEP_ALIVE_TTL_S
+        self.publish()
+
+    def keep_alive(self) -> tuple[KeepAlive, ...]:
+        """Return this node's recent keep-alive requests."""
+        return tuple(each for each, until in self._keep_alive.items() if trio.current_time() < until)[-MAX_MODELS:]
+
     def publish(self) -> None:
         """Send this node's report now if it has changed, instead of at the next check."""
         self._wake.set()
@@ -108,7 +123,7 @@ class PeerReports:
 
     def _send(self, links: Collection[Link]) -> float:
         """Send the report on the links where it has changed, and return the time of the next check."""
-        now, first = trio.current_time(), self._compose()
+        now, first = trio.current_time(), replace(self._compose(), keep_alive=self.keep_alive())
         # The load goes only into a link's first report. Later ones repeat the addresses only if they have changed.
         again, full, brief = now + RECHECK_S, replace(first, load=None), replace(first, load=None, addresses=None)
         self._sent = {link: sent for link, sent in self._sent.items() if link.up}

@@ -7,7 +7,8 @@ from collections.abc import Callable, Collection
 import trio
 
 from dsdpmodels.files.models_store import meant
-from dsdproto.registry import Role
+from dsdproto.registry import ModelState, Role
+from dsdproto.wire.messages import LocalModel
 from reference_nodes._display.status_view import StatusView
 from reference_nodes.network._peer_reports import model_listing
 from reference_nodes.running import Node
@@ -19,6 +20,7 @@ UNREPORTED_TIMEOUT_S = 10.0
 """Seconds that an awaited model may go unreported. A machine disconnects briefly when its roles change."""
 LOAD_TIMEOUT_S = 600.0
 """Seconds that a request waits for a model to load, which may first need another model's responses to finish."""
+UNLOAD_TIMEOUT_S = 5.0
 
 
 async def model_states(node: Node) -> list[StatusView]:
@@ -44,6 +46,31 @@ async def loadable(node: Node) -> list[str]:
     return names(await model_states(node), "loadable")
 
 
+def reported_models(node: Node) -> list[LocalModel]:
+    """Return the model entries in the latest reports of this machine and the linked ones."""
+    members = [node.placement, *(peer.report.node for peer in node.reports.peers() if peer.report)]
+    return [model for member in members if member for model in member.models]
+
+
+def not_draining(node: Node, offered: Collection[str]) -> set[str]:
+    """Return the ``offered`` models that are not draining (clause PL-11)."""
+    return set(offered) - {model.name for model in reported_models(node) if model.state == ModelState.DRAINING}
+
+
+def expiries(node: Node) -> dict[str, int]:
+    """Return the models that were loaded on demand, each with the Unix time at which it is unloaded if idle."""
+    return {model.name: model.expires for model in reported_models(node) if model.expires is not None}
+
+
+async def unload(node: Node, name: str) -> bool:
+    """Unload one of :func:`expiries`. Return False if it is still loaded; it then follows when its responses end."""
+    node.reports.request_keep_alive(name, 0)
+    with trio.move_on_after(UNLOAD_TIMEOUT_S):
+        while name in expiries(node):
+            await trio.sleep(POLL_INTERVAL_S)
+    return name not in expiries(node)
+
+
 async def load_on_demand(
     node: Node, text: str, offered: Callable[[], Collection[str]], say: Callable[[str], None] = lambda text: None
 ) -> str | None:
@@ -65,14 +92,14 @@ async def load_on_demand(
     node.reports.publish()
     begin = known = trio.current_time()
     try:
-        while name not in offered():
+        while name not in not_draining(node, offered()):
             now = trio.current_time()
             for refusal in filter(None, (section["refused"][name].text for section in sections)):
                 why = f"{name!r} cannot be loaded: {refusal}"
                 if name in names(sections, "model"):  # The cluster keeps trying to load its default model.
                     raise RequestError(why, param="model", code="model_unavailable", retry=UNREPORTED_TIMEOUT_S)
                 raise RequestError(why, param="model", code="model_not_found")
-            known = now if name in names(sections, "loadable", "loading") else known
+            known = now if name in (*offered(), *names(sections, "loadable", "loading")) else known
             if now > known + UNREPORTED_TIMEOUT_S or now > begin + LOAD_TIMEOUT_S:
                 why = f"{name!r} has not been loaded within {now - begin:.0f} s; see `dsdp status` for its progress."
                 raise RequestError(why, param="model", code="model_unavailable", retry=UNREPORTED_TIMEOUT_S)
@@ -80,6 +107,7 @@ async def load_on_demand(
             sections = await model_states(node)
     finally:
         node.asks.remove(name)
+        node.reports.publish()
     return name
 
 

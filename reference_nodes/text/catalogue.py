@@ -25,7 +25,7 @@ from dsdproto.wire.messages import ModelOffer
 from reference_nodes._display.overview import tokenizer_advice
 from reference_nodes.errors import UsageError
 from reference_nodes.running import Node
-from reference_nodes.text._on_demand import cluster_model, load_on_demand, loadable
+from reference_nodes.text._on_demand import cluster_model, load_on_demand, loadable, not_draining
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -182,7 +182,7 @@ class Catalogue:
         """
         name = None if name in PLACEHOLDER_NAMES else await self.served_name(name)
         wanted = name or await self._cluster_model()
-        if wanted is not None and meant(wanted, self.offers()) is None and load:
+        if wanted is not None and meant(wanted, not_draining(self._node, self.offers())) is None and load:
             await load_on_demand(self._node, wanted, self.offers)
         if name is None and wanted in self.offers():
             name = wanted

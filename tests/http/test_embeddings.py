@@ -2,6 +2,7 @@
 
 import json
 from contextlib import suppress
+from datetime import UTC, datetime
 
 import httpx
 import numpy as np
@@ -105,6 +106,19 @@ def test_path_needs_pull_and_overwritten_file_is_reloaded(client, tmp_path, monk
     assert not np.allclose(embed(client, "a", model=path), embed(client, "a"))
     write_bert_gguf(path, seed=0)
     np.testing.assert_array_equal(embed(client, "a", model="other"), embed(client, "a"))
+
+
+def test_keep_alive_and_ollama_stop(client):
+    def running():
+        return {each["name"]: each["expires_at"] for each in client.get("/api/ps").json()["models"]}
+
+    embed(client, "a", keep_alive="49h")
+    assert (datetime.fromisoformat(running()["bert"]) - datetime.now(UTC)).days == 2
+    assert post(client, "/api/show")["capabilities"] == ["embedding"]
+    assert post(client, "/api/generate", keep_alive=0)["done_reason"] == "unload"
+    assert "bert" not in running()
+    default = client.post("/api/generate", json={"keep_alive": 0}, headers={"User-Agent": "ollama/0.24.0"})
+    assert default.status_code == 409
 
 
 FIELDS = ["input", "prompt", "dimensions", "truncate", "encoding_format", "keep_alive", "options"]

@@ -34,9 +34,11 @@ JSON = st.recursive(
 def test_each_field_needs_its_role() -> None:
     full = sample(m.PeerReport, full=True)
     full = replace(full, wanted=(m.ModelName(name="m"),), addresses=m.Addresses(neighbours=(sample(m.Neighbour),)))
+    full = replace(full, keep_alive=(sample(m.KeepAlive),))
     assert authorized(full, None) == full
     for role, field in ((Role.DRAFTER, None), (Role.CLIENT, "wanted"), (Role.VERIFIER, "head"), (Role.LEADER, "load")):
         expected = m.PeerReport(addresses=m.Addresses(), **({field: getattr(full, field)} if field else {}))
+        expected = replace(expected, keep_alive=full.keep_alive if role is Role.CLIENT else ())
         assert authorized(full, {role}) == expected
 
 

@@ -308,3 +308,23 @@ def test_thirty_machines_settle_and_are_quiet(machine) -> None:
     ]
     print(f"{changed} changes of roles; at most {max(rates):.0f} bytes a second on a link")
     assert max(rates) < 300 and sum(map(holds_model, machines)) == 30 and machines[0].answer()
+
+
+def test_stop_and_keep_alive_unload_one_model(machine, tmp_path):
+    one = machine("--model", TARGET, "--draft-model", "ngram")
+    subprocess.run(**one.command("pull", str(write_parrot(tmp_path / "other", ["Hi"]))), check=True)
+    one.start()
+    with httpx.Client(base_url=f"http://127.0.0.1:{one.http}", timeout=60, trust_env=False) as client:
+
+        def names(path):
+            return [each["name"] for each in client.get(path).json()["models"]]
+
+        until(lambda: "other" in names("/api/tags"))
+        body = {"model": "other", "prompt": "hi", "stream": False}
+        client.post("/api/generate", json=body | {"keep_alive": -1}).raise_for_status()
+        output = subprocess.check_output(**one.command("stop", "other", "--no-mdns", "--json"))
+        assert json.loads(output) == {"model": "other", "unloaded": True}
+        assert names("/api/ps") == [TARGET]
+        for _ in range(3):
+            client.post("/api/generate", json=body | {"keep_alive": 0}).raise_for_status()
+        until(lambda: names("/api/ps") == [TARGET])

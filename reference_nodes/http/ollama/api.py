@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from reference_nodes.http._listing import describe_model
+from reference_nodes.http._retention import parse_duration
 from reference_nodes.http.answering import Answering, tell
 from reference_nodes.http.api import Api, Translated
 from reference_nodes.http.exchange import Sender
@@ -14,6 +15,7 @@ from reference_nodes.http.ollama.reading import translate_chat, translate_prompt
 from reference_nodes.http.ollama.writing import LineWriter, line, piece
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.translation import Translation
+from reference_nodes.text._on_demand import cluster_model, expiries, unload
 from reference_nodes.text.answer import Answer
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.request import Request
@@ -27,13 +29,12 @@ class Ollama(Translated):
     """False if the request has no prompt and only loads the model, as some clients do in advance."""
     unloads = False
     """Whether the request only asks to unload the model."""
+    keep_alive_s: float | None = None
 
     def translate(self, body: Translation) -> None:
-        at_once = body.fields.left.get("keep_alive") in (0, "0", "0s", "0m")
+        self.keep_alive_s = parse_duration(body.fields.left.get("keep_alive"))
         self.asks = (translate_chat if self.chat else translate_prompt)(body)
-        self.unloads = at_once and not self.asks
-        if self.unloads:
-            body.ignored.append("keep_alive")  # No request unloads a target.
+        self.unloads = self.keep_alive_s == 0 and not self.asks
 
     def read(self, document: object) -> Request:
         request = super().read(document)
@@ -66,11 +67,30 @@ class OllamaAnswering(Answering):
             await super()._respond(api, request, sender)
             return
         model = await describe_model(self._service, await listed_name(self._service, request.model))
+        if model.embedding:
+            self._service.embeddings.keep_alive(model.name, 0)
+        elif model.name in expiries(self._service.node):
+            await unload(self._service.node, model.name)
+        elif model.loaded:
+            if api.user_agent.startswith("ollama/"):  # `ollama stop` shows nothing but errors.
+                text = f"{model.name} stays loaded while its node runs, as the default model does. Use `dsdp stop`."
+                raise ApiError(409, text, param="model", code="model_fixed")
+            request = replace(request, ignored=(*request.ignored, "keep_alive"))
         self._report_ignored(request, sender)
         await sender.whole({**piece(model.name, "", api.chat), "done": True, "done_reason": "unload"})
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
-        if isinstance(api, Ollama) and not api.asks:
-            await sender.whole({**piece(target.name, "", api.chat), "done": True, "done_reason": "load"})
-        else:
-            await super().answer(api, request, target, sender)
+        assert isinstance(api, Ollama)
+        node = self._service.node
+        fixed = target.name not in expiries(node) and await cluster_model(node) in (None, target.name)
+        if fixed and api.keep_alive_s == 0:
+            request = replace(request, ignored=(*request.ignored, "keep_alive"))
+            self._report_ignored(request, sender)
+        try:
+            if api.asks:
+                await super().answer(api, request, target, sender)
+            else:
+                await sender.whole({**piece(target.name, "", api.chat), "done": True, "done_reason": "load"})
+        finally:  # Sent earlier, a keep-alive of 0 could unload the model before the session opens.
+            if not fixed and api.keep_alive_s is not None:
+                node.reports.request_keep_alive(target.name, api.keep_alive_s)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
+from math import inf
 from typing import Any
 
 import trio
@@ -11,18 +12,19 @@ from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from reference_nodes.http._listing import ListedModel, all_models, describe_model, listed, weight_bytes
+from reference_nodes.http._listing import ListedModel, all_models, describe_model, weight_bytes
 from reference_nodes.http.exchange import ClientGone, read_body
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.ollama.reading import LATEST
 from reference_nodes.http.service import Service
 from reference_nodes.text._infill import fim_tokens_of
+from reference_nodes.text._on_demand import expiries
 from reference_nodes.text.vocabulary import Vocabulary
 
 VERSION = "0.12.6"
 """The Ollama version to report. Clients omit features that they believe an older version lacks."""
 LOADED = timedelta(days=36500)
-"""The expiry reported for a loaded model: effectively never, since no unload time is scheduled."""
+"""The expiry reported for a model that stays loaded."""
 
 
 def model_routes(service: Service) -> list[Route]:
@@ -34,10 +36,16 @@ def model_routes(service: Service) -> list[Route]:
 
     async def running(http: Http) -> Response:
         service.access.check(http.headers)
-        until = {"expires_at": (datetime.now(UTC) + LOADED).isoformat()}
-        loaded = [model for model in await listed(service) if model.loaded and model.target]
-        found = [{**entry, "size_vram": 0, "context_length": model.target.max_context, **until}
-                 for model, entry in zip(loaded, await _entries(service, loaded)) if model.target]  # fmt: skip
+        now = datetime.now(UTC)
+        remaining_s = {name: expiry - now.timestamp() for name, expiry in expiries(service.node).items()}
+        remaining_s |= {model.name: seconds for model, seconds in service.embeddings.loaded().items()}
+        loaded = [model for model in await all_models(service) if model.loaded]
+        found = await _entries(service, loaded)
+        for model, entry in zip(loaded, found):
+            seconds = min(remaining_s.get(model.name, inf), LOADED.total_seconds())
+            entry["expires_at"] = (now + timedelta(seconds=max(seconds, 0))).isoformat()
+            entry["size_vram"] = 0
+            entry["context_length"] = model.target.max_context if model.target else 0
         return JSONResponse({"models": found})
 
     async def version(http: Http) -> Response:

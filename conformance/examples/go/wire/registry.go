@@ -220,6 +220,13 @@ type HeadReport struct {
 	Others   []uint64 `dsdp:"5,0..128,0..512,optional"`
 }
 
+// KeepAlive is the record of that name.
+type KeepAlive struct {
+	Name    string `dsdp:"1,0..128"`
+	Request uint64 `dsdp:"2,0..4294967295"`
+	Seconds uint64 `dsdp:"3,0..4294967295"`
+}
+
 // LeaderLoad is the record of that name.
 type LeaderLoad struct {
 	Drafters  []ModelName `dsdp:"1,0..16,optional"`
@@ -236,9 +243,10 @@ type Limits struct {
 
 // LocalModel is the record of that name.
 type LocalModel struct {
-	Name   string  `dsdp:"1,0..128"`
-	State  uint64  `dsdp:"2,0..65535"`
-	Reason *string `dsdp:"3,0..256,optional"`
+	Name    string  `dsdp:"1,0..128"`
+	State   uint64  `dsdp:"2,0..65535"`
+	Reason  *string `dsdp:"3,0..256,optional"`
+	Expires *uint64 `dsdp:"5,0..18446744073709551615,optional"`
 }
 
 // ManifestEntry is the record of that name.
@@ -437,6 +445,7 @@ type PeerReport struct {
 	Head      *HeadReport `dsdp:"5,0..0,optional"`
 	Node      *NodeReport `dsdp:"7,0..0,optional"`
 	Load      *LeaderLoad `dsdp:"9,0..0,optional"`
+	KeepAlive []KeepAlive `dsdp:"13,0..16,optional"`
 }
 
 // Open is the message OPEN.
