@@ -25,5 +25,6 @@ def authorized(report: PeerReport, certified: Container[int] | None) -> PeerRepo
         wanted=report.wanted if Role.CLIENT in certified else (),
         keep_alive=report.keep_alive if Role.CLIENT in certified else (),
         head=report.head if Role.VERIFIER in certified else None,
+        voter_stopped=report.voter_stopped if Role.VOTER in certified else None,
         load=report.load if Role.LEADER in certified else None,
     )

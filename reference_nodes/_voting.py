@@ -20,7 +20,7 @@ from reference_nodes.votes.journal_file import JournalBusy, JournalDamaged, Jour
 
 log = logging.getLogger("dsdp.journal")
 
-PROBLEM = "voter-stopped"
+VOTER_STOPPED = "voter-stopped"
 STABLE_S = 60.0
 """Seconds without a failure after which the backoff starts over."""
 
@@ -76,13 +76,14 @@ class VoterSupervisor:
             return error
         node.host.supervise_journal(Role.VOTER, node.votes)
         await node.host.call(partial(_install, voter))
-        if node.problems.pop(PROBLEM, None):
+        if node.problems.pop(VOTER_STOPPED, None):
             log.warning("this node is voting again")
         return None
 
     async def _stop(self, error: Exception) -> None:
         await self._node.host.call(_uninstall)
-        self._node.problems[PROBLEM] = Problem(f"this node has stopped voting: {error}", "Its other roles continue.")
+        problem = Problem(f"this node has stopped voting: {error}", "Its other roles continue.")
+        self._node.problems[VOTER_STOPPED] = problem
         await self._node.peers.tell_change()
 
 

@@ -31,7 +31,7 @@ from dsdproto.identity import node_id_text
 from dsdproto.registry import ALPN_WEIGHTS, Role
 from dsdproto.roles.engine_seat import EngineSeats
 from dsdproto.wire.messages import Hello, PeerReport
-from reference_nodes._voting import VoterSupervisor
+from reference_nodes._voting import VOTER_STOPPED, VoterSupervisor
 from reference_nodes.assembly import hello_of, load_models, machine_of, sink_of
 from reference_nodes.config import ConfigError, NodeConfig, config_of, parse_address
 from reference_nodes.errors import NodeError, leaves
@@ -243,7 +243,8 @@ async def _appear(node: Node, nursery: trio.Nursery) -> None:
 def _report(node: Node) -> PeerReport:
     """Return what the node has to report to its peers now (clause PL-1)."""
     leader = node.host.machine.roles.get(Role.LEADER)
-    return own_report(node.address, node.links_to(), node.asks, node.verifiers, leader, node.placement)
+    report = own_report(node.address, node.links_to(), node.asks, node.verifiers, leader, node.placement)
+    return replace(report, voter_stopped=1) if VOTER_STOPPED in node.problems else report
 
 
 def _description(node: Node) -> Description:

@@ -345,6 +345,8 @@ class PeerReport:
     node: NodeReport | None = sub(7, NodeReport, default=None)
     load: LeaderLoad | None = sub(9, LeaderLoad, default=None)
     """in the first report on a link only"""
+    voter_stopped: int | None = uint(11, max=1, default=None)
+    """1: the sender's voter refuses all sessions, because it cannot store votes"""
     keep_alive: tuple[KeepAlive, ...] = array(13, KeepAlive, max_items=MAX_MODELS, default=())
 
 

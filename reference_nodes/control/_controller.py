@@ -26,6 +26,7 @@ from dsdproto.roles.leader import Leader
 from reference_nodes._display.names import machine_name
 from reference_nodes._display.overview import Overview
 from reference_nodes._problems import Problem, backoff
+from reference_nodes._voting import VOTER_STOPPED
 from reference_nodes.config import NodeConfig
 from reference_nodes.control import _events as e
 from reference_nodes.control import _status
@@ -171,7 +172,7 @@ class Controller:
         }
         head = head_report(verifiers.values())
         seen = e.Observed(node.hello, node.reports.peers(), is_needed(node), frozenset(active), tuple(node.asks), head)
-        return replace(seen, forward_s=self.runner.forward_times())
+        return replace(seen, forward_s=self.runner.forward_times(), voter_stopped=VOTER_STOPPED in node.problems)
 
     def _refresh(self) -> None:
         seen = replace(self._observe(), keep_alive=self._node.reports.keep_alive())

@@ -240,6 +240,7 @@ class Observed:
     """the recent requests of local clients"""
     forward_s: Mapping[str, float] = field(default_factory=dict)
     """forward pass times of the loaded targets, by name, as this node's leader has measured them"""
+    voter_stopped: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,11 +78,17 @@ def survives(state: NodeState, named: Names) -> tuple[bool, str]:
     machines, layers = state.machines()
     hellos = [state.seen.hello, *(peer.hello for peer in state.seen.peers)]
     voters = {id_text(hello.node_id): hello for hello in hellos if Role.VOTER in hello.roles}
-    leaders = [node for node, hello in voters.items() if Role.LEADER in hello.roles]
+    stopped = {id_text(peer.hello.node_id) for peer in state.seen.peers if peer.report and peer.report.voter_stopped}
+    if state.seen.voter_stopped:
+        stopped.add(state.me)
+    leaders = [node for node, hello in voters.items() if Role.LEADER in hello.roles and node not in stopped]
     if not state.serving():
         return False, f"{state.model or 'The model'} is currently unavailable."
     if len(voters) < VOTERS:
         return False, f"Surviving a machine failure requires three machines; this cluster has {len(voters)}."
+    if len(voters.keys() - stopped) < VOTERS or (stopped and len(leaders) < 2):
+        names = " and ".join(map(named, sorted(stopped)))
+        return False, f"Responses may not survive a machine failure, because {names} stopped voting."
     needed = survival(machines, layers) or (leaders if len(leaders) == 1 else [])
     if not needed:
         return True, f"With `--commit quorum`, responses survive the failure of any one of the {len(voters)} machines."

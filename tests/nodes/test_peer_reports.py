@@ -40,6 +40,7 @@ def test_each_field_needs_its_role() -> None:
         expected = m.PeerReport(addresses=m.Addresses(), **({field: getattr(full, field)} if field else {}))
         expected = replace(expected, keep_alive=full.keep_alive if role is Role.CLIENT else ())
         assert authorized(full, {role}) == expected
+    assert authorized(replace(full, voter_stopped=1), {Role.VOTER}).voter_stopped == 1
 
 
 def test_the_status_of_version_0_4_0_is_read_and_written_alike() -> None:

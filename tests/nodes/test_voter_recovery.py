@@ -9,7 +9,7 @@ import trio
 from dsdproto.registry import CommitProfile
 from reference_nodes import _voting, running
 from reference_nodes.client import open_session
-from reference_nodes.control._assignment import AS_ASKED
+from reference_nodes.control._assignment import AS_ASKED, FOUNDER
 from reference_nodes.http.metrics import Metrics
 from reference_nodes.notices import notices
 from reference_nodes.sessions import SessionFailed
@@ -43,6 +43,18 @@ async def test_voter_stops_on_a_full_disk_and_recovers(swarm: Swarm, monkeypatch
     await swarm.until(lambda: len(one.node.links_to()) == 2, 5)
     await swarm.ask(one, quorum=True)
     await swarm.until(lambda: two.node.votes.stored, 5)
+
+
+@in_swarm
+async def test_cluster_with_a_stopped_voter_is_not_safe(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    members = [await swarm.up(FOUNDER, why=AS_ASKED) for _ in range(3)]
+    await swarm.until(lambda: all(each.safe for each in members), 15)
+    with monkeypatch.context() as disk:
+        disk.setattr(_voting, "disk_is_full", lambda directory: True)
+        members[2].node.votes.append = Mock(side_effect=JournalError("votes.db cannot grow."))
+        await swarm.ask(members[0], quorum=True)
+        await swarm.until(lambda: not any(each.safe for each in members), 15)
+    await swarm.until(lambda: all(each.safe for each in members), 45)
 
 
 @in_swarm

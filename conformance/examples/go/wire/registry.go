@@ -440,12 +440,13 @@ type Offers struct {
 
 // PeerReport is the message PEER_REPORT.
 type PeerReport struct {
-	Addresses *Addresses  `dsdp:"1,0..0,optional"`
-	Wanted    []ModelName `dsdp:"3,0..16,optional"`
-	Head      *HeadReport `dsdp:"5,0..0,optional"`
-	Node      *NodeReport `dsdp:"7,0..0,optional"`
-	Load      *LeaderLoad `dsdp:"9,0..0,optional"`
-	KeepAlive []KeepAlive `dsdp:"13,0..16,optional"`
+	Addresses    *Addresses  `dsdp:"1,0..0,optional"`
+	Wanted       []ModelName `dsdp:"3,0..16,optional"`
+	Head         *HeadReport `dsdp:"5,0..0,optional"`
+	Node         *NodeReport `dsdp:"7,0..0,optional"`
+	Load         *LeaderLoad `dsdp:"9,0..0,optional"`
+	VoterStopped *uint64     `dsdp:"11,0..1,optional"`
+	KeepAlive    []KeepAlive `dsdp:"13,0..16,optional"`
 }
 
 // Open is the message OPEN.
