@@ -15,6 +15,8 @@ from reference_nodes.draft_models import MOST_DRAFTS as MOST_DRAFTS
 from reference_nodes.draft_models import DraftCost as DraftCost
 from reference_nodes.draft_models import speedup as speedup
 
+FASTER, SLOWEST = 1.3, 4.0
+"""The placement thresholds of versions up to 0.5.0. They have no effect, and remain so that imports keep working."""
 CROWD = 0.2
 """Fraction of the verifier used by other sessions above which another verifier helps more than a drafter."""
 
