@@ -1,23 +1,29 @@
-"""Which models the running nodes have loaded, read from their status documents."""
+"""Which models the running nodes have loaded. Status documents are only displayed; decisions use HELLO (C-12)."""
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Collection, Iterable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from typing import Any, NamedTuple
+
+import trio
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.files._store import find
 from dsdpmodels.files.models_store import Q4
-from dsdproto.identity import node_id_text
 from reference_nodes._display.status_view import StatusView, names_in, short, trusted_fields
+from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import asking_name, home_of
-from reference_nodes.cli.status_command import nodes_found
+from reference_nodes.cli.status_command import _announced
 from reference_nodes.errors import NodeError
+from reference_nodes.node import Node, open_node
 from reference_nodes.process_file import Elsewhere, process_of
 from reference_nodes.trust import NodeIdentity, load_identity
 from reference_nodes.trust._home import local_identities
+
+CONNECT_TIMEOUT_S = 3.0
 
 
 class LoadedModel(NamedTuple):
@@ -48,18 +54,32 @@ def loaded_models(documents: Iterable[dict[str, Any]]) -> list[LoadedModel]:
     )
 
 
-async def loaded_here(args: argparse.Namespace) -> dict[str, list[LoadedModel] | None]:
+@asynccontextmanager
+async def client_of(args: argparse.Namespace, nodes: Collection[NodeIdentity]) -> AsyncIterator[Node]:
+    """Open a client, and wait briefly for its links to these local nodes. Raises NodeError."""
+    home = home_of(args)
+    identity = load_identity(home, asking_name(home, None))
+    config, _ = await client_config(args, identity)
+    if config.interfaces is not None:  # By itself, a client dials only leaders and voters.
+        announced = [address for addresses in await _announced(args, identity) for address in addresses]
+        config = replace(config, known=(*config.known, *announced))
+    async with open_node(config) as client:
+        with trio.move_on_after(CONNECT_TIMEOUT_S):
+            while not all(client.link_to(each.node_id) for each in nodes):
+                await client.peers.wait_for_change()
+        yield client
+
+
+async def loaded_here(args: argparse.Namespace) -> dict[str, set[str] | None]:
     """Return the models of each node that runs on this machine, by identity name; None if it did not respond."""
-    home, documents = home_of(args), []
-    running = {each.directory.name: node_id_text(each.node_id) for each in local_identities(home) if _is_running(each)}
+    running = [each for each in local_identities(home_of(args)) if is_running(each)]
+    models: dict[bytes, set[str]] = {}
     if running:
         with suppress(NodeError):
-            documents = await nodes_found(args, load_identity(home, asking_name(home, None)))
-    responded, models = {StatusView(each)["node"].text for each in documents}, loaded_models(documents)
-    return {
-        name: [each for each in models if each.node == node] if node in responded else None
-        for name, node in running.items()
-    }
+            async with client_of(args, running) as client:
+                for peer in client.reports.peers():
+                    models[peer.hello.node_id] = {offer.name for offer in peer.hello.models}
+    return {each.directory.name: models.get(each.node_id) for each in running}
 
 
 def names_of(model: str) -> set[str]:
@@ -79,12 +99,12 @@ async def removal_risk(args: argparse.Namespace, models: Iterable[str]) -> str:
         for name, loaded in nodes.items():
             if loaded is None:
                 return f"node {name!r} is running but did not respond, and may be using {model}."
-            if names_of(model) & {each.model for each in loaded}:
+            if names_of(model) & loaded:
                 return f"node {name!r} is using {model}."
     return ""
 
 
-def _is_running(identity: NodeIdentity) -> bool:
+def is_running(identity: NodeIdentity) -> bool:
     try:
         return process_of(identity.directory) is not None
     except Elsewhere:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-from dataclasses import replace
 
 import trio
 
@@ -12,19 +11,14 @@ from dsdpmodels.embedding import stored_models
 from dsdpmodels.files.models_store import meant
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Hello
-from reference_nodes.cli._loaded import _is_running, names_of
-from reference_nodes.cli.network import client_config
-from reference_nodes.cli.options import asking_name, home_of
+from reference_nodes.cli._loaded import client_of, is_running, names_of
+from reference_nodes.cli.options import home_of
 from reference_nodes.cli.output import say
-from reference_nodes.cli.status_command import _announced
 from reference_nodes.errors import NodeError
-from reference_nodes.node import open_node
 from reference_nodes.plain import plain
 from reference_nodes.text._on_demand import expiries, unload
-from reference_nodes.trust import load_identity
 from reference_nodes.trust._home import local_identities
 
-CONNECT_TIMEOUT_S = 3.0
 SETTLE_S = 0.5
 """Seconds to allow for links to other machines, and for a report to be sent."""
 ADVICE = "To stop the node anyway, omit the model."
@@ -34,19 +28,11 @@ async def unload_model(args: argparse.Namespace) -> bool:
     """Unload ``args.model``. Return False if the caller should stop the node instead. Raises NodeError."""
     home = home_of(args)
     local = next((each for each in local_identities(home) if each.directory.name == args.name), None)
-    if local is None or not _is_running(local):
+    if local is None or not is_running(local):
         return False  # Draining reports that the node is not running.
-    identity = load_identity(home, asking_name(home, None))
-    config, _ = await client_config(args, identity)
-    if config.interfaces is not None:  # By itself, a client dials only leaders and voters.
-        announced = [address for addresses in await _announced(args, identity) for address in addresses]
-        config = replace(config, known=(*config.known, *announced))
     names = names_of(args.model)
-    async with open_node(config) as node:
-        with trio.move_on_after(CONNECT_TIMEOUT_S):
-            while node.link_to(local.node_id) is None:
-                await node.peers.wait_for_change()
-            await trio.sleep(SETTLE_S)
+    async with client_of(args, [local]) as node:
+        await trio.sleep(SETTLE_S)
         peers = await node.reports.gather()
         hello = next((peer.hello for peer in peers if peer.hello.node_id == local.node_id), None)
         if hello is None:

@@ -109,7 +109,7 @@ def _remove_with_warning(args: argparse.Namespace) -> None:
     from reference_nodes.cli._loaded import removal_risk
     from reference_nodes.cli.runner import run_trio
 
-    known_addresses = argparse.Namespace(home=None, peer=[], no_mdns=True)
+    known_addresses = argparse.Namespace(home=None, peer=[], interface=[], no_mdns=True)
     risk = run_trio(removal_risk, known_addresses, [args.model])
     remove(args.model, args.json)
     if risk:
