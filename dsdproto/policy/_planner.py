@@ -181,6 +181,9 @@ class DraftPlanner:
         self.mode = best.mode if best else Mode.NONE
         if explore and self._baseline_due(speedup):
             return BASELINE
+        bar = rank((best, speedup))
+        if explore and best is not None and best.mode is Mode.REMOTE and _is_near(best, rounds):
+            bar = max(bar, score(best, 1.5))  # A trial would pause it before it has been measured.
         for option, expected in scores if explore else ():
             if option is None or option.mode is self.mode:
                 continue
@@ -189,7 +192,7 @@ class DraftPlanner:
             loss = TRIAL_ROUNDS * max(1.0 - expected / speedup, self._worst_loss(option, rounds))
             loss = max(loss + self._prefill(option) / rounds[0], MIN_TRIAL_COST)
             # Half a pass stays in reserve for timing the target alone.
-            if loss + 0.5 <= self.budget.balance and score(option, 1.0) > TRIAL_MARGIN * rank((best, speedup)):
+            if loss + 0.5 <= self.budget.balance and score(option, 1.0) > TRIAL_MARGIN * bar:
                 self.budget.spend(loss)
                 return Decision(option.mode, max(expected, 1.0), trial=True)
         return Decision(self.mode, speedup)
