@@ -27,6 +27,7 @@ export async function followModels(event) {
   const verifiers = event.cluster?.nodes.filter((node) => node.roles.includes("verifier")).map((node) => node.models);
   const now = JSON.stringify([verifiers, event.offered, up?.model, up?.loadable]);
   if (now === seen) return;
+  if (up) showChosen(); // The next message already goes to the new default.
   listed = (await (await ask("/v1/models")).json()).data.filter(({ embedding }) => !embedding);
   seen = now;
   const before = up ? picked : target.value;
