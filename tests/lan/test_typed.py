@@ -32,7 +32,7 @@ def test_up_and_up_again(machines: Machines) -> None:
         assert "10, ended by length" in machines.type(machine, f"dsdp run hi -m {TARGET} -n 10").ends()
     second.interrupt()
     again = machines.type("two", "dsdp up --no-http")
-    assert again.shows(r"reason .*") == second.shows(r"reason .*")
+    assert again.shows(r"reason .*") == re.findall(r"reason .*", "".join(second.lines))[-1]
     first.shows(r"(?s)unlinked .*linked .* at 10\.77\.0\.2")
     again.interrupt()
     first.interrupt()
