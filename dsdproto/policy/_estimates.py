@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from math import inf, sqrt
+from math import hypot, inf, sqrt
 
 from dsdproto.policy.lag import LagEstimator
 
@@ -14,8 +14,9 @@ PRIOR_SECOND = 0.3
 """Assumed probability that its second choice is right when the first is wrong."""
 PRIOR_TRIALS = 3.0
 """Weight of a prior, as a number of trials."""
-TEXT_SPREAD = 0.2
+TEXT_SPREAD = 0.16
 """By how much the acceptance of one draft model differs between texts."""
+MIN_POOLED_TRIALS = 40
 PRIOR_STEP = 0.1
 """Assumed time of a draft step until one is measured, as a fraction of the target's forward pass."""
 PRIOR_PREFILL = 0.25
@@ -249,11 +250,14 @@ class DrafterCosts:
         """Return these costs with the acceptance of both nodes, if ``other`` runs the same draft model.
 
         Measured on different text, one model would seem better on one node than on another. A node that is worse than
-        chance and text can explain keeps its own rate.
+        chance and text can explain keeps its own rate, and does not lower that of a barely measured node.
         """
         rates = self.acceptance, other.acceptance
         low, high = sorted(rates, key=HitRate.estimate)
-        if low.estimate(sigmas=1.0) + TEXT_SPREAD < high.estimate(sigmas=-1.0):
+        error = hypot(*[rate.estimate(sigmas=1.0) - rate.estimate() for rate in rates])
+        if high.estimate() - low.estimate() > TEXT_SPREAD + error:
+            return self
+        if high is self.acceptance and high.trials < MIN_POOLED_TRIALS:
             return self
         return replace(self, acceptance=self.acceptance + other.acceptance, second=self.second + other.second)
 
