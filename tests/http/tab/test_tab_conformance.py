@@ -56,8 +56,8 @@ def answers(requests: list[dict[str, Any]]) -> list[Answer]:
 
 
 def applies(case: Case) -> bool:
-    """TLS is handled by the bridge here and by the browser in a tab. A guest takes no part in placement."""
-    excluded = case.clauses[0].startswith(("T-", "RC-", "PL-"))
+    """TLS is handled by the bridge here and by the browser in a tab. A guest has no placement or prefix cache."""
+    excluded = case.clauses[0].startswith(("T-", "RC-", "PL-", "RT-"))
     return not excluded and case.id.partition("/")[2] not in OF_CERTIFICATES + OF_TWINS + OF_MEMORY
 
 
