@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+import trio
 
 from dsdpmodels import memory
 from dsdpmodels.base import ExpandRequest, TreeRequest
@@ -94,9 +95,9 @@ async def take_turns(path, compute, chats):
 
 
 @pytest.mark.parametrize(("engine", "name"), MODELS)
-@in_trio
-async def test_four_chats_stay_cached_in_a_target(tmp_path, engine, name):
-    await take_turns(*model(tmp_path, engine, name), first_prompts())
+def test_four_chats_stay_cached_in_a_target(tmp_path, engine, name):
+    # On a busy machine, the larger models compute for longer than `in_trio` allows.
+    trio.run(take_turns, *model(tmp_path, engine, name), first_prompts())
 
 
 @pytest.mark.slow
