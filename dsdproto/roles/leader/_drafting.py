@@ -201,7 +201,8 @@ def plan(leader: LeaderState, session: Session) -> None:
 
 
 def _options(session: Session) -> list[Option]:
-    options = [Option(Mode.REMOTE, _pooled(session, each)) for each in _remote(session)]
+    # A redundant drafter stays paused in any mode, so what it might gain says nothing about the mode.
+    options = [Option(Mode.REMOTE, _pooled(session, each)) for each in _working(session)]
     for drafter in session.drafters.values():
         if _contender(session, drafter) is Contender.COLOCATED and not drafter.gives_way:
             unread = max(drafter.unread - session.cached, 0) if drafter.rests else 0
