@@ -40,6 +40,8 @@ MAX_LINK_PACE = 8.0
 """Transfer time over compute time at which a run stops, because it would only congest the link."""
 LATE_FACTOR, STALLED_FACTOR = 2.0, 8.0
 """Multiples of a chunk's expected time after which a stage is not waited for, and after which it gets a cooldown."""
+LAST_CHUNK_MARGIN = 1.25
+"""Speedup that justifies waiting for the last chunk. If the stages are late after all, it takes twice as long."""
 MAX_RECOMPUTED = 0.1
 """Share of a prompt that is computed again, although cached, for stages without the feature RESTORE."""
 
@@ -340,8 +342,10 @@ class Pipeline(Speaker):
         left = run.end - run.complete
         stages = [(self._helpers[seat.key[0]], run.chunk, seat.last - seat.first) for seat in run.seats]
         own_s = costs.alone(left) * (1.0 - run.seats[0].first / costs.layers)
-        # The oldest chunk is nearly done, unless it has only just been begun here.
-        stages_s = max(left / run.chunk - 1.0, 0.9) * max([costs.interval(*stage) for stage in stages])
+        # The oldest of several chunks is nearly done, but the last one has only just begun.
+        chunks = left / run.chunk
+        chunks = LAST_CHUNK_MARGIN * chunks if run.on_last_chunk else chunks - 1.0
+        stages_s = chunks * max([costs.interval(*stage) for stage in stages])
         deadline = now + own_s
         for seat, stage in zip(run.seats, stages):
             if seat.waiting_since is not None:

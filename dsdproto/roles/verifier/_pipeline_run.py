@@ -74,6 +74,11 @@ class Run:
         return not self.stopped and self.complete < self.begun == self.end
 
     @property
+    def on_last_chunk(self) -> bool:
+        """Whether all other chunks are complete."""
+        return self.complete + self._chunk_at(self.complete, self.chunk) == self.end
+
+    @property
     def blocked(self) -> bool:
         """Whether the model has nothing to do for this run."""
         return self.draining and not self.arrived and not self._export_count()
