@@ -6,8 +6,11 @@ from dataclasses import replace
 import pytest
 
 from dsdplab.simulator._home_network import PASS_S, HomeNetwork, Machine, Request, draw, token_at
+from dsdproto.effects import LOCAL_NEAR
 from dsdproto.registry import Role
 from dsdproto.roles.leader._probing import LATER_ROWS
+from dsdproto.roles.leader.following import load_told
+from dsdproto.wire.messages import Capacity
 
 FIRST = Machine()
 REQUESTS = [Request(tokens=32)] * 6
@@ -19,6 +22,14 @@ def times(machines, requests=REQUESTS, seed=0, verifier=None):
     for number, (request, text) in enumerate(zip(requests, network.texts)):
         assert text == [token_at(number, request.prompt + at) for at in range(request.tokens)], f"seed {seed}"
     return seconds
+
+
+def verifier_of(network, request):
+    """Return the index of the machine that computes most rounds of a response."""
+    before = [each.counters.verdicts for each in network.verifiers]
+    network.ask(request)
+    rounds = [each.counters.verdicts - count for each, count in zip(network.verifiers, before)]
+    return rounds.index(max(rounds))
 
 
 SECOND = {
@@ -71,6 +82,24 @@ def test_a_slow_machine_only_stands_by(speeds):
     probes = counters.verdicts
     network.ask(Request(tokens=32))
     assert counters.verdicts <= probes + len(LATER_ROWS)
+
+
+@pytest.mark.parametrize(("seconds", "verifier"), [(2.0, 0), (8.0, 1)], ids=["probe", "session"])
+def test_only_lasting_load_from_another_leader_diverts_a_session(seconds, verifier):
+    network = HomeNetwork([FIRST, Machine()])
+    network.wait(20.0)
+    load_told(network.leader, LOCAL_NEAR, Capacity(role=int(Role.VERIFIER), sessions=2, room=6), network.now)
+    assert verifier_of(network, Request(tokens=16, pause=seconds)) == verifier
+
+
+def test_a_long_conversation_begins_on_the_faster_machine():
+    network = HomeNetwork([FIRST, Machine(1.8, 0.0005)])
+    assert verifier_of(network, Request(2000, 16, pause=20.0)) == 1
+
+
+def test_a_paused_drafter_does_not_keep_slow_remote_drafting_on():
+    machines, requests = draw(382)
+    assert sum(times(machines[:1], requests, 382)) >= 0.95 * sum(times(machines, requests, 382))
 
 
 def test_an_idle_cluster_is_probed_only_once():

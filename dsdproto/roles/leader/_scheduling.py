@@ -22,6 +22,10 @@ EXPECTED_TOKENS = 128
 """Assumed length of a new response, if its limit allows."""
 MIN_TOKENS_LEFT = 64
 """A running response is assumed to be half done, with at least this many tokens left."""
+LATER_TURNS_SHARE, MAX_LATER_TOKENS = 0.125, 256
+"""Tokens expected in later turns, per uncached prompt token and in total. They will run where the KV cache is."""
+MIN_FOREIGN_LOAD_S = 5.0
+"""Time for which other leaders must have used this node's verifier before sessions avoid it. A probe ends sooner."""
 LATE_FACTOR = 2.5
 """Multiple of the expected time after which a missing response counts as a measurement."""
 PROGRESS_INTERVAL_S = 1.0
@@ -57,7 +61,9 @@ def choose(leader: LeaderState, session: Session, targets: Sequence[tuple[int, s
         if min(uncached) < max(uncached):
             return targets[uncached.index(min(uncached))][0]
         routes = [replace(route, sessions=0, queued=0) for route in routes]
-    return targets[choose_route(routes, response_of(session, routes))][0]
+    response = response_of(session, routes)
+    later = min(int(LATER_TURNS_SHARE * min([route.uncached for route in routes])), MAX_LATER_TOKENS)
+    return targets[choose_route(routes, replace(response, tokens=response.tokens + later))][0]
 
 
 def response_of(session: Session, routes: Sequence[Route]) -> Response:
@@ -75,12 +81,19 @@ def route_of(leader: LeaderState, session: Session, link: int, model: str) -> Ro
     return Route(
         planner,
         uncached=uncached(leader, session, link),
-        sessions=len(others) + leader.links[link].foreign_sessions,
+        sessions=len(others) + _foreign_sessions(leader, link),
         queued=sum([uncached(leader, each, link) for each in others]),
         drafts=_draft_options(leader, session, link, model),
         shares_prefill=session.max_followers > 0 and leader.links[link].has(Feature.ASSIST),
         age=leader.now - planner.times.measured_at,
     )
+
+
+def _foreign_sessions(leader: LeaderState, link: int) -> int:
+    neighbour = leader.links[link]
+    if link == LOCAL_NEAR and leader.now < neighbour.foreign_since + MIN_FOREIGN_LOAD_S:
+        return 0
+    return neighbour.foreign_sessions
 
 
 def uncached(leader: LeaderState, session: Session, link: int) -> int:

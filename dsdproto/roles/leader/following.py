@@ -274,6 +274,8 @@ def load_told(leader: LeaderState, link: int, load: Capacity, now: float) -> Non
     arriving = sum([session.moves_to == link for session in leader.sessions.values()])
     neighbour.load = load
     own = len(leader.served_at(link)) + arriving + (link in leader.probes)
+    if not neighbour.foreign_sessions:
+        neighbour.foreign_since = now
     neighbour.foreign_sessions = max(load.sessions - own, 0)
     here = [(key, seat.session) for key, seat in leader.seats_at(link) if key in seat.session.followers]
     if load.leaving_ms is None:  # A migrating session expects its destination to be busy.

@@ -45,6 +45,8 @@ class Neighbour:
     """statistics of its draft head, by target"""
     foreign_sessions: int = 0
     """sessions of other leaders at its verifier, as of its last CAPACITY"""
+    foreign_since: float = -inf
+    """when the first of them was reported"""
     draft_failed: bool = False
     """its latest draft channel ended with ERROR, from either side"""
     probed_s: float = inf
