@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from cluster import contract, hello
-
 from dsdproto.commit.ledger import Ledger
 from dsdproto.commit.records import Founded
 from dsdproto.effects import LOCAL_FAR, Effect, LinkUp, Persist, Received, Refuse, Send
@@ -15,6 +13,7 @@ from dsdproto.roles.voter import Voter, VoterConfig
 from dsdproto.session import chain_of
 from dsdproto.wire.groups import join_group
 from dsdproto.wire.messages import Commit, Enlist, Prepare
+from tests.cluster import contract, hello
 
 SESSION = bytes(15) + b"\x07"
 TERMS = contract((3, 1, 4), max_tokens=40, commit=CommitProfile.QUORUM)

@@ -11,7 +11,6 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from cluster import Cluster, contract
 
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, LinkDown, LinkUp, TimerFired
 from dsdproto.invariants import check_node
@@ -43,6 +42,7 @@ from dsdproto.wire.messages import (
     Verify,
     Vote,
 )
+from tests.cluster import Cluster, contract
 from tests.support.exhaustive import meet, places
 
 TERMS = contract(max_tokens=12, commit=CommitProfile.QUORUM)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from cluster import contract, hello, offer
 
 from dsdproto.effects import Compute, Computed, LinkUp, Received, Refuse, Send, SetTimer, TimerFired
 from dsdproto.prefix import short_digest
@@ -14,6 +13,7 @@ from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.work import Child, DraftDone, DraftWork
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Advance, Attach, Attached, Propose
+from tests.cluster import contract, hello, offer
 
 LIKELY, LESS = 2, 20
 TERMS = contract((1, 2, 3), max_tokens=50)

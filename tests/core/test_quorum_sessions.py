@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from cluster import Cluster, alone, contract
 
 from dsdproto.registry import CommitProfile, ErrorCode, Finish, Role
 from dsdproto.roles.client import Completed, Failed, Interrupted, Resumed
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.voter import Voter
+from tests.cluster import Cluster, alone, contract
 
 NODES = ("ada", "bob", "cid")
 

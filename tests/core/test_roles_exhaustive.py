@@ -11,7 +11,6 @@ import dataclasses
 from typing import Any
 
 import pytest
-from cluster import Cluster, contract, offer
 
 from dsdproto.effects import Computed, LinkDown, LinkUp, Refuse, TimerFired
 from dsdproto.errors import LocalError
@@ -43,6 +42,7 @@ from dsdproto.wire.messages import (
     Verdict,
     Verify,
 )
+from tests.cluster import Cluster, contract, offer
 from tests.support.exhaustive import meet
 
 TERMS = contract(max_tokens=12)

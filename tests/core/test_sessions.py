@@ -7,7 +7,6 @@ import sys
 from collections import Counter
 
 import pytest
-from cluster import Cluster, alone, contract
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -17,6 +16,7 @@ from dsdproto.roles.client import Completed, Failed
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Capacity, Propose, Verdict
+from tests.cluster import Cluster, alone, contract
 
 SAMPLINGS = [
     {},
