@@ -12,7 +12,7 @@ ARGS   ?=
 BIOME  := $(VENV)/biome@2.6.11
 # For installs with --no-deps, as in docs/install.md. A test holds the three lists against pyproject.toml.
 CORE       := 'cbor2>=6.3,<7' 'cryptography>=45' 'numpy>=2.0,<3'
-FOR_VLLM   := $(CORE) 'trio>=0.35,<0.36'
+FOR_VLLM   := $(CORE) 'trio>=0.30,<1'
 CORE_TESTS := 'cddl-verifier>=1.5' 'pytest>=9' 'hypothesis>=6.150' 'pytest-xdist>=3.6' 'pytest-timeout>=2.4'
 # A file's tests stay together, and files in the order of tests/conftest.py; ARGS="-n 0" runs all in one process.
 # Tests start hundreds of processes. Where Python is told to keep no bytecode, each would compile the project anew.
