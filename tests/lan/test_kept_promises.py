@@ -93,7 +93,7 @@ def kill(terminal: Terminal) -> None:
     [
         (TARGET, 600, None),
         pytest.param(TARGET, 600, "tm-1:v=256,s=3", marks=pytest.mark.slow),
-        pytest.param(REAL, 100, SMALL, marks=real),
+        pytest.param(REAL, 100, SMALL, marks=[*real, pytest.mark.alone]),  # Status reports a busy machine.
     ],
 )
 def test_an_answer_outlives_the_first_machine_and_another_model_comes(
@@ -144,6 +144,7 @@ def test_clients_hear_of_the_other_machine_and_the_page_changes_the_model(tmp_pa
         assert '<http://10.77.0.1:7180/v1>; rel="alternate"' in head and json.loads(body)["data"][0]["id"] == other
 
 
+@pytest.mark.alone  # A verifier does not wait for a busy helper.
 @pytest.mark.parametrize("model", [pytest.param(REAL, marks=real)])
 def test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one(tmp_path: Path, model: str) -> None:
     with begun(tmp_path, model) as typed:

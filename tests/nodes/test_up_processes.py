@@ -266,9 +266,9 @@ def test_rolling_upgrade_keeps_answering(machine, version: str, tmp_path: Path) 
     first, second = machines[0], next(each for each in machines if not holds_model(each))
     upgrade(first)
     upgrade(second)
-    lost = [each for each in machines if holds_model(each)]
-    left = [each for each in machines if each not in lost]
-    assert left
+    # Upgraded machines load the model, and an old one that stood in for them takes a while to unload it.
+    left = until(lambda: [each for each in machines if not holds_model(each)])
+    lost = [each for each in machines if each not in left]
     for each in lost:
         each.process.kill()
         each.process.wait()
