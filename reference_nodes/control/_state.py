@@ -15,6 +15,7 @@ from reference_nodes.control._roles import assign_roles
 from reference_nodes.control._saved_state import Memory
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control.placement import Machine, Reason, Room, Span, Speed, Steward, answers, plan
+from reference_nodes.network._keep_alive import KeepAliveRequests
 from reference_nodes.network._legacy_reports import ACTIVE_S
 from reference_nodes.plain import clipped
 
@@ -51,7 +52,7 @@ class NodeState:
         self.last_used: dict[str, float] = {}
         self.keep_alive_s: dict[str, float] = {}
         """by target: the idle time after which it is unloaded, unless it is the desired model"""
-        self.keep_alive_requests: list[m.KeepAlive] = []
+        self.keep_alive_requests = KeepAliveRequests()
         """the reported requests that have been applied"""
         self.draining: str | None = None
         """the target for which clients should open no new sessions (clause PL-11)"""

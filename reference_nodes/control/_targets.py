@@ -16,6 +16,7 @@ from reference_nodes._problems import backoff
 from reference_nodes.control._events import ALL, Discard, EstimateSize, Fetch, Load, Model, Steps, Switch
 from reference_nodes.control._state import NodeState
 from reference_nodes.control.placement import SETTLE
+from reference_nodes.network._keep_alive import IDLE_UNLOAD_S
 
 RETRY_S = 0.5
 MAX_TARGETS = 3
@@ -27,8 +28,6 @@ A load waits this long for an idle model, and then drains a busy one."""
 DRAIN_NOTICE_S = 1.0
 """Seconds for clients to learn that a model is draining, and to open the sessions that they were preparing."""
 EVICTION_TIMEOUT_S = 600.0
-IDLE_UNLOAD_S = 300.0
-"""Seconds after which an idle model that was loaded on demand is unloaded. Same as Ollama's default."""
 LOAD_BACKOFF_S = (30.0, 300.0)
 """Initial and maximum seconds for which a machine leaves the desired model to other machines after a failed load."""
 IN_MEMORY = (ModelState.LOADING, ModelState.LOADED, ModelState.ACTIVE)
@@ -156,13 +155,10 @@ def update_keep_alive(state: NodeState) -> None:
     """Apply new keep-alive requests to the loaded targets (clause PL-12)."""
     loaded = [model.source.name for model in state.having(Role.VERIFIER) if model.source.name != state.model]
     state.keep_alive_s = {name: state.keep_alive_s.get(name, IDLE_UNLOAD_S) for name in loaded}
-    requests = [each for peer in state.seen.peers if peer.report for each in peer.report.keep_alive]
-    requests += state.seen.keep_alive
-    for request in requests:
-        if request.name in loaded and request not in state.keep_alive_requests:
+    for request in state.keep_alive_requests.take_new(state.seen.peers, state.seen.keep_alive):
+        if request.name in loaded:
             state.keep_alive_s[request.name] = request.seconds
             state.last_used[request.name] = state.now
-    state.keep_alive_requests = requests
 
 
 def install(state: NodeState, model: Model, *, force: bool = False) -> Steps[None]:

@@ -15,10 +15,10 @@ from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.embedding import EmbeddingModel, Embeddings, EncoderProcess, InputError, find_model, stored_models
 from dsdpmodels.files.scratch import size_text
+from reference_nodes.network._keep_alive import IDLE_UNLOAD_S, KeepAliveRequests
 from reference_nodes.network._peer_reports import PeerReports
 
 MAX_LOADED = 2
-IDLE_UNLOAD_S = 300.0
 WORKER_BYTES = 400 << 20
 """Estimated memory of a worker process without its weights."""
 TURN_TEXTS = 64
@@ -78,14 +78,11 @@ class EmbeddingPool:
 
     async def follow_keep_alive(self, reports: PeerReports) -> None:
         """Apply the keep-alive requests of peers, such as ``dsdp stop MODEL``, until cancelled."""
-        applied: Sequence[object] = ()
+        requests = KeepAliveRequests()
         while True:
             await reports.wait_for_report()
-            requests = [each for peer in reports.peers() if peer.report for each in peer.report.keep_alive]
-            for request in requests:
-                if request not in applied:
-                    self.keep_alive(request.name, request.seconds)
-            applied = requests
+            for request in requests.take_new(reports.peers()):
+                self.keep_alive(request.name, request.seconds)
 
     async def embed(self, model: EmbeddingModel, texts: Sequence[str], truncate: bool) -> Embeddings:
         """Embed at least one text. Raises InputError, ModelError, BackendError and OSError."""
