@@ -9,6 +9,7 @@ import numpy as np
 from dsdpmodels.base import CacheLayout, Candidates, ExpandRequest, check_tree, path_to
 from dsdpmodels.repeats import Index
 
+from ._sampler import CompiledSampler
 from .engine import Engine, Tree
 from .heads import CandidatesOf, Met
 from .rows import ComputesRows
@@ -23,6 +24,7 @@ class LlamaDraft:
     """A drafting model (see `DraftBackend`). Computes only the nodes to expand, their ancestors and a guess or two."""
 
     cache_layout = CacheLayout(zero_copy=True)
+    sampler_class = CompiledSampler
 
     def __init__(
         self, name: str, model: ComputesRows, head: CandidatesOf, vocab_size: int, max_rows: int = 256

@@ -34,10 +34,8 @@ class Met:
     def follow(self, prefix: Sequence[int]) -> np.ndarray:
         """int32: the ids of `prefix`. What a rollback took off stays: a candidate too many does no harm."""
         if len(prefix) > self.length:
-            fresh = np.array(prefix[self.length :][-self.MOST :], np.int32)
-            _, first = np.unique(np.concatenate((fresh[::-1], self.ids)), return_index=True)
-            order = np.sort(first)[: self.MOST]
-            self.ids = np.concatenate((fresh[::-1], self.ids))[order]
+            newest_first = dict.fromkeys([*reversed(prefix[self.length :][-self.MOST :]), *self.ids.tolist()])
+            self.ids = np.fromiter(newest_first, np.int32, min(len(newest_first), self.MOST))
         self.length = len(prefix)
         return self.ids
 
@@ -71,14 +69,15 @@ def best_ids(row: np.ndarray, count: int) -> np.ndarray:
     A partition of the whole row takes four times as long as one of those above a bound that a sample suggests.
     """
     rank = 3 * count // (2 * SAMPLED)
-    some = np.arange(len(row), dtype=np.int32)
+    some = None
     if rank and rank < len(row) // SAMPLED:
-        above = np.flatnonzero(row >= np.partition(row[::SAMPLED], -rank)[-rank])
-        some = above.astype(np.int32) if len(above) >= count else some
+        some = (row >= np.partition(row[::SAMPLED], -rank)[-rank]).nonzero()[0]
+    if some is None or len(some) < count:
+        some = np.arange(len(row))
     if len(some) > count:
-        some = some[np.argpartition(row[some], -count)[-count:]]
-    some.sort()
-    return some
+        some = some[row[some].argpartition(-count)[-count:]]
+        some.sort()
+    return some.astype(np.int32)
 
 
 class ShortHead:
@@ -103,10 +102,12 @@ class ShortHead:
     def _pick(self, state: np.ndarray, row: np.ndarray, met: np.ndarray) -> Candidates:
         places = best_ids(row, min(self.CANDIDATES, len(row)))
         logits = row[places]
-        best = np.argpartition(logits, -min(self.EXACT, len(places)))[-self.EXACT :]
+        best = logits.argpartition(-min(self.EXACT, len(places)))[-self.EXACT :]
         missed = met[~self._listed[met]]
         exact = floats(self._weight[np.concatenate((self._ids[places[best]], missed))]) @ state
         logits[best] = exact[: len(best)]
+        if not len(missed):
+            return Candidates(self._ids[places], logits)
         ids = np.concatenate((self._ids[places], missed))
         order = np.argsort(ids)
         return Candidates(ids[order], np.concatenate((logits, exact[len(best) :]))[order])

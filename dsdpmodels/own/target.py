@@ -14,6 +14,7 @@ from dsdpmodels.parts import Held
 from dsdproto.registry import STATE_BLOCK
 
 from ._guessing import ComputesGuesses
+from ._sampler import CompiledSampler
 from .kernels import KERNEL_CLASSES
 from .llama import Head, Llama
 from .scoring import HEAD_ROWS, LazyRows, TreeTarget
@@ -39,6 +40,8 @@ def profile_of(model: Llama, head: Head, weights: str) -> NumericProfile:
 
 class LlamaTarget(TreeTarget):
     """A Llama-family target (see `TargetBackend`)."""
+
+    sampler_class = CompiledSampler
 
     def __init__(
         self,

@@ -27,8 +27,11 @@ _SMALL = 48
 _FIELD = 8
 # Enough candidates to bound the winner's score from below.
 _SAMPLE = 1024
-# Tokens this many bits below the best rarely weigh enough, even together, to change a nucleus.
-_TAIL_BITS = 26
+# Bound on the relative error of float32 weights, and of their sums: five times what rounding can add up to. It holds
+# from this temperature on, and up to this magnitude of the best logit.
+_FLOAT_ERROR = 4e-5
+_FLOAT_MIN_TEMPERATURE_Q16 = Q16 // 16
+_FLOAT_MAX_PEAK = 1024
 # One token in 256 may draw this much noise. The others can win only with a logit close to the best.
 _RARE_NOISE_BITS = 8
 
@@ -190,12 +193,35 @@ class CoupledSampler:
     def _drops(self, logits: np.ndarray, peak: float) -> np.ndarray:
         return fixed.drop_q24_array(fixed.logit_q24(peak) - fixed.logit_q24_array(logits), self._factor)
 
-    def _top_p(self, logits: np.ndarray, peak: float, depth: int = _TAIL_BITS) -> np.ndarray:
-        """Indices (ascending) of the nucleus.
+    def _top_p_in_floats(self, logits: np.ndarray, peak: float) -> np.ndarray | None:
+        """Return the result of `_top_p` in a fraction of its time, or None if rounding errors could change it."""
+        if self.parameters.temperature_q16 < _FLOAT_MIN_TEMPERATURE_Q16 or abs(peak) > _FLOAT_MAX_PEAK:
+            return None
+        scale = self._factor / fixed.LOG2E_Q32
+        weights = np.maximum(logits, peak - 40 / scale)  # Avoids overflow and slow subnormal numbers.
+        weights -= peak
+        weights *= scale
+        total = float(np.exp(weights, out=weights).sum(dtype=np.float64))
+        need = total * self.parameters.top_p_q16 / Q16
+        # All lighter tokens together weigh less than what the nucleus leaves out.
+        cutoff = 0.5 * (total - need) / len(logits)
+        head = (weights >= cutoff).nonzero()[0]
+        weights = weights[head]
+        descending = np.sort(weights)[::-1]
+        mass = descending.cumsum(dtype=np.float64)
+        last = int(mass.searchsorted(need))
+        lightest = float(descending[last])
+        following = float(descending[last + 1]) if last + 1 < len(head) else cutoff
+        error = total * _FLOAT_ERROR + len(logits) * 2.0**-40  # Integer weights are rounded down to Q40.
+        if error < float(mass[last]) - need < lightest - error and following < lightest * (1 - _FLOAT_ERROR):
+            return head[weights >= lightest]
+        return None
 
-        Tokens more than `depth` bits below the best are weighed only if an upper bound on their weight leaves doubt.
-        """
-        index = np.flatnonzero(logits >= self._reach(peak, depth))
+    def _top_p(self, logits: np.ndarray, peak: float) -> np.ndarray:
+        """Indices (ascending) of the nucleus."""
+        if (found := self._top_p_in_floats(logits, peak)) is not None:
+            return found
+        index = np.flatnonzero(logits >= self._reach(peak, 41))  # Weights are 0 from 41 bits on.
         near = logits[index]
         drops = self._drops(near, peak)
         weights = fixed.weight_q40_array(drops)
@@ -208,9 +234,6 @@ class CoupledSampler:
         head = head[np.argsort(-near[head], kind="stable")]
         mass = np.cumsum(weights[head])
         kept = int(np.searchsorted(mass, need)) + 1
-        max_tail = (len(logits) - len(index)) * fixed.weight_q40(depth << 24)
-        if mass[kept - 1] < nucleus(total + max_tail, self.parameters.top_p_q16):
-            return self._top_p(logits, peak, 41)  # Weights are 0 from 41 bits on.
         return np.sort(index[head[:kept]])
 
     def _top_noisy(
@@ -285,6 +308,8 @@ def _arrays(logits: np.ndarray, ids: Row | None) -> tuple[np.ndarray, np.ndarray
     ids = np.asarray(ids, np.int64)
     if ids.shape != logits.shape:
         raise RowError(f"{len(logits)} logits for token ids of shape {ids.shape}: give one logit for each")
+    if (ids[1:] > ids[:-1]).all():
+        return logits, ids
     order = np.argsort(ids, kind="stable")
     ids = ids[order]
     if (ids[1:] == ids[:-1]).any():

@@ -92,16 +92,17 @@ class HasBackend(Protocol):
 
 
 class Samplers:
-    """The coupled sampler of each session, made once."""
+    """The coupled sampler of each session, made once. A ``backend`` may supply a faster ``sampler_class``."""
 
-    def __init__(self) -> None:
+    def __init__(self, backend: object = None) -> None:
+        self._class: type[CoupledSampler] = getattr(backend, "sampler_class", CoupledSampler)
         self._samplers: dict[Hashable, tuple[Sampling, int, CoupledSampler]] = {}
 
     def get(self, session: Hashable, sampling: Sampling, min_p: int | None = None) -> CoupledSampler:
         known = self._samplers.get(session)
         if known is None or known[:2] != (sampling, min_p or 0):
             parameters = SamplingParameters(sampling.temperature, sampling.top_k, sampling.top_p, min_p or 0)
-            known = self._samplers[session] = (sampling, min_p or 0, CoupledSampler(parameters, sampling.seed))
+            known = self._samplers[session] = (sampling, min_p or 0, self._class(parameters, sampling.seed))
         return known[2]
 
     def forget(self, session: Hashable) -> None:
@@ -124,7 +125,7 @@ class VerifyExecutor:
         self.backend = backend
         self.inline = inline
         self.grammars = {engine.name: engine for engine in (*grammars, TableEngine(backend.vocab_size))}
-        self._samplers = Samplers()
+        self._samplers = Samplers(backend)
         self._adjusters: dict[Hashable, Adjuster] = {}
         stage = backend.as_stage() if isinstance(backend, Assists) else None
         self.stage = None if stage is None else StageExecutor(stage)
@@ -336,7 +337,7 @@ class DraftExecutor:
     ) -> None:
         self.backend = backend
         self.inline = inline
-        self._samplers = Samplers()
+        self._samplers = Samplers(backend)
         self._followers = Followers(backend.vocab_size, grammars)
         self._recalls: dict[Hashable, Recall] = {}
         self._skips_context = skips_context

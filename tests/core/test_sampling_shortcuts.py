@@ -30,6 +30,25 @@ def test_a_distant_tail_can_extend_the_nucleus(tail, nucleus):
     assert {choice.token for choice in sampler.ranked(logits, 0, 8)} == nucleus
 
 
+def test_the_float_nucleus_is_exact_or_declines(monkeypatch):
+    rng = np.random.default_rng(SEED)
+    decided = 0
+    for case in range(400):
+        logits = rng.normal(rng.choice([0, 900]), rng.choice([0.01, 1, 4]), rng.choice([60, 5000]))
+        logits = logits.round(rng.choice([1, 9])).astype(np.float32)
+        temperature = int(rng.choice([4096, 52_429, 200_000]))
+        weights = np.exp((np.sort(logits)[::-1] - logits.max()) * 65_536 / temperature, dtype=np.float64)
+        # Errors show only where top-p is close to the mass of the first few tokens.
+        top_p = int(65_536 * weights[: rng.integers(1, 20)].sum() / weights.sum() + rng.integers(-8, 9))
+        sampler = CoupledSampler(SamplingParameters(temperature, 0, min(max(top_p, 1), 65_535)), SEED)
+        found = sampler._top_p_in_floats(logits, float(logits.max()))
+        if found is not None:
+            decided += 1
+            monkeypatch.setattr(sampler, "_top_p_in_floats", lambda *_: None)
+            assert found.tolist() == sampler._top_p(logits, float(logits.max())).tolist(), f"seed {SEED}, case {case}"
+    assert 100 < decided < 400
+
+
 @pytest.mark.parametrize("count", [0, 1, philox.MAX_SCALAR_BLOCKS])
 def test_few_blocks_match_the_vectorized_generator(count):
     blocks = np.arange(100) * 40_000_000

@@ -1,0 +1,37 @@
+"""The compiled sampler gives the tokens, scores and margins of the reference sampler."""
+
+import numpy as np
+import pytest
+
+from dsdpmodels.own._sampler import CompiledSampler
+from dsdproto.sampling import CoupledSampler, SamplingParameters, fixed, philox
+
+SEED = 11
+
+
+@pytest.mark.parametrize("size", [49, 256, 3001, pytest.param(49_152, marks=pytest.mark.slow)])
+def test_random_rows_match_the_reference(size):
+    rng = np.random.default_rng([SEED, size])
+    for case in range(100):
+        logits = rng.normal(0, rng.choice([0, 1e-6, 0.5, 3, 30, 1e9]), 2 * size).astype(np.float32)[::2]
+        logits[rng.random(size) < rng.choice([0, 0.2, 0.99])] = -np.inf
+        logits[rng.integers(size)] = rng.choice([0, -1, 20, np.inf])
+        ids = rng.choice(1 << 24, size, replace=False) if case % 3 == 0 else None
+        temperature = int(rng.choice([1, 20_000, 52_429, 200_000]))
+        parameters = SamplingParameters(temperature, int(rng.choice([0, 0, 100])), int(rng.choice([62_259, 65_536])))
+        seed, position = rng.integers(1 << 64, size=2, dtype=np.uint64).tolist()
+        width = int(rng.choice([1, 9, 300]))
+        compiled, reference = (
+            (sampler.choose(logits, position, ids), sampler.ranked(logits, position, width, ids))
+            for sampler in (CompiledSampler(parameters, seed), CoupledSampler(parameters, seed))
+        )
+        assert compiled == reference, f"seed {SEED}, case {case}"
+
+
+def test_equal_scores_rank_by_token_id():
+    noise = fixed.noise_q24_array(philox.token_words(SEED, philox.DOMAIN_COUPLED, 0, np.arange(200_000)))
+    values, counts = np.unique(noise, return_counts=True)
+    tied = np.flatnonzero(np.isin(noise, values[counts > 1]))
+    ranked = CompiledSampler(SamplingParameters(65_536), SEED).ranked(np.zeros(len(tied), np.float32), 0, 9, tied)
+    assert len(tied) > 100
+    assert [each.token for each in ranked] == sorted(tied, key=lambda token: -noise[token])[:9]
