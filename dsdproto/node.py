@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field, replace
+from math import inf
 from typing import Any, Protocol, runtime_checkable
 
 from dsdproto.effects import (
@@ -99,6 +100,10 @@ class NodeMachine:
     owners: dict[tuple[int, int], Role] = field(default_factory=dict)
     """which role an open channel belongs to, by link and channel"""
     _next: dict[int, int] = field(default_factory=dict)
+    _jobs: set[tuple[Role, Any]] = field(default_factory=set)
+    """compute jobs in flight, except the drafter's"""
+    _computed_at: float = -inf
+    """when the last of those ended"""
 
     def start(self, now: float) -> list[Effect]:
         """Bring up the local link. Call once, before any other event."""
@@ -117,6 +122,10 @@ class NodeMachine:
         number = self._next[link]
         self._next[link] = number + 2
         return number
+
+    def idle_seconds(self, now: float) -> float:
+        """Return for how long no role other than the drafter has had a compute job."""
+        return 0.0 if self._jobs else now - self._computed_at
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Take one event from the driver; returns what the driver has to do, in order."""
@@ -154,6 +163,9 @@ class NodeMachine:
                 role = self._receiver(event, out)
             elif isinstance(event, Computed):
                 role, number = event.job
+                if event.job in self._jobs:
+                    self._jobs.remove(event.job)
+                    self._computed_at = now
                 event = Computed(number, event.result, event.error)
             elif isinstance(event, TimerFired):
                 role, inner = event.key
@@ -252,6 +264,8 @@ class NodeMachine:
                 case AfterSent(link, key):
                     out.append(AfterSent(link, (role, key)))
                 case Compute(job, work, beside):
+                    if role != Role.DRAFTER:
+                        self._jobs.add((role, job))
                     out.append(Compute((role, job), work, beside))
                 case Persist(record, then):
                     out.append(Persist((role, record), then))

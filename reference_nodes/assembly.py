@@ -216,7 +216,7 @@ def role_machine(
                 lookahead=LOOKAHEAD,
                 shared_cores=config.leader.shared_cores,
             )
-            return Drafter(drafting)
+            return Drafter(drafting, idle_seconds=machine.idle_seconds)
         case Role.STAGE:
             return Stage((loaded.offer,))
     if isinstance(loaded, Seated):

@@ -2,18 +2,33 @@
 
 Only sessions in the same *cache domain* may reuse each other's prefixes. ``Memory`` indexes the cached prefixes, and
 queues the KV cache operations (*errands*) for the model's next job.
+
+A cached prefix is *behind* if the model has not computed all of it, for example because the drafter was paused, or if
+its context window is due to move. It catches up in place, so it expires and is evicted like any other.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from dsdproto.effects import Key
+from dsdproto.policy._draft_context import positions_to_skip_when_idle
 from dsdproto.roles._draft_session import DraftSession
-from dsdproto.roles.verifier.cache import LEAST, common
+from dsdproto.roles.verifier.cache import LEAST, Left, common
 from dsdproto.roles.verifier.memory import Memory
 from dsdproto.roles.work import CacheLayout, DraftWork, ExpandItem
+
+CATCH_UP_TOKENS = 16
+"""Tokens per catch-up job. A job cannot be interrupted, so this bounds how long it competes with a new request."""
+
+
+class _Window(NamedTuple):
+    """What the model has computed of a cached prefix. The fields are those of :class:`DraftSession`."""
+
+    cached: int
+    skipped: range
 
 
 @dataclass(slots=True)
@@ -23,8 +38,8 @@ class DraftCache:
     memory: Memory = field(default_factory=Memory)
     _ended: list[Key] = field(default_factory=list)
     """sessions whose KV cache was retained since the last job"""
-    _skipped: dict[Key, range] = field(default_factory=dict)
-    """positions outside the context window of each cached prefix. Reusing the prefix requires the same window"""
+    _windows: dict[Key, _Window] = field(default_factory=dict)
+    """the context window of each cached prefix. Reusing the prefix requires the same window"""
 
     def start(self, session: DraftSession, running: Iterable[DraftSession]) -> None:
         """Start a new session from the longest prefix that is already computed in its cache domain."""
@@ -39,19 +54,48 @@ class DraftCache:
             session.cached = self.memory.fork(source, session.key, length)
             session.skipped = others[source].skipped
         elif prefix is not None:
-            session.cached = self.memory.reuse(session.key, domain, tokens, shares=True)
-            session.skipped = self._skipped[prefix.key]
+            window = self._windows[prefix.key]
+            session.cached = min(self.memory.reuse(session.key, domain, tokens, shares=True), window.cached)
+            session.skipped = window.skipped
 
-    def keep(self, session: DraftSession, now: float) -> None:
-        """Cache the prefix of a session that ended normally, if it has a domain. :meth:`end` must follow."""
-        domain, computed = session.cache_domain, session.tokens[: session.cached]
+    def keep(self, session: DraftSession, now: float, catches_up: bool = False) -> None:
+        """Cache the prefix of a session that ended normally, if it has a domain. :meth:`end` must follow.
+
+        :param catches_up: include the tokens that the model has yet to compute.
+        """
+        domain = session.cache_domain
+        tokens = session.tokens if catches_up else session.tokens[: session.cached]
         cache, prompt = self.memory.cache, len(session.contract.prompt)
         if domain is None:
             return
-        if cache.keep(session.key, domain, computed, now, session.retention_s, prompt=prompt, leader=session.leader):
+        if cache.keep(session.key, domain, tokens, now, session.retention_s, prompt=prompt, leader=session.leader):
             self._ended.append(session.key)
-            self._skipped[session.key] = session.skipped
-            self._skipped = {prefix.key: self._skipped[prefix.key] for prefix in cache.kept}
+            self._windows[session.key] = _Window(session.cached, session.skipped)
+            self._windows = {prefix.key: self._windows[prefix.key] for prefix in cache.kept}
+
+    def next_behind(self) -> Left | None:
+        """Return the newest cached prefix that is behind, if any."""
+        for prefix in reversed(self.memory.cache.kept):
+            if not prefix.superseded and self._idle_window(prefix).cached < len(prefix.tokens):
+                return prefix
+        return None
+
+    def catch_up(self, prefix: Left) -> DraftWork:
+        """Return a job that prefills the next chunk of ``prefix``. No cache operations may be :attr:`pending`."""
+        cached, skipped = self._idle_window(prefix)
+        if cached in skipped:
+            cached = skipped.stop
+        end = min(cached + CATCH_UP_TOKENS, len(prefix.tokens))
+        self._windows[prefix.key] = _Window(end, skipped)
+        context = prefix.tokens[: min(skipped.start, end)] + prefix.tokens[skipped.stop : end]
+        return DraftWork((), (), catch_up=((prefix.key, context),))
+
+    def _idle_window(self, prefix: Left) -> _Window:
+        window = self._windows[prefix.key]
+        skipped = positions_to_skip_when_idle(len(prefix.tokens), *window)
+        if skipped == window.skipped:
+            return window
+        return _Window(min(window.cached, skipped.start), skipped)
 
     def end(self, key: Key) -> None:
         """Release a session's KV cache, unless :meth:`keep` cached it."""

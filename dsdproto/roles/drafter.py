@@ -17,6 +17,7 @@ until the next ADVANCE is about due, so that one message carries many nodes.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from math import inf
 
@@ -75,6 +76,10 @@ FORGET = "forget"
 """Timer: a remembered answer is too old."""
 CACHE_EXPIRY = "cache expiry"
 """Timer: a cached prefix is too old."""
+CATCH_UP = "catch up"
+"""Timer: the node may have become idle."""
+IDLE_DELAY_S = 0.5
+"""Time without a compute job after which a node counts as idle, rather than between two rounds or requests."""
 LOOKAHEAD = 32
 """``DrafterConfig.lookahead`` of live nodes: outcomes that are a quarter as likely are prepared too."""
 _IDLE_STEPS, _IDLE_ROUND_S = 5, 0.05
@@ -143,6 +148,8 @@ class Drafter(Speaker):
     """acceptance and step time of the current model in the sessions of other nodes"""
     remote_round: Duration = field(default_factory=Duration)
     """time between two ADVANCE messages of those sessions"""
+    idle_seconds: Callable[[float], float] | None = None
+    """``NodeMachine.idle_seconds`` of its node; None: cached prefixes never catch up"""
     _shares_cores: bool = False
 
     def __post_init__(self) -> None:
@@ -225,7 +232,7 @@ class Drafter(Speaker):
                     self.admission.forecast.ended(self.sessions[key].grown)
                     self._remember(self.sessions[key], now)
                 if key in self.sessions and isinstance(event.message, Detach):
-                    self.cache.keep(self.sessions[key], now)
+                    self.cache.keep(self.sessions[key], now, self._catches_up)
                 self._drop(key)
             case other:
                 raise PeerError(
@@ -480,12 +487,30 @@ class Drafter(Speaker):
         if (due := self.cache.trim(order, self.config.positions, self.config.prefix_cache, now)) is not None:
             self.out.append(SetTimer(CACHE_EXPIRY, due))
         if not chosen and not self.cache.pending:
+            self._catch_up(now)
             return
         self._turn += len(chosen)
         self._jobs += 1
         self.job, self._began = (self._jobs, chosen), now
         work = self.cache.work(tuple([session.expand(nodes, self._shares_cores) for session, nodes in chosen]))
         self.out.append(Compute(self._jobs, work))
+
+    @property
+    def _catches_up(self) -> bool:
+        # This node cannot tell when a target in another process is idle.
+        return self._shares_cores and not self.config.shared_cores and self.idle_seconds is not None
+
+    def _catch_up(self, now: float) -> None:
+        """Prefill one chunk of a cached prefix if the node is idle, so that the chat's next turn need not."""
+        if self.sessions or not self._catches_up or (prefix := self.cache.next_behind()) is None:
+            return
+        assert self.idle_seconds is not None
+        if self.idle_seconds(now) < IDLE_DELAY_S:
+            self.out.append(SetTimer(CATCH_UP, now + IDLE_DELAY_S))
+            return
+        self._jobs += 1
+        self.job, self._began = (self._jobs, []), now
+        self.out.append(Compute(self._jobs, self.cache.catch_up(prefix)))
 
     def _prospect(self, session: DraftSession) -> float:
         """Probability that the stream passes through the likeliest node that is or will be expanded; 0: none."""

@@ -314,6 +314,8 @@ class DraftWork:
     """likewise"""
     ended: tuple[Hashable, ...] = ()
     """sessions of which only the KV cache is still needed"""
+    catch_up: tuple[tuple[Hashable, tuple[int, ...]], ...] = ()
+    """(key, tokens in the context window) of cached prefixes to prefill. Optional: it only saves later jobs time"""
 
 
 @dataclass(frozen=True, slots=True)

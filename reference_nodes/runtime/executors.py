@@ -351,6 +351,8 @@ class DraftExecutor:
             self._followers.forget(key)
             self._recalls.pop(key, None)
             self._lookups.pop(key, None)
+        if work.catch_up and self._skips_context:  # After an error, the next turn prefills what is missing.
+            _each([ExpandRequest(key, context, (), (), (0,)) for key, context in work.catch_up], self.backend.expand)
         begin = time.perf_counter()
         expanded = _each(work.expand, self._expand)
         children = tuple(

@@ -35,13 +35,13 @@ class DrafterDriver:
                 case Send(message=Propose(tokens=tokens)):
                     self.proposed = tokens
 
-    def turn(self, prompt, domain=b"d" * 32, link=1, detach=True):
+    def turn(self, prompt, domain=b"d" * 32, link=1, detach=True, credit=1):
         """Draft one token after the prompt, and return the rows that the model computed for it."""
         before, self.channel, self.proposed = self.backend.counters.rows, self.channel + 1, None
-        limits = {"credit": 1, "window": 1, "width": 1}
+        limits = {"credit": credit, "window": 1, "width": 1}
         attach = Attach(session=bytes(16), contract=contract(prompt), committed=(), cache_domain=domain, **limits)
         self.handle(Received(link, self.channel, attach))
-        assert self.proposed
+        assert bool(self.proposed) == bool(credit)
         if detach:
             self.handle(Received(link, self.channel, Detach(reason=0)))
         return self.backend.counters.rows - before
