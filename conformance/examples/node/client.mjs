@@ -18,6 +18,7 @@ class Channel extends SessionPlane {
     this.stream = stream;
     this.link = link;
     this.opening = opening;
+    this.ended = stream.ended; // S-8 also holds across RESUME.
   }
 
   in(name, fields) {
@@ -53,6 +54,7 @@ class Stream {
     this.session = fields.session;
     this.contract = fields.contract;
     this.tokens = [];
+    this.ended = false;
     this.done = false;
   }
 
@@ -68,7 +70,10 @@ class Stream {
       this.answered = true;
       if (fields.group) Object.assign(this, { group: membersOf(fields.group), view: fields.view });
     }
-    if (name === 'BLOCK') this.tokens.push(...fields.tokens);
+    if (name === 'BLOCK') {
+      this.tokens.push(...fields.tokens);
+      this.ended = channel.ended;
+    }
     if (name === 'ERROR') this.broken(channel, ERROR_NAMES.get(fields.code) ?? String(fields.code));
     else this.#listen(channel);
   }
