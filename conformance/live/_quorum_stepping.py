@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
@@ -192,9 +192,13 @@ class SteppedVoter:
             raise Inconclusive(f"the suite itself was delayed by {lost:.1f} s, and the leader dropped {self.peer.name}")
 
 
-async def asked(peer: Peer, session: Session, clause: str, *, within: float | None = None) -> SteppedVoter:
-    """Wait for this session's ENLIST."""
-    channel, enlist = await peer.opening(Enlist, clause, lambda each: each.session == session.id, within=within)
+async def asked(
+    peer: Peer, session: Session, clause: str, *, within: float | None = None, skip: Container[int] = ()
+) -> SteppedVoter:
+    """Wait for this session's ENLIST, ignoring those for the views in ``skip``."""
+    channel, enlist = await peer.opening(
+        Enlist, clause, lambda each: each.session == session.id and each.view not in skip, within=within
+    )
     return SteppedVoter(peer, channel, enlist, session, peer.trial.elapsed)
 
 

@@ -62,10 +62,13 @@ class TakeoverSetup:
 
     async def pass_on(self) -> list[SteppedVoter]:
         """Resign, and wait until the node under test has sent ENLIST for its view to all other members."""
+        # On a busy machine, the node may already have tried to take over between two views of the setup.
+        received = [arrival.message for peer in self.peers for arrival in peer.arrivals]
+        stale = {each.view for each in received if isinstance(each, Enlist) and each.view < self.leading.view}
         await self.leading.dismiss(RESIGNED)
         session = self.group.session
-        someone = await asked(self.peers[-1], session, "Q-41", within=TURN)
-        return [*[await asked(peer, session, "Q-30") for peer in self.peers[:-1]], someone]
+        someone = await asked(self.peers[-1], session, "Q-41", within=TURN, skip=stale)
+        return [*[await asked(peer, session, "Q-30", skip=stale) for peer in self.peers[:-1]], someone]
 
     async def reader(self) -> Reading:
         """Return a resumed client that has read the first block."""
