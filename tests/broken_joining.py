@@ -17,7 +17,7 @@ from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Join, Ping
 from reference_nodes import renewal
 from reference_nodes.cli.main import main
-from reference_nodes.joining import _handler, join, join_service, join_wire
+from reference_nodes.joining import _handler, _recovery, join, join_service, join_wire
 from reference_nodes.joining.join_service import JoinDesk
 from reference_nodes.network import _gate, _websocket, tls
 from reference_nodes.trust import _tokens, authority
@@ -188,6 +188,11 @@ def renews_with_all_roles() -> None:
 @fault
 def renews_for_long() -> None:
     renews(lifetime=authority.NODE_LIFETIME)
+
+
+@fault
+def renews_fleets_without_a_secret() -> None:
+    _recovery.fleet_of = lambda certificate: None
 
 
 def fleet(home: str, port: str) -> int:

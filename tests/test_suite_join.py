@@ -128,6 +128,15 @@ def test_what_is_broken_is_found(fault: str, case_id: str, clause: str, tmp_path
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "verdict"), [("none", Verdict.PASS), ("renews_fleets_without_a_secret", Verdict.WARN)]
+)
+def test_renewal_without_a_secret_is_checked(fault, verdict, tmp_path):
+    (result,) = judged(commands_of(tmp_path, str(SCRIPT), fault), [load()["join-fleet/no-secret"]])
+    assert result.outcome.verdict is verdict, result.outcome
+
+
+@pytest.mark.slow
 def test_counting_strangers_is_warned_of(tmp_path: Path) -> None:
     door = commands_of(tmp_path, str(SCRIPT), "counts_strangers")
     (result,) = judged(door, [load()["join-authority/guesses-of-strangers"]])

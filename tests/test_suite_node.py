@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
@@ -46,8 +47,15 @@ def test_rung_3(part: slice, tmp_path: Path) -> None:
     found = run_suite([TESTEE], tmp_path / "report.json", "--rung", "3", *named)["3"]
     assert found.total() == len(cases)
     assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED", "WARN"} and found["SKIP"] <= 2, found
-    lacks = ("roles", "websocket", "guests")
-    assert found["PASS"] > 0.9 * sum(case.document not in lacks for case in cases)
+    if part == slice(None):
+        lacks = ("roles", "websocket", "guests")
+        assert found["PASS"] > 0.9 * sum(case.document not in lacks for case in cases)
+    else:
+        # A sample's share of extension cases changes with each new case, so check each required one instead.
+        results = json.loads((tmp_path / "report.json").read_text())["cases"]
+        core = [case for case in cases if case.document in ("core", "quorum")]
+        required = {case.id for case in core if not any(need.isupper() for need in case.needs)}
+        assert {result["verdict"] for result in results if result["id"] in required} == {"PASS"}
     assert found["WARN"] <= 1  # it does not hear that a verifier is to leave (L-17)
 
 

@@ -15,7 +15,7 @@ from conformance.live.serving import serve_over
 from conformance.reach.dial import Dial
 from conformance.verdict import Failed, Inconclusive
 from dsdproto.registry import ErrorCode, Role
-from dsdproto.wire.messages import Error, Goodbye, Ping, Pong
+from dsdproto.wire.messages import Error, Goodbye, Open, Ping, Pong
 
 HEARTBEAT_S = 0.4
 """Heartbeat interval in seconds."""
@@ -109,3 +109,18 @@ async def cut_short(t: Town) -> None:
     for outcome in await judged(client, session):
         if "finish" in outcome:
             raise Failed("E-4", "the client reported a stream without END as complete", "no `finish`", outcome)
+
+
+@case(
+    "chaos/client-prompt-too-long", "A client sends no OPEN that exceeds the leader's max_payload",
+    clauses=("F-2",), rung=Rung.CHAOS, role=Role.CLIENT, since="draft-6",
+)  # fmt: skip
+async def prompt_too_long(t: Town) -> None:
+    client = await t.node("k", Role.CLIENT, session=asked_by(t.session(prompt=(5,) * 22_000)))
+    small = await _leader_at(t, client, "small", max_payload=65536)
+    large = await _leader_at(t, client, "large")
+    await large.opening(Open, "S-1")
+    await small.alive("F-2")
+    longest = max(len(arrival.frame.payload) for arrival in small.arrivals)
+    if longest > 65536:
+        raise Failed("F-2", "the client exceeds the leader's max_payload", 65536, longest)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 from conformance.chaos.cases_client import asked_by
+from conformance.chaos.cases_voter import Road
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node, Town
 from conformance.live._session_helpers import flip_last_bit
 from conformance.live.peer import Peer
+from conformance.live.serving import serve_over
 from conformance.live.sessions import Session
 from conformance.reach._answers import outcomes_of
 from conformance.verdict import Failed, Inconclusive
@@ -71,6 +73,29 @@ async def client_minds_stop_tokens(t: Town) -> None:
             t.trial.expect("S-8", "the client refused a valid BLOCK", [], peer.waiting(channel))
             await peer.send(Block(position=session.position, tokens=second), channel, "wrong by S-8", wild=True)
             await peer.refused(channel, "S-8", ErrorCode.ADVANCE_INVALID)
+
+
+@chaos_case(
+    "client-stop-tokens-after-resume", "A resumed client refuses tokens that follow a stop token",
+    "S-8", "Q-53", role=Role.CLIENT, since="draft-6",
+)  # fmt: skip
+async def stop_tokens_after_resume(t: Town) -> None:
+    """Level 3 can test this only if the client has stop tokens by default."""
+    road = Road(t, await t.wire("suite->k", await _client(t)))
+    for before, after in ((STOPPED, (6,)), ((5,), (STOPS[1], 6))):
+        number = len(t.peers)
+        voter, leader = (t.pool.authority.identity(f"{name}{number}") for name in ("voter", "leader"))
+        group = leader.node_id + voter.node_id + t.rng.randbytes(32)
+        peer = await road.connect(Role.LEADER, Role.VOTER, identity=leader, name=leader.name)
+        serving = await serve_over(cast(Any, t), peer, quorum=True, group=group)
+        serving.voter = await road.connect(Role.VOTER, identity=voter, name=voter.name)
+        await serving.start()
+        await serving.say(serving.block_of(tokens=before))
+        serving.session.extend(before)
+        await serving.interrupt()
+        await serving.start()
+        await serving.say(serving.block_of(tokens=after), remark="violates S-8", wild=True)
+        await serving.peer.refused(serving.channel, "S-8", ErrorCode.ADVANCE_INVALID)
 
 
 @chaos_case(

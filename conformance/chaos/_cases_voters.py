@@ -83,7 +83,7 @@ def _sizes(store: Path) -> dict[Path, int]:
     return {path: path.stat().st_size for path in store.rglob("*") if path.is_file()}
 
 
-def _last_record(name: str, title: str, spoil: Callable[[bytes], bytes]) -> None:
+def _last_record(name: str, title: str, spoil: Callable[[bytes], bytes], since: str = "") -> None:
     """Register a case that corrupts the store. ``spoil`` rewrites the bytes that the last block appended to a file."""
 
     async def check(t: Town) -> None:
@@ -111,7 +111,7 @@ def _last_record(name: str, title: str, spoil: Callable[[bytes], bytes]) -> None
             said = "the voter rejoined without the last block that it voted for"
             raise Failed("Q-61", said, "height 2, or a refusal", answer)
 
-    chaos_case(f"last-record-{name}", title, "Q-61", role=Role.VOTER)(check)
+    chaos_case(f"last-record-{name}", title, "Q-61", role=Role.VOTER, since=since)(check)
 
 
 def _flip_bit(record: bytes) -> bytes:
@@ -121,6 +121,9 @@ def _flip_bit(record: bytes) -> bytes:
 
 _last_record("damaged", "A voter whose last acknowledged record is corrupt does not vote without it", _flip_bit)
 _last_record("missing", "A voter whose last acknowledged record is missing does not vote without it", lambda _: b"")
+_last_record(
+    "torn", "A voter whose last acknowledged record is torn does not vote without it", lambda data: data[:5], "draft-6"
+)
 
 
 @chaos_case(

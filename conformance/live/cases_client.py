@@ -8,7 +8,8 @@ from typing import Any
 import trio
 
 from conformance.case import Rung, case
-from conformance.live.serving import Serving, serve
+from conformance.live._recovery import Recovery, repeat_after
+from conformance.live.serving import Serving, serve, serve_after
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Skipped
 from dsdproto.registry import ErrorCode, MessageType, Role
@@ -146,14 +147,15 @@ def _refused(
     start: bool = True,
     blocks: int = 1,
     more: tuple[str, ...] = (),
+    resumed: bool = True,
 ) -> None:
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
         beside = await serve(t)
         await beside.start()
-        serving = await serve(t)
+        serving = await serve_after(t, after)
         if start:
             await serving.start()
-        for _ in range(blocks):
+        for _ in range(0 if after else blocks):
             await serving.send()
         await serving.say(make(serving), remark=f"violates {clause}", wild=True)
         await serving.peer.refused(serving.channel, clause, *codes)
@@ -162,10 +164,12 @@ def _refused(
         await content(beside)
 
     client_case(name, title, clause, *more, "E-3", bracket=True)(check)
+    if resumed:
+        repeat_after(f"client/{name}", Recovery.RESUME)
 
 
 def _origins(serving: Serving, count: int) -> bytes | None:
-    asked = serving.open.origins and 5 in serving.peer.features
+    asked = serving.open.origins and 5 in serving.peer.features and serving.group is None
     return bytes(count) if asked else None
 
 
@@ -205,6 +209,7 @@ _refused(
     lambda s: s.block_of(position=s.session.position + 1),
     ADVANCE,
     blocks=0,
+    resumed=False,  # It would equal block-gap-after-resume.
 )
 _refused(
     "block-outside",
@@ -226,7 +231,7 @@ _refused(
 )
 _refused(
     "opened-elsewhere",
-    "OPENED at another position than the prompt's length is refused",
+    "OPENED at another position than the client's is refused",
     "S-7",
     lambda s: s.opened_of(position=s.session.position + 1),
     ErrorCode.PREFIX_UNKNOWN,
@@ -237,7 +242,7 @@ _refused(
     "opened-twice",
     "A second OPENED is refused",
     "CH-7",
-    lambda s: s.opened_of(position=len(s.session.prompt)),
+    lambda s: s.opened_of(position=s.session.position if s.voter else len(s.session.prompt)),
     UNEXPECTED,
     more=("S-1",),
 )
@@ -266,12 +271,13 @@ _refused(
     INVALID,
     start=False,
     blocks=0,
+    resumed=False,
 )
 
 
 @client_case("block-after-stop", "A token after a stop token is refused", "S-8", "S-9", "E-3", bracket=True)
-async def block_after_stop(t: LiveTestee) -> None:
-    serving = await serve(t)
+async def block_after_stop(t: LiveTestee, after: Recovery | None = None) -> None:
+    serving = await serve_after(t, after)
     stops = serving.session.contract.stop_tokens
     if not stops:
         raise Skipped("this case needs stop tokens, and the client's OPEN has none")
@@ -287,8 +293,8 @@ async def block_after_stop(t: LiveTestee) -> None:
     "E-3",
     bracket=True,
 )
-async def opened_other_model(t: LiveTestee) -> None:
-    serving = await serve(t)
+async def opened_other_model(t: LiveTestee, after: Recovery | None = None) -> None:
+    serving = await serve_after(t, after)
     if not serving.session.contract.model:
         raise Skipped("this case needs a model name, and the client's OPEN has none")
     await serving.say(serving.opened_of(model="tm-1:v=8,s=1"), wild=True)
@@ -296,16 +302,20 @@ async def opened_other_model(t: LiveTestee) -> None:
 
 
 @client_case("origins-unagreed", "`origins` without the feature ORIGINS are refused", "C-10", "E-3", bracket=True)
-async def origins_unagreed(t: LiveTestee) -> None:
-    serving = await serve(t, features=(1, 3))
+async def origins_unagreed(t: LiveTestee, after: Recovery | None = None) -> None:
+    serving = await serve_after(t, after, features=(1, 3))
     await serving.start()
     await serving.say(serving.block_of(2, origins=bytes(2)), wild=True)
     await serving.peer.refused(serving.channel, "C-10", INVALID)
 
 
+for _name in ("block-after-stop", "opened-other-model", "origins-unagreed"):
+    repeat_after(f"client/{_name}", Recovery.RESUME)
+
+
 def _block_spoilt(name: str, title: str, clause: str, change: dict[int, Any]) -> None:
-    async def check(t: LiveTestee) -> None:
-        serving = await serve(t)
+    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
+        serving = await serve_after(t, after)
         await serving.start()
         item = cbor.decode(encode_payload(serving.block_of(2)))
         payload = cbor.encode(dict(sorted({**item, **change}.items())))
@@ -314,6 +324,7 @@ def _block_spoilt(name: str, title: str, clause: str, change: dict[int, Any]) ->
         await serving.peer.alive("E-3")
 
     client_case(name, title, clause, "E-2", "E-3", bracket=True)(check)
+    repeat_after(f"client/{name}", Recovery.RESUME)
 
 
 _ENTRY = {1: 1, 2: bytes(32), 3: "x"}

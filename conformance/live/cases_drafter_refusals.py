@@ -8,6 +8,7 @@ from typing import Any
 import trio
 
 from conformance.case import ALONE
+from conformance.live._recovery import Recovery, repeat_after
 from conformance.live.cases_drafter import drafter_case, settle
 from conformance.live.drafting import Attachment, attach
 from conformance.live.peer import Peer
@@ -153,9 +154,14 @@ def _advance_refused(
 ) -> None:
     """:param step: behind an ADVANCE to a node of the drafter's, which it has to have proposed."""
 
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
         async def act(peer: Peer) -> None:
             session = await t.session(max_tokens=60, temperature=0)
+            if after:
+                lost = await attach(await t.connect(Role.LEADER), session, await t.model())
+                await lost.follow_target(2)
+                await lost.peer.alive("H-2")
+                await lost.peer.hang_up()
             work = await attach(peer, session, await t.model(), credit=10, window=2)
             await (work.gather(1) if step else work.chance())
             await settle(work)
@@ -170,6 +176,7 @@ def _advance_refused(
         await with_bystander(t, act)
 
     drafter_case(f"advance-{name}", title, "D-7", *more, "E-3", bracket=True)(check)
+    repeat_after(f"drafter/advance-{name}", Recovery.REASSIGNMENT)
 
 
 def _one(work: Attachment) -> tuple[int, ...]:

@@ -8,6 +8,8 @@ from typing import Any
 import trio
 
 from conformance.live import hands
+from conformance.live._leader_recovery import recover
+from conformance.live._recovery import Recovery, repeat_after
 from conformance.live.cases_leader import leader_case, pace, solo
 from conformance.live.hands import DrafterHand, DraftSession, VerifierHand
 from conformance.live.sessions import Session, make_session
@@ -37,7 +39,26 @@ def _bad_drafter(
 ) -> None:
     """The drafter misbehaves once while a VERIFY is held back; it loses its channel, and nobody else notices."""
 
-    async def check(t: LiveTestee) -> None:
+    async def expect_refusal(drafter: DrafterHand) -> None:
+        await drafter.until(lambda: bool(drafter.errors), clause, "a drafter's violation was not refused")
+        error = drafter.errors[0]
+        if error.code not in codes:
+            raise Failed(clause, "wrong ERROR code sent to drafter", " or ".join(code.name for code in codes), error)
+        await drafter.peer.alive("E-3")
+
+    async def check_after(t: LiveTestee, after: Recovery) -> None:
+        drafter = await hands.drafter(t, t.own_model().drafter(), hands.silent, connect=connect)
+        recovered = await recover(t, after)
+        await drafter.until(lambda: bool(drafter.seats), "L-1", "no ATTACH")
+        await drafter.peer.alive("H-2")
+        await act(drafter, drafter.seats[-1])
+        await expect_refusal(drafter)
+        recovered.gate.let()
+        await recovered.read_to_end()
+
+    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
+        if after:
+            return await check_after(t, after)
         model = t.own_model()
         done = trio.Event()
 
@@ -58,17 +79,14 @@ def _bad_drafter(
         stream = await open_stream(t, solo(t, max_tokens=16))
         await stream.start()
         await verifier.until(lambda: len(verifier.requests) >= 2, "L-6", "no second VERIFY")
-        await drafter.until(lambda: bool(drafter.errors), clause, "a drafter's violation was not refused")
+        await expect_refusal(drafter)
         done.set()
-        error = drafter.errors[0]
-        if error.code not in codes:
-            raise Failed(clause, "wrong ERROR code sent to drafter", " or ".join(code.name for code in codes), error)
-        await drafter.peer.alive("E-3")
         await stream.finish()
         t.trial.expect("D-13", "a drafter removed by ERROR is wrongly reattached", 1, len(drafter.seats))
         t.trial.expect("L-7", "one drafter's violation causes an ERROR to another drafter", [], good.errors)
 
     leader_case(f"drafter-{name}", title, clause, *more, "E-3", "L-7", "S-17", bracket=True)(check)
+    repeat_after(f"leader/drafter-{name}", Recovery.REASSIGNMENT, Recovery.TAKEOVER)
 
 
 async def _outside_vocabulary(hand: DrafterHand, seat: DraftSession) -> None:

@@ -9,6 +9,8 @@ from typing import Any
 import trio
 
 from conformance.live import hands
+from conformance.live._leader_recovery import recover
+from conformance.live._recovery import Recovery, repeat_after
 from conformance.live.cases_leader import leader_case, solo, whole
 from conformance.live.hands import VerifierHand
 from conformance.live.sessions import Model, Session
@@ -40,11 +42,18 @@ async def _passed_on(
     hello: dict[str, Any] | None = None,
     grammars: str | None = None,
     logprobs: int | None = None,
+    after: Recovery | None = None,
     **how: Any,
 ) -> tuple[VerifierHand, VerifierHand, Session]:
     """A session that begins at a verifier with this ``twist`` and is read to its end, where a good one is there as
     well, though later: (the first, the other, the session). ``hello``: of all three neighbours."""
     model, hello = t.own_model(), hello or {}
+    if after:
+        at = await recover(t, after, twist, contract=contract, hello=hello, grammars=grammars, logprobs=logprobs)
+        other = await hands.verifier(t, model, connect={"name": "good-verifier", **hello}, grammars=grammars)
+        at.gate.let()
+        await at.read_to_end()
+        return at.verifier, other, at.session
     first = await hands.verifier(
         t, model, twist=twist, connect={"name": "bad-verifier", **hello}, grammars=grammars, **how
     )
@@ -79,18 +88,21 @@ def lying_verifier(
     :param scene: see :func:`_passed_on`.
     """
 
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
         async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
             await trio.sleep(0.02)
-            if request.round < 2:
+            if request.round < 2 and not after:
                 return right
             return lie(right, session, request)
 
-        liar, other, session = await _passed_on(t, twist, **scene)
+        liar, other, session = await _passed_on(t, twist, after=after, **scene)
         await _told(liar, clause, "a verdict that contradicts itself", *codes)
         _continued(other, session)
 
     leader_case(f"verdict-{name}", title, clause, *more, "L-4", "L-9", "S-17", needs=needs, bracket=True)(check)
+    repeat_after(f"leader/verdict-{name}", Recovery.REASSIGNMENT)
+    if not scene:
+        repeat_after(f"leader/verdict-{name}", Recovery.TAKEOVER)
 
 
 def _continued(other: VerifierHand, session: Session) -> None:
@@ -151,16 +163,17 @@ lying_verifier(
 
 
 def _verifier_says(name: str, title: str, clause: str, make: Callable[[VerifierHand], Any], *codes: ErrorCode) -> None:
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
         async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
-            return right if request.round < 2 else make(hand)
+            return right if request.round < 2 and not after else make(hand)
 
-        liar, other, session = await _passed_on(t, twist)
+        liar, other, session = await _passed_on(t, twist, after=after)
         await _told(liar, clause, "a message that a verifier may not send here", *codes)
         _continued(other, session)
         await liar.peer.alive("E-3")
 
     leader_case(f"verifier-{name}", title, clause, "L-4", "E-3", "S-17", bracket=True)(check)
+    repeat_after(f"leader/verifier-{name}", Recovery.REASSIGNMENT, Recovery.TAKEOVER)
 
 
 _verifier_says("assigned-twice", "A second ASSIGNED is refused", "CH-7", lambda hand: hand.assigned(), UNEXPECTED)

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from conformance.case import Rung, case
+from conformance.live._recovery import Recovery, repeat_after
 from conformance.live.seating import CONTEXT, FEATURES, SLOTS, START, Place, chain, offer_of, seat, seat_of
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed
@@ -133,7 +134,11 @@ async def second_seat(t: LiveTestee) -> None:
 
 
 def _refused(name: str, title: str, places: Sequence[Place], **changes: Any) -> None:
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
+        if after:
+            lost = await seat(t)
+            await lost.compute(chain(range(5, 17)))
+            await lost.peer.hang_up()
         head = await seat(t)
         await head.compute(chain([5, 6]))
         head.contexts = {**dict.fromkeys(range(SLOTS), START), **head.contexts}
@@ -142,6 +147,7 @@ def _refused(name: str, title: str, places: Sequence[Place], **changes: Any) -> 
         await (await seat(t, head.peer)).compute(chain([5, 6]))
 
     stage_case(name, title, "LY-4", "E-3")(check)
+    repeat_after(f"stage/{name}", Recovery.REASSIGNMENT)
 
 
 _refused("place-beyond", "A place out of range is refused", [(SLOTS, 1, 7)])

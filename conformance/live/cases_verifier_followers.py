@@ -168,3 +168,15 @@ async def assign_follow_without_feature(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES[:3])
     channel = await peer.open(assign_of(await t.session(), follow=1), wild=True)
     await peer.refused(channel, "C-10", ErrorCode.MESSAGE_INVALID)
+
+
+@verifier_case(
+    "follow-after-finish", "FOLLOW after the last VERDICT is refused", "V-14", "V-1", needs=NEEDS, since="draft-6"
+)
+async def follow_after_finish(t: LiveTestee) -> None:
+    peer = await t.connect(Role.LEADER, features=FEATURES)
+    work = await assign(peer, await t.session(max_tokens=1))
+    await work.ask()
+    await peer.send(Follow(position=work.session.position, base=work.session.short, tokens=(4,)), work.channel)
+    # The token is also beyond max_tokens, so either code applies (E-9).
+    await peer.refused(work.channel, "V-14", ErrorCode.MESSAGE_UNEXPECTED, ADVANCE)

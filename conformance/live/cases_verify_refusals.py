@@ -9,9 +9,11 @@ from typing import Any
 import trio
 
 from conformance.case import ALONE
+from conformance.live._recovery import Recovery, repeat_after
 from conformance.live.cases_verifier import require_short, verifier_case
 from conformance.live.cases_verifier_refusals import assign_of, with_bystander
 from conformance.live.peer import Peer
+from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee
 from conformance.live.verifying import Assignment, assign
 from conformance.verdict import Failed, Info, Unsupported
@@ -19,6 +21,16 @@ from dsdproto.registry import MAX_NODES, ErrorCode, Feature, MessageType, Role
 from dsdproto.wire import cbor
 from dsdproto.wire.codec import encode_message, encode_payload
 from dsdproto.wire.messages import Error, Verdict, Verify
+
+
+async def _session(t: LiveTestee, after: Recovery | None) -> Session:
+    """Return a new session, or one that the verifier has served on a link that is now lost."""
+    session = await t.session(max_tokens=30)
+    if after:
+        work = await assign(await t.connect(Role.LEADER), session)
+        await work.ask(session.drafts(1))
+        await work.peer.hang_up()
+    return session
 
 
 def _verify_refused(
@@ -31,12 +43,12 @@ def _verify_refused(
     rounds: int = 1,
     **hello: Any,
 ) -> None:
-    async def check(t: LiveTestee) -> None:
-        session = await t.session(max_tokens=30)
+    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
+        session = await _session(t, after)
 
         async def act(peer: Peer) -> None:
             work = await assign(peer, session)
-            for _ in range(rounds):
+            for _ in range(0 if after else rounds):
                 await work.ask(session.drafts(1))
             await peer.send(make(work), work.channel, f"violates {clause}")
             await peer.refused(work.channel, clause, *codes)
@@ -47,6 +59,7 @@ def _verify_refused(
         await with_bystander(t, act)
 
     verifier_case(f"verify-{name}", title, clause, *more, "E-3", "CH-4", bracket=True)(check)
+    repeat_after(f"verifier/verify-{name}", Recovery.REASSIGNMENT)
 
 
 INVALID, UNKNOWN, PROPOSAL = ErrorCode.MESSAGE_INVALID, ErrorCode.PREFIX_UNKNOWN, ErrorCode.PROPOSAL_INVALID
@@ -138,8 +151,8 @@ _verify_refused("too-many-nodes", "More nodes than max_nodes are refused", "V-5"
 
 
 def _tree_spoilt(name: str, title: str, clause: str, tokens: tuple[int, ...], parents: bytes) -> None:
-    async def check(t: LiveTestee) -> None:
-        session = await t.session(max_tokens=30)
+    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
+        session = await _session(t, after)
 
         async def act(peer: Peer) -> None:
             work = await assign(peer, session)
@@ -152,6 +165,7 @@ def _tree_spoilt(name: str, title: str, clause: str, tokens: tuple[int, ...], pa
         await with_bystander(t, act)
 
     verifier_case(f"verify-{name}", title, clause, "E-2", "E-3", bracket=True)(check)
+    repeat_after(f"verifier/verify-{name}", Recovery.REASSIGNMENT)
 
 
 _tree_spoilt("parent-wild", "A parent that does not exist is refused", "R-8", (4, 5, 6), bytes((0, 1, 200)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from conformance.live._recovery import Recovery, repeat_after
 from conformance.live.cases_voter import founded, voter_case, with_log
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Leading, make_group
@@ -100,11 +101,26 @@ async def report_too_long(t: LiveTestee) -> None:
 Make = Callable[[Leading, tuple[int, ...]], Any]
 
 
-def _refused(name: str, title: str, clause: str, make: Make, *more: str, committed: int = 1) -> None:
+async def _reenlist(leading: Leading, after: Recovery | None) -> Leading:
+    """Disconnect the leader and enlist the voter again, for a later view if ``after`` is a takeover."""
+    if after is None:
+        return leading
+    await leading.peer.alive("H-2")
+    await leading.peer.hang_up()
+    # The cases use views 2 and 3 as wrong ones. View 6 has the same leader as view 0.
+    again = await leading.group.lead(6 if after is Recovery.TAKEOVER else 0)
+    again.blocks = leading.blocks
+    return again
+
+
+def _refused(
+    name: str, title: str, clause: str, make: Make, *more: str, committed: int = 1, takeover: bool = True
+) -> None:
     """The channel ends with LEDGER_MISMATCH, the log stays as it was, another session on the link goes on."""
 
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
         group, leading, log = await with_log(t, committed=committed)
+        leading = await _reenlist(leading, after)
         beside = await make_group(t)
         beside.first = group.first
         other = await beside.lead(0, peer=leading.peer)
@@ -112,10 +128,13 @@ def _refused(name: str, title: str, clause: str, make: Make, *more: str, committ
         await leading.peer.send(make(leading, log), leading.channel, f"violates {clause}")
         await leading.peer.refused(leading.channel, clause, MISMATCH)
         await other.prepare(beside.session.prompt, (5, 6))
-        again = await group.lead(0, peer=leading.peer)
+        again = await group.lead(leading.view, peer=leading.peer)
         group.check_report(again.answer, 0, 3, log, known, len(group.session.prompt))
 
     voter_case(name, title, clause, *more, "E-3", bracket=True)(check)
+    repeat_after(f"voter/{name}", Recovery.REASSIGNMENT)
+    if takeover:
+        repeat_after(f"voter/{name}", Recovery.TAKEOVER)
 
 
 def _prepare(**changes: Any) -> Make:
@@ -183,6 +202,7 @@ _refused(
     "A different block at an accepted height is refused: the leader equivocates",
     "Q-23",
     lambda w, log: w.prepare_of(w.blocks[2], (4, 4, 4), height=3),
+    takeover=False,  # A later view may replace the block.
 )
 _refused("commit-other-view", "COMMIT of another view is refused", "Q-21", lambda w, log: w.commit_of(3, view=3))
 _refused(
@@ -206,12 +226,16 @@ _refused(
 
 
 @voter_case("after-the-end", "Nothing follows a committed block that ends the stream", "Q-25", "E-3", bracket=True)
-async def after_the_end(t: LiveTestee) -> None:
+async def after_the_end(t: LiveTestee, after: Recovery | None = None) -> None:
     _, leading, log = await founded(t)
     await leading.prepare(log, (5, 6), int(Finish.LENGTH))
     await leading.commit()
+    leading = await _reenlist(leading, after)
     await leading.peer.send(leading.prepare_of((*log, 5, 6), (7,)), leading.channel, "after the end")
     await leading.peer.refused(leading.channel, "Q-25", MISMATCH)
+
+
+repeat_after("voter/after-the-end", Recovery.REASSIGNMENT, Recovery.TAKEOVER)
 
 
 @voter_case(

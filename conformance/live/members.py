@@ -191,8 +191,9 @@ class Member:
     stale: dict[bytes, int] = field(default_factory=dict)
     """by session: up to which view it has promised another node a higher one"""
 
-    async def link(self) -> None:
-        self.peer = await self.t.connect(Role.LEADER, Role.VOTER, identity=self.identity, name="member")
+    async def link(self, *roles: Role, **hello: Any) -> None:
+        roles = roles or (Role.LEADER, Role.VOTER)
+        self.peer = await self.t.connect(*roles, identity=self.identity, name="member", **hello)
         self.t.nursery.start_soon(self._serve, self.peer)
         await self.peer.alive("H-2")
 

@@ -198,28 +198,37 @@ class Peer:
 
     # ------------------------------------------------------------ out
 
-    async def raw(self, data: bytes, remark: str = "", *, pieces: int = 0, cuts: Sequence[int] = ()) -> None:
+    async def raw(
+        self, data: bytes, remark: str = "", *, pieces: int = 0, cuts: Sequence[int] = (), pause_s: float = 0.0
+    ) -> None:
         """Exactly these bytes. ``pieces``: so many bytes a TLS record and TCP segment (1: byte by byte). ``cuts``: or
         where each ends. No heartbeat comes between the pieces, where it would land inside a frame.
+        ``pause_s`` is the delay between pieces.
 
         A connection that the testee has closed by now is no fault here: whoever waits for something will see it.
         """
         self.trial.wire.sent(self.name, data, remark)
-        now = self.trial.elapsed
         pieces = pieces or self.fragment
         cuts = range(pieces, len(data), pieces) if pieces else cuts
-        if now - self._said >= self._silence or now > self._spoke + CROSSES:
-            self._silence, self._spoke = now - self._said, now
-        self._said = now
+        self._record_send()
         try:
             async with self._sending:
                 # The referee hears bytes when it is their turn: a PING that waits here is not inside the frame before.
                 for start, end in zip([0, *cuts], [*cuts, len(data)]):
+                    if start and pause_s:
+                        await trio.sleep(pause_s)
+                        self._record_send()
                     self.history.feed(self.trial.elapsed, self.dialer, data[start:end])
                     await self.stream.send_all(data[start:end])
         except (trio.BrokenResourceError, trio.ClosedResourceError, OSError) as error:
             self.reset = self.reset or isinstance(error.__cause__, ConnectionResetError)
             self.trial.wire.event(self.name, f"could not be sent: {why(error)[0]}")
+
+    def _record_send(self) -> None:
+        now = self.trial.elapsed
+        if now - self._said >= self._silence or now > self._spoke + CROSSES:
+            self._silence, self._spoke = now - self._said, now
+        self._said = now
 
     async def frame(self, type_: int, channel: int, payload: bytes, remark: str = "", *, pieces: int = 0) -> None:
         """One frame with any payload, legal or not."""

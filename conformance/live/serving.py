@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any
 
+from conformance.live._recovery import Recovery
 from conformance.live.foreign import Refrain
 from conformance.live.peer import Peer
 from conformance.live.sessions import NO_PROFILE, Model, NotTestModel, Session
@@ -13,6 +14,8 @@ from conformance.reach.pki import Identity
 from conformance.verdict import Failed
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.wire.messages import Block, Contract, End, Open, Opened, Resume
+
+RESUME_TIMEOUT_S = 12.0
 
 
 def model_of(contract: Contract) -> Model:
@@ -43,6 +46,8 @@ class Serving:
     stream: tuple[int, ...]
     finish: int
     group: bytes | None = None
+    voter: Peer | None = None
+    """The only other connected member of the group, if the case uses :meth:`interrupt`."""
 
     def opened_of(self, **changes: Any) -> Opened:
         model = self.session.model
@@ -92,6 +97,14 @@ class Serving:
             await self.send(self.peer.rng.randint(1, 5), **how)
         await self.say(self.end_of(), **how)
 
+    async def interrupt(self) -> None:
+        """Disconnect the leader, and switch to the channel of the client's RESUME. OPENED is due next."""
+        assert self.voter is not None
+        await self.peer.alive("H-2")
+        await self.peer.hang_up()
+        self.peer = self.voter
+        self.channel, _ = await self.peer.opening(Resume, "Q-53", within=RESUME_TIMEOUT_S)
+
 
 async def serve(
     t: LiveTestee,
@@ -105,6 +118,28 @@ async def serve(
     roles = (Role.LEADER, Role.VOTER) if quorum else (Role.LEADER,)
     peer = await t.connect(*roles, identity=identity, name="leader", **hello)
     return await serve_over(t, peer, quorum=quorum, group=group)
+
+
+async def serve_resumable(t: LiveTestee, **hello: Any) -> Serving:
+    """Like :func:`serve`, with a voter at which the client can resume."""
+    if Role.LEADER in (await t.hello()).roles:
+        await t.keep("voters")
+    voter = await t.connect(Role.VOTER, **hello)
+    leader = t.identity("leader")
+    group = leader.node_id + voter.identity.node_id + t.rng.randbytes(32)
+    serving = await serve(t, quorum=True, identity=leader, group=group, **hello)
+    return replace(serving, voter=voter)
+
+
+async def serve_after(t: LiveTestee, after: Recovery | None, **hello: Any) -> Serving:
+    """Return a session that awaits OPENED: a new one, or one that the client has resumed after its first block."""
+    if after is None:
+        return await serve(t, **hello)
+    serving = await serve_resumable(t, **hello)
+    await serving.start()
+    await serving.send()
+    await serving.interrupt()
+    return serving
 
 
 async def serve_over(t: LiveTestee, peer: Peer, *, quorum: bool = False, group: bytes | None = None) -> Serving:

@@ -91,6 +91,7 @@ def node_ids() -> list[Vector]:
         "unused-bits": P256_HEAD[:-1] + b"\x01" + point(1),
     }
     out += [refused_key(name, data) for name, data in odd.items()]
+    out.append(refused_key("extra-element", b"\x30\x5b" + spki(1)[2:] + b"\x05\x00", since="draft-6"))
     curves = {"p-384": ec.SECP384R1(), "secp256k1": ec.SECP256K1()}
     out += [refused_key(name, der(ec.derive_private_key(5, curve))) for name, curve in curves.items()]
     numbers = rsa.RSAPublicNumbers(65537, (1 << 2047) + 1)
@@ -115,9 +116,9 @@ def der(key: Any) -> bytes:
     return key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
 
 
-def refused_key(name: str, data: bytes) -> Vector:
+def refused_key(name: str, data: bytes, since: str = "") -> Vector:
     title = f"a public key that is refused: {name.replace('-', ' ')}"
-    return vector(f"identity/key-{name}", title, "N-2", compute("node_id", spki=data), error="value")
+    return vector(f"identity/key-{name}", title, "N-2", compute("node_id", spki=data), error="value", since=since)
 
 
 def texts() -> list[Vector]:
@@ -343,7 +344,9 @@ def join_tokens() -> list[Vector]:
         )
         for name, given in bad.items()
     ]
-    return out
+    request = compute("read_join_token", text=PREFIX + checked(body.replace(b"192.", "é2.".encode())))
+    title = "no join token: an address that is not ASCII"
+    return [*out, vector("join-token/refused-not-ascii", title, "J-1", request, error="value", since="draft-6")]
 
 
 # ---------------------------------------------------------------- negotiation

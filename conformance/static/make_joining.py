@@ -122,6 +122,7 @@ def answers() -> list[Vector]:
         "another-cluster": ({"cluster": other_pin[:16]}, False),
         "authority-in-place-of-the-certificate": ({"certificate": authority}, False),
         "cut-certificate": ({"certificate": node[:-1]}, False),
+        "cut-authority": ({"authority": authority[:-1]}, False),
         "no-certificate": ({"certificate": b""}, False),
         "changed-certificate": ({"certificate": node[:-1] + bytes([node[-1] ^ 1])}, False),
     }
@@ -131,7 +132,8 @@ def answers() -> list[Vector]:
         request = compute("check_joined", **given, joined=numbers({**good, **change}))
         title = f"a newcomer {'takes' if taken else 'discards'} a JOINED: {name.replace('-', ' ')}"
         result: dict[str, Any] = {"ok": {}} if taken else {"error": "value"}
-        out.append(vector(f"join/answer-{name}", title, "J-7 T-3", request, **result))
+        since = "draft-6" if name == "cut-authority" else ""
+        out.append(vector(f"join/answer-{name}", title, "J-7 T-3", request, since=since, **result))
     return out
 
 
@@ -186,6 +188,9 @@ def announcements() -> list[Vector]:
         request = compute("read_txt", strings=given)
         title = f"a TXT record: {tag.replace('-', ' ')}"
         out.append(vector(f"announcement/{tag}", title, clauses, request, ok={**said, **change}))
+    request = compute("read_txt", strings=strings({"m": None}, b"m=\xff"))
+    title = "a TXT record that is ignored: models that are not UTF-8"
+    out.append(vector("announcement/models-not-utf-8", title, "DI-7 DI-9", request, error="value", since="draft-6"))
     bad: dict[str, tuple[str, list[bytes]]] = {
         f"without-{key}": ("DI-9", strings({key: None})) for key in ("v", "id", "in", "c", "r")
     }

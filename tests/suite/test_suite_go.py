@@ -6,10 +6,19 @@ import json
 import re
 import shutil
 import subprocess
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 import pytest
 
+from conformance.case import load
+from conformance.door.exec import ExecDoor
+from conformance.mutants._coverage.__main__ import explained_patterns, report
+from conformance.mutants._coverage.build import build, read
+from conformance.mutants.planted import DIMENSIONS
+from conformance.mutants.planted.nodes import planted
+from conformance.runner import Options, Runner
+from conformance.verdict import Verdict
 from dsdproto.registry import Role
 from tests.support.foreign_testees import ROOT, all_but, run_suite
 
@@ -83,7 +92,36 @@ def test_rung_3(testee: str, tmp_path: Path) -> None:
     assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED"}, found
     cases = json.loads((tmp_path / "report.json").read_text())["cases"]
     skipped = {case["id"]: case["reason"] for case in cases if case["verdict"] == "SKIP"}
-    # This client asks for neither origins nor stop tokens. The suite cannot stage the other case in every run.
-    unasked = {"client/origins", "client/block-after-stop", "client/block-behind-stop"}
-    assert set(skipped) <= unasked | {"leader/verdict-behind-a-stop-token"}, skipped
+    # This client does not ask for origins. The suite cannot stage the other case in every run.
+    assert set(skipped) <= {"client/origins", "leader/verdict-behind-a-stop-token"}, skipped
     assert found["PASS"] > 900
+
+
+def outcome_of(command, case_id):
+    with ExecDoor(command) as door:
+        (result,) = Runner(door, Options(seed=1)).run([load()[case_id]])
+    return result.outcome
+
+
+@pytest.mark.slow
+@needs_go
+@pytest.mark.parametrize("case_id", DIMENSIONS)
+def test_a_planted_bug_fails_its_case(case_id, testee, tmp_path):
+    bug = DIMENSIONS[case_id]
+    assert outcome_of(testee, case_id).verdict is Verdict.PASS
+    outcome = outcome_of(planted(bug, "go", tmp_path), case_id)
+    assert outcome.verdict is Verdict.FAIL
+    assert bug.clause in {finding.clause for finding in outcome.findings}
+
+
+@pytest.mark.slow
+@needs_go
+def test_the_coverage_build_counts_blocks_and_has_no_stale_reasons(tmp_path):
+    program = build(tmp_path)
+    assert outcome_of([str(program)], "verifier/greedy").verdict is Verdict.PASS
+    blocks = read(tmp_path)
+    files = {block.file for block, has_run in blocks if has_run}
+    assert "node/verifier.go" in files and "node/quorum.go" not in files
+    assert report(tmp_path) == 1
+    for pattern in explained_patterns():
+        assert any(fnmatchcase(block.name, pattern) for block, _ in blocks), pattern

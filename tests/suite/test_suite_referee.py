@@ -16,7 +16,7 @@ from conformance.clauses import known
 from conformance.cli import main
 from conformance.commands import FAILED, PASSED
 from conformance.live.story import Life, act, drawn
-from conformance.mutants.planted import DRAWN, PLANTED, kept_aside
+from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, kept_aside
 from conformance.mutants.planted.nodes import EXAMPLES
 from conformance.referee import Link, Party, Referee
 from conformance.referee.capture import of_transcript
@@ -526,7 +526,7 @@ def test_a_further_story_can_be_asked_for_by_its_name() -> None:
 
 
 def test_planted_errors_fit_the_examples() -> None:
-    for error in (*PLANTED.values(), *DRAWN.values()):
+    for error in (*PLANTED.values(), *DRAWN.values(), *DIMENSIONS.values()):
         sources: dict[str, str] = {}
         for edit in error.edits:
             before = sources.get(edit.file) or (EXAMPLES / error.example / edit.file).read_text("utf-8")

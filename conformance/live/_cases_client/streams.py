@@ -5,9 +5,10 @@
 
 from __future__ import annotations
 
+from conformance.live._recovery import Recovery, repeat_after
 from conformance.live._session_helpers import live_case
 from conformance.live.cases_client import content
-from conformance.live.serving import Serving, serve
+from conformance.live.serving import Serving, serve, serve_after, serve_resumable
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Skipped
 from dsdproto.registry import ErrorCode
@@ -37,17 +38,17 @@ async def _refused(serving: Serving, *tokens: int) -> None:
 
 
 @live_case("client/opened-too-early", "OPENED at a position within the prompt is refused", "S-7", bracket=True)
-async def opened_too_early(t: LiveTestee) -> None:
+async def opened_too_early(t: LiveTestee, after: Recovery | None = None) -> None:
     for share in (0, 1):
-        serving = await serve(t)
+        serving = await serve_after(t, after)
         await serving.say(serving.opened_of(position=share * (serving.session.position - 1)), wild=True)
         await serving.peer.refused(serving.channel, "S-7", ErrorCode.PREFIX_UNKNOWN)
 
 
 @live_case("client/leader-says-close", "CLOSE from a leader is refused, before OPENED and after", "S-1", bracket=True)
-async def leader_says_close(t: LiveTestee) -> None:
+async def leader_says_close(t: LiveTestee, after: Recovery | None = None) -> None:
     for started in (False, True):
-        serving = await serve(t)
+        serving = await serve_after(t, after)
         if started:
             await serving.start()
         await serving.say(Close(), wild=True)
@@ -57,9 +58,9 @@ async def leader_says_close(t: LiveTestee) -> None:
 @live_case(
     "client/block-last-id", "The highest token id is valid, the next refused anywhere in a BLOCK", "S-8", bracket=True
 )
-async def block_last_id(t: LiveTestee) -> None:
+async def block_last_id(t: LiveTestee, after: Recovery | None = None) -> None:
     for place in (1, 2):
-        serving = await serve(t)
+        serving = await serve_after(t, after)
         good, outside = _ordinary(serving), serving.session.contract.vocabulary_size
         await serving.start()
         await _taken(serving, good)
@@ -68,24 +69,34 @@ async def block_last_id(t: LiveTestee) -> None:
 
 
 @live_case("client/block-behind-stop", "A BLOCK after one that ended with a stop token is refused", "S-8", bracket=True)
-async def block_behind_stop(t: LiveTestee) -> None:
-    serving = await serve(t)
+async def block_behind_stop(t: LiveTestee, after: Recovery | None = None) -> None:
+    serving = await (serve_resumable(t) if after else serve(t))
     stops = serving.session.contract.stop_tokens
     if not stops:
         raise Skipped("this case needs stop tokens, and the client's OPEN has none")
     await serving.start()
     await _taken(serving, stops[-1])
     await content(serving)
+    if after:
+        await serving.interrupt()
+        await serving.start()
     await _refused(serving, _ordinary(serving))
 
 
 @live_case(
     "client/block-behind-length", "A BLOCK after the one that reached max_tokens is refused", "S-8", bracket=True
 )
-async def block_behind_length(t: LiveTestee) -> None:
-    serving = await serve(t)
+async def block_behind_length(t: LiveTestee, after: Recovery | None = None) -> None:
+    serving = await (serve_resumable(t) if after else serve(t))
     await serving.start()
     while left := serving.session.contract.max_tokens - len(serving.session.committed):
         await _taken(serving, *[_ordinary(serving)] * min(left, 256))
     await content(serving)
+    if after:
+        await serving.interrupt()
+        await serving.start()
     await _refused(serving, _ordinary(serving))
+
+
+for _name in ("opened-too-early", "leader-says-close", "block-last-id", "block-behind-stop", "block-behind-length"):
+    repeat_after(f"client/{_name}", Recovery.RESUME)

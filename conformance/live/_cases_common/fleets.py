@@ -13,6 +13,7 @@ import trio
 from cryptography import x509
 
 from conformance.case import FLEET_COMMAND
+from conformance.live.authority import der
 from conformance.live.cases_join_authority import GOOD, MAX_WRONG, authority_case, extension, wrong_secret
 from conformance.live.hello import hello_of
 from conformance.live.joining import join_case
@@ -138,3 +139,18 @@ async def client_roles(t: AuthorityTestee) -> None:
         if not given or given - roles:
             said = "the client certificate grants more roles than the node's own certificate"
             raise Failed("RC-3", said, sorted(roles), sorted(given) or "all")
+
+
+@fleet_case("no-secret", "A fleet's or another CA's certificate does not replace the secret", "J-16", since="draft-6")
+async def no_secret(t: AuthorityTestee) -> None:
+    token, _ = await _served(t)
+    key = new_key()
+    certificates = {
+        "another CA's": der(Authority.new().certify("newcomer", key.public_key())),
+        "a fleet's": (await _join(t, token, key)).certificate,
+    }
+    for whose, certificate in certificates.items():
+        line = await t.visit(token)
+        await line.send(request(token, key, secret_id=bytes(8), secret=bytes(16), certificate=certificate))
+        await t.refused(line, "J-16", f"{whose} certificate is renewed without a secret")
+        await line.close()

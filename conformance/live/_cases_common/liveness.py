@@ -81,6 +81,19 @@ async def news_unread(t: LiveTestee) -> None:
     await peer.alive("C-17")
 
 
+@link_case("extension-types-unknown", "Messages of extensions that are not in use are unknown", "C-17", since="draft-6")
+async def extension_types_unknown(t: LiveTestee) -> None:
+    state = ("FETCH", "HELD", "PART", "GRANT", "DONE")
+    weights = ("MANIFEST_REQUEST", "MANIFEST", "RANGE_REQUEST", "RANGE")
+    for name in (*state, *weights, "RENEW", "RENEWED"):
+        peer = await t.connect()
+        await peer.frame(int(MessageType[name]), 0, b"\xa0", f"{name} without its feature")
+        if MessageType[name] % 2:
+            await peer.alive("C-17")
+        else:
+            await peer.refused(0, "C-17", ErrorCode.MESSAGE_UNKNOWN)
+
+
 # ---------------------------------------------------------------- heartbeats
 
 

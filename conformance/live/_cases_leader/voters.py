@@ -10,14 +10,16 @@ from dataclasses import replace
 import trio
 
 from conformance.live import hands
-from conformance.live._session_helpers import flip_last_bit
+from conformance.live._recovery import Recovery, repeat_after
+from conformance.live._session_helpers import VerdictGate, flip_last_bit
 from conformance.live.cases_leader import leader_case, pace
 from conformance.live.cases_quorum import VOTING, group_of, quorum_session
+from conformance.live.cases_takeover import TURN, other_member, scene
 from conformance.live.members import MemberHand
 from conformance.live.streams import open_stream
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed, Skipped
-from dsdproto.registry import ErrorCode
+from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Enlist, Enlisted, Error, Prepare, Vote, Wait
 
 REENLIST_TIMEOUT_S = 8.0
@@ -56,7 +58,10 @@ async def one_vote_for_all(t: LiveTestee) -> None:
 def _wrong_vote(name: str, title: str, spoil: Callable[[Vote], Vote]) -> None:
     """Register a case with one corrupted VOTE. The other voter waits, so that nothing is committed meanwhile."""
 
-    async def check(t: LiveTestee) -> None:
+    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
+        if after:
+            return await _wrong_first_vote(t, spoil)
+
         async def wrong(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote | None:
             return None if prepare.finish is None else spoil(right)
 
@@ -72,6 +77,22 @@ def _wrong_vote(name: str, title: str, spoil: Callable[[Vote], Vote]) -> None:
             await stream.finish()
 
     leader_case(f"quorum-vote-{name}", title, "Q-24", **VOTING)(check)
+    repeat_after(f"leader/quorum-vote-{name}", Recovery.TAKEOVER)
+
+
+async def _wrong_first_vote(t: LiveTestee, spoil: Callable[[Vote], Vote]) -> None:
+    """Corrupt the first VOTE after a takeover. The verifier is paused, so that no later block exists."""
+
+    async def wrong(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> Vote:
+        return spoil(right)
+
+    await t.need_role(Role.VOTER)
+    previous = await scene(t)
+    await hands.verifier(t, t.own_model(), twist=VerdictGate(0))
+    voter = await other_member(t, previous, on_prepare=wrong)
+    await previous.leading.peer.hang_up()
+    await _until(voter, lambda: bool(voter.prepares), "Q-41", "no PREPARE after the takeover", TURN)
+    await _mismatch(voter)
 
 
 async def _mismatch(voter: MemberHand) -> None:

@@ -5,11 +5,13 @@ typical of otherwise working nodes: wrong behavior after a restart, a takeover, 
 failed session, and leaked state or channels. The list predates the referee. Half of it (:func:`kept_aside`) is a
 held-out set, which is only measured and never inspected while rules are written.
 
-:data:`DRAWN` has thirty more bugs, for randomly sampled requirements.
+:data:`DRAWN` has thirty more bugs, for randomly sampled requirements. :data:`DIMENSIONS` has four that the suite
+missed at first.
 
 ``python -m conformance.mutants.planted`` reports which of them the suite detects.
 """
 
+from conformance.mutants.planted._dimensions import DIMENSIONS
 from conformance.mutants.planted._drawn import DRAWN
 from conformance.mutants.planted.errors import Edit, Planted, kept_aside
 from conformance.mutants.planted.in_go import IN_GO
@@ -17,4 +19,4 @@ from conformance.mutants.planted.in_node import IN_NODE
 
 PLANTED = {planted.name: planted for planted in (*IN_GO, *IN_NODE)}
 
-__all__ = ["DRAWN", "PLANTED", "Edit", "Planted", "kept_aside"]
+__all__ = ["DIMENSIONS", "DRAWN", "PLANTED", "Edit", "Planted", "kept_aside"]

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from conformance.case import Case, Rung, load
 from conformance.door.exec import TOGETHER, ExecDoor
-from conformance.mutants.planted import DRAWN, PLANTED, kept_aside
+from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, kept_aside
 from conformance.mutants.planted.errors import Planted
 from conformance.mutants.planted.nodes import planted
 from conformance.runner import Options, Result, Runner
@@ -100,9 +100,10 @@ def main() -> int:
     aside = kept_aside(PLANTED)
     half = sorted(aside) if options.aside else [name for name in PLANTED if name not in aside]
     drawn = {error.name: error for error in DRAWN.values()}
+    known = PLANTED | drawn | {error.name: error for error in DIMENSIONS.values()}
     names, fallen = options.name or (list(drawn) if options.drawn else half), 0
     for name in names:
-        error, begin, used = (PLANTED | drawn)[name], time.monotonic(), computed()
+        error, begin, used = known[name], time.monotonic(), computed()
         found = hunt(error, options.seed, 60 * options.minutes, lives=options.lives)
         took = f"{computed() - used:.0f} s of CPU time, {time.monotonic() - begin:.0f} s"
         if found.result is None:

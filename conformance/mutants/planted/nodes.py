@@ -25,7 +25,7 @@ def planted(error: Planted | None, example: str, directory: Path) -> str:
     """
     changed = _changed(error) if error is not None else {}
     if example == "go":
-        return shlex.quote(str(_built(changed, directory)))
+        return shlex.quote(str(build_go(changed, directory)))
     copy = directory / example
     shutil.copytree(EXAMPLES / example, copy)
     for file, source in changed.items():
@@ -45,7 +45,7 @@ def _changed(error: Planted) -> dict[str, str]:
     return sources
 
 
-def _built(changed: dict[str, str], directory: Path) -> Path:
+def build_go(changed: dict[str, str], directory: Path) -> Path:
     """Compile the Go example in place with an overlay of the changed files, so that Go's build cache is reused."""
     replace = {}
     for number, (file, source) in enumerate(changed.items()):

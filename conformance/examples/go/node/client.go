@@ -91,6 +91,9 @@ func (c *client) contract(r *Request, hello *wire.Hello) *wire.Contract {
 	if contract.Prompt == nil {
 		contract.Prompt = wire.Tokens{4, 5, 6}
 	}
+	if contract.StopTokens == nil {
+		contract.StopTokens = wire.Tokens{0}
+	}
 	if plays(hello, wire.RoleVoter) {
 		contract.CommitProfile = wire.ProfileQuorum
 	}

@@ -29,14 +29,6 @@ func newChannel(info *wire.Info, number uint32, mine bool, opening wire.Message)
 	return &Channel{Number: number, Plane: info.Plane, Mine: mine, Opener: opening, opener: info.Senders[0], answerer: info.Receivers[0]}
 }
 
-// Role returns this side's role on the channel.
-func (c *Channel) Role() wire.Role {
-	if c.Mine {
-		return c.opener
-	}
-	return c.answerer
-}
-
 // answers and closes list the messages of each plane that accept and close a channel.
 var (
 	answers = map[string]bool{"OPENED": true, "ATTACHED": true, "ASSIGNED": true, "ENLISTED": true}

@@ -109,9 +109,6 @@ func (r *Rounds) CheckVerdict(m *wire.Verdict) ([]uint64, wire.Tokens, *wire.Ref
 		if last && (finish == nil) != (m.Finish == nil) || last && finish != nil && *finish != *m.Finish {
 			return refuse("V-6", "another finish than the last token gives")
 		}
-		if last && finish == nil && m.Token == nil {
-			return refuse("V-6", "no token of the target's own, though the stream goes on")
-		}
 	}
 	if !digest.Is(m.Digest) {
 		return refuse("V-6", "the digest is not that of the prefix at %d", position)

@@ -1,0 +1,136 @@
+"""One `max_channels` covers all planes of a link, but only one direction (CH-5).
+
+The referee reports a channel beyond the limit. These cases give the node a reason to open one.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import trio
+
+from conformance.live import hands
+from conformance.live._session_helpers import VerdictGate, live_case
+from conformance.live.cases_channels import _open_channel
+from conformance.live.cases_client_quorum import Circle
+from conformance.live.cases_leader import solo, whole
+from conformance.live.cases_quorum import VOTING, quorum_session
+from conformance.live.every_role import every_role
+from conformance.live.members import Member
+from conformance.live.serving import serve
+from conformance.live.streams import Stream, open_stream
+from conformance.live.testee import LiveTestee
+from conformance.live.voting import make_group, resume_at
+from dsdproto.registry import DismissReason, Role
+from dsdproto.wire.messages import Opened
+
+ROLE_SETS = (
+    (Role.DRAFTER, Role.VERIFIER),
+    (Role.DRAFTER, Role.VOTER),
+    (Role.VERIFIER, Role.VOTER),
+    (Role.DRAFTER, Role.VERIFIER, Role.VOTER),
+)
+ADMISSION_WAIT_S = 1.0
+
+
+async def _is_admitted(stream: Stream) -> bool:
+    """Wait briefly for OPENED. A leader without a free channel may refuse or delay the session."""
+    with trio.move_on_after(stream.peer.trial.seconds(ADMISSION_WAIT_S)):
+        arrival = await stream.peer.next(stream.channel)
+        return arrival is not None and isinstance(arrival.message, Opened)
+    return False
+
+
+async def leader_shares_limit(t: LiveTestee, *, roles: tuple[Role, ...], limit: int) -> None:
+    """Run two concurrent sessions, each of which could use one channel per role of the same peer."""
+    model = t.own_model()
+    gate = VerdictGate(0)
+    offers = tuple(offer for offer in (model.drafter().offer(), model.offer()) if offer.role in roles)
+    if Role.VOTER in roles:
+        await t.need_role(Role.VOTER)
+        await t.keep("voters")
+        await Member(t, model, t.identity("member")).link()
+        shared = Member(t, model, t.identity("shared"))
+        await shared.link(*roles, models=offers, max_channels=limit)
+        peer = shared.peer
+    else:
+        peer = await t.connect(*roles, models=offers, max_channels=limit)
+    if Role.VERIFIER in roles:
+        t.nursery.start_soon(hands.VerifierHand(t, peer, model, twist=gate).serve)
+    else:
+        await hands.verifier(t, model, twist=gate)
+    t.nursery.start_soon(hands.DrafterHand(t, peer, model.drafter()).serve)
+    await peer.alive("H-2")
+
+    admitted = []
+    for count in (1, 2):
+        stream = await open_stream(t, quorum_session(t) if Role.VOTER in roles else solo(t))
+        if count * len(roles) <= limit:
+            await stream.start()
+        elif not await _is_admitted(stream):
+            continue
+        admitted.append(stream)
+    gate.let()
+    for stream in admitted:
+        await stream.finish()
+    await peer.alive("CH-5")
+
+
+def _register_leader_cases() -> None:
+    for roles in ROLE_SETS:
+        names = [role.name.lower() for role in roles]
+        options: dict[str, Any] = {"extension": "quorum", **VOTING} if Role.VOTER in roles else {}
+        for limit in (len(roles) - 1, len(roles)):
+            live_case(
+                f"leader/max-channels-{limit}-{'-'.join(names)}",
+                f"The roles of one peer ({', '.join(names)}) share its max_channels of {limit}",
+                "CH-5",
+                since="draft-6",
+                **options,
+            )(partial(leader_shares_limit, roles=roles, limit=limit))
+
+
+_register_leader_cases()
+
+
+@live_case("client/max-channels-shared", "OPEN and RESUME share a peer's max_channels", "CH-5", "Q-53", since="draft-6")
+async def client_shares_limit(t: LiveTestee) -> None:
+    if Role.LEADER in (await t.hello()).roles:
+        await t.keep("voters")
+    full = await serve(t, quorum=True, max_channels=1)
+    free = await t.connect(Role.VOTER)
+    leader = t.identity("leader")
+    group = leader.node_id + full.peer.identity.node_id + free.identity.node_id
+    serving = await serve(t, quorum=True, identity=leader, group=group)
+    await serving.start()
+    await serving.peer.alive("H-2")
+    await serving.peer.hang_up()
+    circle = Circle(serving, [full.peer, free])
+    await circle.go_on(await circle.anywhere())
+    await full.peer.alive("CH-5")
+
+
+@every_role(
+    "max-channels-one-direction",
+    "Channels that a peer opens do not count against its own max_channels",
+    "CH-5",
+    but=(Role.CLIENT,),
+    since="draft-6",
+)
+async def one_direction(t: LiveTestee) -> None:
+    if t.role is Role.LEADER:
+        peer = await t.connect(Role.CLIENT, Role.VERIFIER, models=(t.own_model().offer(),), max_channels=1)
+        t.nursery.start_soon(hands.VerifierHand(t, peer, t.own_model()).serve)
+        await whole(t, solo(t), peer=peer)
+    elif t.role is Role.VOTER:
+        group = await make_group(t)
+        peer = await group.link(0, Role.CLIENT, Role.LEADER, max_channels=1)
+        leading = await group.lead(peer=peer)
+        reader = await resume_at(peer, group, group.session.prompt)
+        await reader.started()
+        await leading.dismiss(int(DismissReason.SESSION_ENDED))
+    else:
+        peer = await t.connect(max_channels=1)
+        for _ in range(2):
+            await _open_channel(t, peer)

@@ -1,0 +1,39 @@
+"""Leader cases for what a verifier reports besides verdicts: its progress, and that it is draining."""
+
+from __future__ import annotations
+
+from conformance.live import hands
+from conformance.live._session_helpers import VerdictGate, asked, live_case, under_way
+from conformance.live.cases_leader import solo
+from conformance.live.hello import FEATURES
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee
+from dsdproto.registry import Feature, Role
+from dsdproto.wire.messages import Capacity, Progress, Wait
+
+
+@live_case("leader/progress-forwarded", "PROGRESS is forwarded as WAIT", "S-21", needs=("PROGRESS",), since="draft-6")
+async def progress_forwarded(t: LiveTestee) -> None:
+    features = (*FEATURES, int(Feature.PROGRESS))
+    verifier = await hands.verifier(t, t.own_model(), twist=VerdictGate(0), connect={"features": features})
+    stream = await open_stream(t, solo(t), features=features)
+    await asked(verifier, 1)
+    (channel,) = verifier.peer.channels.open
+    await verifier.peer.send(Progress(place=0, computed=1), channel)
+    await stream.peer.opening(Wait, "S-21", lambda wait: (wait.place, wait.computed) == (0, 1))
+
+
+@live_case(
+    "leader/verifier-drains",
+    "A verifier without FOLLOWERS drains: the stream is exact, whether or not the session moves",
+    "S-17",
+    "C-15",
+    since="draft-6",
+)
+async def verifier_drains(t: LiveTestee) -> None:
+    gate = VerdictGate(2)
+    draining, stream = await under_way(t, solo(t), gate)
+    await hands.verifier(t, t.own_model())
+    await draining.peer.send(Capacity(role=int(Role.VERIFIER), sessions=1, room=0, leaving_ms=30_000))
+    gate.let()
+    await stream.finish()

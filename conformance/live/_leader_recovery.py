@@ -1,0 +1,79 @@
+"""Brings a leader under test to the first round after a reassignment or a takeover."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from conformance.live import hands
+from conformance.live._recovery import Recovery
+from conformance.live._session_helpers import VerdictGate, asked
+from conformance.live.cases_leader import solo
+from conformance.live.cases_takeover import TURN, Scene, other_member, read_all, scene
+from conformance.live.sessions import Session
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee
+from dsdproto.registry import Role
+from dsdproto.wire.messages import Verdict
+
+
+@dataclass
+class Recovered:
+    """A session whose new ``verifier`` withholds its first verdict until ``gate`` opens."""
+
+    session: Session
+    verifier: hands.VerifierHand
+    gate: VerdictGate
+    read_to_end: Callable[[], Awaitable[object]]
+
+
+async def _read_at_voter(t: LiveTestee, previous: Scene) -> None:
+    await read_all(t, previous)
+    session = previous.group.session
+    session.extend(session.stream()[0])
+
+
+async def recover(
+    t: LiveTestee,
+    recovery: Recovery,
+    twist: hands.Twist | None = None,
+    *,
+    contract: dict[str, Any] | None = None,
+    hello: dict[str, Any] | None = None,
+    grammars: str | None = None,
+    logprobs: int | None = None,
+) -> Recovered:
+    """Run a session, then disconnect its verifier or its previous leader.
+
+    ``twist`` may replace the new verifier's verdicts. The keyword options apply only to a reassignment.
+    """
+    gate = VerdictGate(0)
+    add_verifier = partial(hands.verifier, t, t.own_model(), connect=hello, grammars=grammars)
+    read_to_end: Callable[[], Awaitable[object]]
+
+    async def answer(*arguments: Any) -> Verdict | None:
+        verdict = await gate(*arguments)
+        return await twist(*arguments) if twist else verdict
+
+    if recovery is Recovery.TAKEOVER:
+        await t.need_role(Role.VOTER)
+        previous = await scene(t, max_drafters=8)
+        await other_member(t, previous)
+        session = previous.group.session
+        lost = previous.leading.peer
+        read_to_end = partial(_read_at_voter, t, previous)
+    else:
+        first = await add_verifier(twist=VerdictGate(1))
+        session = solo(t, **(contract or {}))
+        stream = await open_stream(t, session, logprobs=logprobs, **(hello or {}))
+        await stream.start()
+        await asked(first, 2)
+        lost = first.peer
+        read_to_end = stream.finish
+    verifier = await add_verifier(twist=answer)
+    await lost.hang_up()
+    clause = "Q-41" if recovery is Recovery.TAKEOVER else "L-4"
+    await verifier.until(lambda: bool(verifier.requests), clause, f"no VERIFY after the {recovery}", TURN)
+    return Recovered(session, verifier, gate, read_to_end)

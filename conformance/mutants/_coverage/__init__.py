@@ -1,0 +1,1 @@
+"""Finds gaps in the suite by measuring which branches of the Go example it runs."""
