@@ -7,7 +7,9 @@ import pytest
 
 from dsdplab.simulator._home_network import PASS_S, HomeNetwork, Machine, Request, draw, token_at
 from dsdproto.effects import LOCAL_NEAR
+from dsdproto.policy._planner import DraftPlanner
 from dsdproto.registry import Role
+from dsdproto.roles.leader import shared_prefixes
 from dsdproto.roles.leader._probing import LATER_ROWS
 from dsdproto.roles.leader.following import load_told
 from dsdproto.wire.messages import Capacity
@@ -100,6 +102,22 @@ def test_a_long_conversation_begins_on_the_faster_machine():
 def test_a_paused_drafter_does_not_keep_slow_remote_drafting_on():
     machines, requests = draw(382)
     assert sum(times(machines[:1], requests, 382)) >= 0.95 * sum(times(machines, requests, 382))
+
+
+def test_a_cached_prefix_is_not_charged_to_the_drafter(monkeypatch):
+    network = HomeNetwork([replace(FIRST, drafts=True)])
+    monkeypatch.setattr(shared_prefixes, "find", lambda _, session, now: session.held.update({b"verifier": 384}))
+    network.ask(Request(400, 16))
+    charged = []
+    decide = DraftPlanner.decide
+
+    def record(planner, options, *arguments):
+        charged.extend(option.unread for option in options)
+        return decide(planner, options, *arguments)
+
+    monkeypatch.setattr(DraftPlanner, "decide", record)
+    network.ask(Request(400, 16))
+    assert charged[0] == 400 - 384
 
 
 def test_an_idle_cluster_is_probed_only_once():

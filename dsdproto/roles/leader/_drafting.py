@@ -71,7 +71,8 @@ def recall_lag(leader: LeaderState, session: Session, drafter: DrafterSeat) -> N
     """Start a newly attached drafter from what was measured in earlier sessions."""
     _bind(planner_of(leader, session), session, drafter)
     drafter.lag = drafter.costs.lag.for_next_session()
-    drafter.unread = session.chain.position
+    # A drafter does not report its prefix cache, which follows the same policy as a verifier's.
+    drafter.unread = session.chain.position - max([session.cached, *session.held.values()])
 
 
 def keep_lags(session: Session) -> None:
@@ -205,7 +206,7 @@ def _options(session: Session) -> list[Option]:
     options = [Option(Mode.REMOTE, _pooled(session, each)) for each in _working(session)]
     for drafter in session.drafters.values():
         if _contender(session, drafter) is Contender.COLOCATED and not drafter.gives_way:
-            unread = max(drafter.unread - session.cached, 0) if drafter.rests else 0
+            unread = drafter.unread if drafter.rests else 0
             if drafter.key[0] == LOCAL_NEAR:
                 unread = tokens_to_prefill(unread)
             costs = _pooled(session, drafter)
