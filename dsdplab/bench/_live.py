@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 import trio
 
-from dsdplab.bench._machine_load import LoadMeter
+from dsdplab.bench._machine_load import sample_load
 from dsdplab.bench._up_cluster import DSDP, cores, open_up_cluster
 from dsdplab.profile.measure import machine
 from dsdproto.roles.client import NOBODY
@@ -38,7 +38,6 @@ SETTLE_S = 60.0
 """Seconds to wait after joining: both machines benchmark themselves twice, and the second loads the target."""
 CLUSTER_LIMIT_S = 180.0
 """Seconds after which ``--cluster`` starts no further prompt."""
-IDLE_SAMPLE_S = 2.0
 IDLE_TIMEOUT_S = 5.0
 
 
@@ -81,9 +80,8 @@ async def bench_live(model: str, asked: Sequence[Contract], folder: Path, agains
 
 async def bench_cluster(leader: Leader, asked: Sequence[Contract], all_questions: bool) -> dict[str, Any]:
     """Measure a running cluster with drafts and without. Its nodes may run here, so the load is sampled beforehand."""
-    meter = LoadMeter()
-    await trio.sleep(IDLE_SAMPLE_S)
-    load, where = meter.read(), (leader.node, leader.link.peer_id)
+    load = await sample_load()
+    where = leader.node, leader.link.peer_id
     setups = [Setup("target alone", *where, drafters=0), Setup("with drafts", *where)]
     await _ask_in_turn(setups, asked, inf if all_questions else CLUSTER_LIMIT_S)
     overview = Overview([await leader_status(leader.link)])

@@ -7,9 +7,11 @@ from contextlib import suppress
 from typing import Any
 
 import psutil
+import trio
 
 MAX_LOAD = 0.05
 """Share of all processors that other work may take in a result that is fit to publish."""
+IDLE_SAMPLE_S = 2.0
 
 
 class LoadMeter:
@@ -27,6 +29,13 @@ class LoadMeter:
         capacity = max(time.monotonic() - self._started, 1e-3) * (psutil.cpu_count() or 1)
         share = min(max((_other_seconds() - self._other) / capacity, 0.0), 1.0)
         return {"other_work": round(share, 3), "fit_to_publish": share <= MAX_LOAD}
+
+
+async def sample_load() -> dict[str, Any]:
+    """Return the load before a benchmark of running servers, whose own work would count as other work later."""
+    meter = LoadMeter()
+    await trio.sleep(IDLE_SAMPLE_S)
+    return meter.read()
 
 
 def load_text(load: dict[str, Any]) -> str:

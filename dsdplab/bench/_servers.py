@@ -11,6 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
+from itertools import cycle, islice
 from pydoc_data.topics import topics
 from statistics import geometric_mean
 from typing import Any
@@ -18,6 +19,7 @@ from urllib.parse import urlsplit
 
 import trio
 
+from dsdplab.bench._machine_load import sample_load
 from dsdplab.bench.http_client import Heard, Line, NoAnswer
 from reference_nodes.cli.output import say, table
 from reference_nodes.errors import UsageError
@@ -154,15 +156,16 @@ async def compare_servers(
     if max_tokens < 2:
         raise UsageError("--max-tokens must be at least 2 to compare servers")
     trials: dict[str, list[Callable[[Runner, str], Awaitable[None]]]] = {
-        "chat": [partial(Runner.chat, text=text) for text in prompts],
-        "sampled": [partial(Runner.sampled, text=text) for text in prompts],
-        "document": [partial(Runner.document, topic=topic) for topic in DOCUMENTS],
-        "users": [partial(Runner.users, prompts=prompts)],
+        "chat": [partial(Runner.chat, text=text) for text in prompts] * repeat,
+        "sampled": [partial(Runner.sampled, text=text) for text in prompts] * repeat,
+        "document": [partial(Runner.document, topic=topic) for topic in islice(cycle(DOCUMENTS), repeat)],
+        "users": [partial(Runner.users, prompts=prompts)] * repeat,
     }
+    load = await sample_load()
     runners = [Runner(server, max_tokens) for server in servers]
     for runner in runners:
         await runner.ask("Describe a walk on the beach.")  # The first request may load the model.
-    for index, trial in enumerate(trial for workload in workloads for trial in trials[workload] * repeat):
+    for index, trial in enumerate(trial for workload in workloads for trial in trials[workload]):
         tag = _random_tag()
         first = index % len(runners)
         for runner in runners[first:] + runners[:first]:
@@ -170,6 +173,7 @@ async def compare_servers(
             await trial(runner, tag)
     return {
         "max_tokens": max_tokens,
+        "machine_load": load,
         "servers": [asdict(server) for server in servers],
         "results": [runner.result(workload, runners[0]) for workload in runners[0].seconds for runner in runners],
     }

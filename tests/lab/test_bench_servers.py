@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from dsdplab.bench import _servers
+from dsdplab.bench import _machine_load, _servers
 from dsdplab.bench._servers import Server, parse_server, scaled_seconds
 from dsdplab.bench.http_client import Heard, Line, NoAnswer, read_event
 from reference_nodes.cli.main import main
@@ -20,6 +20,12 @@ def urls(tmp_path_factory):
         yield one.address, two.address
 
 
+@pytest.fixture(autouse=True)
+def no_pauses(monkeypatch):
+    monkeypatch.setattr(_servers, "SETTLE_S", 0)
+    monkeypatch.setattr(_machine_load, "IDLE_SAMPLE_S", 0)
+
+
 def test_servers_take_turns_on_the_same_uncached_requests(urls, monkeypatch, capsys):
     sent = []
     ask = Line.ask
@@ -29,12 +35,13 @@ def test_servers_take_turns_on_the_same_uncached_requests(urls, monkeypatch, cap
         return await ask(line, **fields)
 
     monkeypatch.setattr(Line, "ask", record)
-    monkeypatch.setattr(_servers, "SETTLE_S", 0)
+    monkeypatch.setattr(_machine_load, "_other_seconds", lambda: 1000.0 * len(sent))  # The servers' own work.
     monkeypatch.setattr(_servers, "DOCUMENT_CHARACTERS", 200)
     monkeypatch.setattr(_servers, "_random_tag", map("({}) ".format, range(100)).__next__)
     assert main(["bench", "http", f"a={urls[0]}", f"b={urls[1]}/v1/#{TARGET}", "--max-tokens", "4", "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
-    counts = {"chat": 6, "sampled": 6, "document": 4, "follow-up": 4, "users": 8}
+    assert report["machine_load"]["fit_to_publish"]
+    counts = {"chat": 6, "sampled": 6, "document": 2, "follow-up": 2, "users": 8}
     found = [(row["workload"], row["server"], row["tokens"]) for row in report["results"]]
     assert found == [(workload, name, 4 * count) for workload, count in counts.items() for name in "ab"]
     one, two = (sorted(text for to, text in sent if to == url) for url in urls)
