@@ -34,6 +34,8 @@ Chat = list[dict[str, str]]
 URL = "http://127.0.0.1:7180"
 LOAD_TIMEOUT_S = 120.0
 """For the second machine to load the target. If it does not, it is measured as a drafter."""
+PROBE_S = 8.0
+"""For the machines to time each other after that. The baseline uses the same core, and each would slow the other."""
 WARM_UP = "Explain in a paragraph why leaves change color in autumn."
 FOLLOW_UP = "Which part of that text would you change first, and why?"
 FIRST, SHORT, DOCUMENT, CONCURRENT = "first request", "short questions", "document", "four users"
@@ -177,6 +179,7 @@ async def _join(stack: AsyncExitStack, pair: _Cluster, condition: Condition, wor
     with trio.move_on_after(LOAD_TIMEOUT_S):
         while not pair.second_verifies():
             await trio.sleep(POLL_S)
+        await trio.sleep(PROBE_S)
 
 
 async def _measure(clusters: Sequence[_Cluster], condition: Condition, work: Workload, load: ExitStack) -> None:
