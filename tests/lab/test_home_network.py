@@ -7,9 +7,11 @@ import pytest
 
 from dsdplab.simulator._home_network import PASS_S, HomeNetwork, Machine, Request, draw, token_at
 from dsdproto.effects import LOCAL_NEAR
+from dsdproto.policy._estimates import Finding, HitRate, MeasuredGain
 from dsdproto.policy._planner import DraftPlanner
 from dsdproto.registry import Role
 from dsdproto.roles.leader import shared_prefixes
+from dsdproto.roles.leader._gains import contributions, planner_for
 from dsdproto.roles.leader._probing import LATER_ROWS
 from dsdproto.roles.leader.following import load_told
 from dsdproto.wire.messages import Capacity
@@ -118,6 +120,18 @@ def test_a_cached_prefix_is_not_charged_to_the_drafter(monkeypatch):
     monkeypatch.setattr(DraftPlanner, "decide", record)
     network.ask(Request(400, 16))
     assert charged[0] == 400 - 384
+
+
+def test_status_does_not_credit_a_remote_drafter_for_easier_text():
+    network = HomeNetwork([replace(FIRST, drafts=True), Machine(rtt=0.0005, drafts=True)])
+    network.ask(Request(tokens=16))
+    verifier = network.leader.links[LOCAL_NEAR]
+    for (node, _), costs in planner_for(network.leader, verifier).drafters.items():
+        costs.acceptance = HitRate(100 if node == verifier.node_id else 160, 200)
+        costs.gain = MeasuredGain(alone_s=1.3 if node == verifier.node_id else 2.2, seconds=1.0)
+        costs.added = Finding.FASTER
+    (remote,) = contributions(network.leader, verifier).values()
+    assert remote.speedup < 1.3
 
 
 def test_an_idle_cluster_is_probed_only_once():

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from math import hypot, inf
 from typing import NamedTuple
 
-from dsdproto.policy._estimates import DrafterCosts, Finding, MeasuredGain
+from dsdproto.policy._estimates import DrafterCosts, Finding
 from dsdproto.policy._planner import TRIAL_ROUNDS, DraftPlanner, Mode, Option
 from dsdproto.policy.pace import QUICK, Mean, Pace
 from dsdproto.registry import Role
@@ -48,7 +49,7 @@ def compare(
             drafter.costs.gain.observe(tokens, token_s, seconds)
         for drafter in [each for each in session.drafters.values() if each.key[0] != seat.key[0]]:
             costs = drafter.costs
-            costs.added = costs.added.updated(*_over_own(planner, verifier, costs))
+            costs.added = costs.added.updated(*_over_own(planner, verifier, drafter.entry.model, costs))
             # A paused drafter has no rounds of its own, only a measured acceptance rate and step time.
             measured = gain.error < inf and round(costs.acceptance.trials) >= TRIAL_ROUNDS
             if drafter.rests and measured and costs.added is Finding.UNKNOWN:
@@ -59,15 +60,20 @@ def compare(
     pace.alone = Mean(gain.alone_s / gain.tokens if gain.tokens else token_s, 1.0, planner.forward.passes)
 
 
-def _over_own(planner: DraftPlanner, verifier: Neighbour, costs: DrafterCosts) -> tuple[float, float]:
+def _over_own(planner: DraftPlanner, verifier: Neighbour, model: str, costs: DrafterCosts) -> tuple[float, float]:
     """Return a drafter's measured speedup over the verifier with its own drafts, if any, and the standard error."""
     gain = costs.gain
     if not verifier.offers(Role.DRAFTER):
         return gain.speedup, gain.error
-    known = [each.gain for (node, _), each in planner.drafters.items() if node == verifier.node_id]
-    own = known[-1] if known else MeasuredGain()
-    speedup = gain.speedup / max(own.speedup, 1.0)
-    return speedup, speedup * hypot(gain.error / gain.speedup, own.error / own.speedup)
+    known = [(name, each) for (node, name), each in planner.drafters.items() if node == verifier.node_id]
+    own_model, own = known[-1] if known else (None, DrafterCosts())
+    baseline = max(own.gain.speedup, 1.0)
+    if own_model == model:
+        # The two were timed on different responses. On easier ones, the verifier's own drafter would gain more too.
+        same_text = replace(own, acceptance=costs.acceptance, second=costs.second)
+        baseline = max(baseline, planner.speedup(Option(Mode.TURNS, same_text), planner.rounds()))
+    speedup = gain.speedup / baseline
+    return speedup, speedup * hypot(gain.error / gain.speedup, own.gain.error / own.gain.speedup)
 
 
 def planner_for(leader: LeaderState, verifier: Neighbour) -> DraftPlanner:
@@ -79,8 +85,8 @@ def contributions(leader: LeaderState, verifier: Neighbour) -> dict[bytes, Contr
     """Return the measured contribution of each other node to a verifier, where it is known."""
     planner = planner_for(leader, verifier)
     return {
-        node: Contribution(costs.added, _over_own(planner, verifier, costs)[0])
-        for (node, _), costs in planner.drafters.items()
+        node: Contribution(costs.added, _over_own(planner, verifier, model, costs)[0])
+        for (node, model), costs in planner.drafters.items()
         if node != verifier.node_id and costs.added is not Finding.UNKNOWN
     }
 
