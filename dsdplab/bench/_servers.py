@@ -155,7 +155,7 @@ async def compare_servers(
         raise UsageError("two servers have the same name; write NAME=URL with a different name for each")
     if max_tokens < 2:
         raise UsageError("--max-tokens must be at least 2 to compare servers")
-    trials: dict[str, list[Callable[[Runner, str], Awaitable[None]]]] = {
+    trials: dict[str, Sequence[Callable[[Runner, str], Awaitable[None]]]] = {
         "chat": [partial(Runner.chat, text=text) for text in prompts] * repeat,
         "sampled": [partial(Runner.sampled, text=text) for text in prompts] * repeat,
         "document": [partial(Runner.document, topic=topic) for topic in islice(cycle(DOCUMENTS), repeat)],
