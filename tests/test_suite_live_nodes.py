@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from live_testees import cases_of, faults, judged, judged_exec, running, some_cases
 
+from conformance.case import load
 from conformance.door.exec import ExecDoor
 from conformance.reach.places import free_places
 from conformance.runner import Options, Result, Runner
@@ -89,6 +90,14 @@ def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
     with free_places(1) as listen, running(role, tmp_path, listen=listen) as dial:
         results = judged(dial, role, cases, listen=listen)
     assert faults(results) == []
+
+
+def test_the_largest_report_has_every_optional_field():
+    cases = [each for each in load() if each.id.endswith("/largest-report")]
+    with ExecDoor([sys.executable, "-m", "reference_nodes.door"]) as door:
+        results = Runner(door, Options(seed=1, patience=3.0)).run(cases[:1])
+    assert [result.outcome.verdict for result in results] == [Verdict.PASS]
+    assert not {record for record, _ in never_sent(results)} & {"PeerReport", "NodeReport", "LocalModel"}
 
 
 def test_another_persons_question_never_reaches_a_guest() -> None:
