@@ -113,7 +113,8 @@ def desk(tmp_path_factory: pytest.TempPathFactory) -> Desk:
 def test_it_works_as_printed(desk: Desk, printed: Printed) -> None:
     code, said = desk.type(printed, page_of(printed))
     # Ctrl-C can arrive when a command is already exiting, and Python then reports it itself.
-    assert "Traceback" not in re.sub(r"(?s)Exception ignored in atexit.*?KeyboardInterrupt", "", said), said
+    during_exit = r"(?s)Exception ignored in( atexit|: <module 'threading').*?KeyboardInterrupt"
+    assert "Traceback" not in re.sub(during_exit, "", said), said
     if code and LACKS in said:
         pytest.skip(said.splitlines()[0])
     elif code == 2 and re.search("bench vllm|--engine vllm", printed.line):
