@@ -11,7 +11,7 @@ from dsdpmodels.base import ExpandRequest
 from dsdpmodels.files.hf_files import bf16_bits, from_bf16
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_draft
-from dsdpmodels.own.heads import SAMPLED, Met, ShortHead, best_ids, common_ids
+from dsdpmodels.own.heads import Met, ShortHead, best_ids, common_ids
 from tests.backend_models import SMALL, write_model
 
 IDS = np.arange(0, 5000, 2, dtype=np.int32)
@@ -78,7 +78,7 @@ def test_common_ids_are_a_quarter_of_a_large_vocabulary() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 20, 1024, 1025, 5000, 49152])
-@pytest.mark.parametrize("shape", ["random", "all equal", "ascending", "the sample misleads"])
+@pytest.mark.parametrize("shape", ["random", "all equal", "ascending", "periodic", "ties"])
 def test_best_ids_are_those_of_a_sort(size: int, shape: str) -> None:
     rng = np.random.default_rng(size)
     row = rng.standard_normal(size).astype(np.float32)
@@ -86,12 +86,23 @@ def test_best_ids_are_those_of_a_sort(size: int, shape: str) -> None:
         row[:] = 1
     elif shape == "ascending":
         row.sort()
-    elif shape == "the sample misleads":
-        row[::SAMPLED] += 10
-    for count in {1, min(size, 30), min(size, 1024), size}:
+    elif shape == "periodic":
+        row[::16] += 10
+    elif shape == "ties":
+        row = rng.choice(np.array([-np.inf, -1, -0.0, 0.0, 1e-40, np.inf], np.float32), size)
+    for count in {0, 1, min(size, 30), min(size, 1024), size // 2, size}:
         ids = best_ids(row, count)
         assert ids.dtype == np.int32 and len(ids) == count and (np.diff(ids) > 0).all()
-        assert np.array_equal(np.sort(row[ids]), np.sort(row)[-count:])
+        assert np.array_equal(ids, np.sort(np.argsort(-row, kind="stable")[:count]))
+
+
+def test_best_ids_are_valid_for_any_bits():
+    for seed in range(200):
+        rng = np.random.default_rng(seed)
+        bits = rng.choice([0x7FFF_FFFF, 0xFFFF_FFFF, 0x8000_0000, *rng.integers(1 << 32, size=seed)], 300)
+        count = int(rng.integers(1, 300))
+        ids = best_ids(bits.astype(np.uint32).view(np.float32), count)
+        assert len(set(ids) & set(range(300))) == len(ids) == count, f"seed {seed}"
 
 
 def test_a_draft_model_has_all_ids_unless_it_is_a_copy_of_its_target(tmp_path: Path) -> None:

@@ -9,9 +9,10 @@ import numpy as np
 from dsdpmodels.base import CacheLayout, Candidates, ExpandRequest, check_tree, path_to
 from dsdpmodels.repeats import Index
 
-from ._sampler import CompiledSampler
+from ._sampler import CompiledSampler, compile_sampler
+from ._selection import compile_top_k
 from .engine import Engine, Tree
-from .heads import CandidatesOf, Met
+from .heads import SHORTEST, CandidatesOf, Met
 from .rows import ComputesRows
 
 ROWS = 3
@@ -34,6 +35,9 @@ class LlamaDraft:
         self._met: dict[Hashable, Met] = {}
         self._texts: dict[Hashable, Index] = {}
         self.counters = self._engine.counters
+        if vocab_size > SHORTEST:  # A leader would count compilation during the first step as a cost of drafting.
+            compile_sampler()
+            compile_top_k()
 
     @property
     def capacity(self) -> int:

@@ -15,10 +15,12 @@ import numpy as np
 from dsdpmodels.base import Candidates
 from dsdpmodels.files.gguf_blocks import Blocks, Matrix, floats
 
+from ._selection import top_k
 from .llama import Head
 from .scoring import ComputesLogits
 
-SAMPLED = 16  # every 16th logit tells where about the best ones begin
+SAMPLED = 16
+"""Unused, and kept for programs that import it."""
 SHORTEST = 4096  # a head over so few ids costs next to nothing
 
 
@@ -64,20 +66,8 @@ def common_ids(size: int) -> np.ndarray:
 
 
 def best_ids(row: np.ndarray, count: int) -> np.ndarray:
-    """The places of the `count` largest elements of a float32 row: int32 [count], ascending.
-
-    A partition of the whole row takes four times as long as one of those above a bound that a sample suggests.
-    """
-    rank = 3 * count // (2 * SAMPLED)
-    some = None
-    if rank and rank < len(row) // SAMPLED:
-        some = (row >= np.partition(row[::SAMPLED], -rank)[-rank]).nonzero()[0]
-    if some is None or len(some) < count:
-        some = np.arange(len(row))
-    if len(some) > count:
-        some = some[row[some].argpartition(-count)[-count:]]
-        some.sort()
-    return some.astype(np.int32)
+    """Return the indices of the `count` largest elements of a float32 row: int32 [count], ascending."""
+    return top_k(row, count)
 
 
 class ShortHead:
@@ -100,14 +90,15 @@ class ShortHead:
         return [self._pick(*row) for row in zip(hidden, self._rough.logits(hidden), met, strict=True)]
 
     def _pick(self, state: np.ndarray, row: np.ndarray, met: np.ndarray) -> Candidates:
-        places = best_ids(row, min(self.CANDIDATES, len(row)))
-        logits = row[places]
-        best = logits.argpartition(-min(self.EXACT, len(places)))[-self.EXACT :]
-        missed = met[~self._listed[met]]
-        exact = floats(self._weight[np.concatenate((self._ids[places[best]], missed))]) @ state
+        places = best_ids(row, self.CANDIDATES)
+        ids = self._ids.take(places)
+        logits = row.take(places)
+        best = best_ids(logits, self.EXACT)
+        missed = met[~self._listed.take(met)]
+        exact = floats(self._weight[np.concatenate((ids.take(best), missed))]) @ state
         logits[best] = exact[: len(best)]
         if not len(missed):
-            return Candidates(self._ids[places], logits)
-        ids = np.concatenate((self._ids[places], missed))
+            return Candidates(ids, logits)
+        ids = np.concatenate((ids, missed))
         order = np.argsort(ids)
         return Candidates(ids[order], np.concatenate((logits, exact[len(best) :]))[order])

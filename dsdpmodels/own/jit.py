@@ -286,13 +286,14 @@ def host_cpu() -> str:
     return llvm.get_host_cpu_name()
 
 
-def optimised(module: ir.Module | str, machine: llvm.TargetMachine) -> llvm.ModuleRef:
-    """A module, or its text, as it goes to the code generator."""
+def optimised(module: ir.Module | str, machine: llvm.TargetMachine, vectorize: bool = False) -> llvm.ModuleRef:
+    """Optimize a module, or its text, for the code generator. `vectorize` enables LLVM's loop vectorizer."""
     parsed = llvm.parse_assembly(str(module))
     parsed.verify()
     options = llvm.create_pipeline_tuning_options(speed_level=2)
-    # The kernels are blocked by hand: a second, automatic vectorisation only bloats them.
-    options.loop_vectorization = options.slp_vectorization = False
+    # Most kernels are blocked by hand: a second, automatic vectorisation only bloats them.
+    options.loop_vectorization = vectorize
+    options.slp_vectorization = False
     llvm.create_pass_builder(machine, options).getModulePassManager().run(
         parsed, llvm.create_pass_builder(machine, options)
     )
@@ -302,18 +303,23 @@ def optimised(module: ir.Module | str, machine: llvm.TargetMachine) -> llvm.Modu
 class Library:
     """A compiled module: call `function(name)` for a Python callable taking addresses and integers."""
 
-    def __init__(self, module: ir.Module, cpu: str | None = None, features: str | None = None) -> None:
+    def __init__(
+        self, module: ir.Module, cpu: str | None = None, features: str | None = None, *, vectorize: bool = False
+    ) -> None:
         llvm.initialize_native_target()
         llvm.initialize_native_asmprinter()
         llvm.initialize_native_asmparser()  # for the text in `_isa`
         module.triple = llvm.get_process_triple()
         self._types = {f.name: f.function_type for f in module.functions}
+        features = host_features() if features is None else features
+        if vectorize and "+avx512f" in features.split(","):
+            features += ",-prefer-256-bit"  # LLVM avoids 512 bits for the clock rate's sake, but the products use them.
         machine = llvm.Target.from_triple(module.triple).create_target_machine(
             cpu=host_cpu() if cpu is None else cpu,
-            features=host_features() if features is None else features,
+            features=features,
             opt=3,
         )
-        self._parsed = optimised(module, machine)
+        self._parsed = optimised(module, machine, vectorize)
         self._engine = llvm.create_mcjit_compiler(self._parsed, machine)
         self._engine.finalize_object()
 

@@ -136,7 +136,13 @@ class CoupledSampler:
         if len(logits) <= _SMALL:
             row = _pairs(logits.tolist(), None if ids is None else ids.tolist())
             return self._top_small(row, position, width)
-        if p.top_p_q16 < Q16:
+        return self._top_of_nucleus(logits, ids, peak, position, width)
+
+    def _top_of_nucleus(
+        self, logits: np.ndarray, ids: np.ndarray | None, peak: float, position: int, width: int
+    ) -> list[tuple[int, int]]:
+        """Apply top-p and the noise to a checked row whose highest logit is `peak`."""
+        if self.parameters.top_p_q16 < Q16:
             keep = self._top_p(logits, peak)
             logits, ids = logits[keep], keep if ids is None else ids[keep]
             if len(keep) <= MAX_SCALAR_BLOCKS:

@@ -18,7 +18,8 @@ def test_random_rows_match_the_reference(size):
         logits[rng.integers(size)] = rng.choice([0, -1, 20, np.inf])
         ids = rng.choice(1 << 24, size, replace=False) if case % 3 == 0 else None
         temperature = int(rng.choice([1, 20_000, 52_429, 200_000]))
-        parameters = SamplingParameters(temperature, int(rng.choice([0, 0, 100])), int(rng.choice([62_259, 65_536])))
+        top_p = int(rng.choice([1, 32_768, 62_259, 65_535, 65_536, 65_536]))
+        parameters = SamplingParameters(temperature, int(rng.choice([0, 0, 100])), top_p)
         seed, position = rng.integers(1 << 64, size=2, dtype=np.uint64).tolist()
         width = int(rng.choice([1, 9, 300]))
         compiled, reference = (
@@ -26,6 +27,19 @@ def test_random_rows_match_the_reference(size):
             for sampler in (CompiledSampler(parameters, seed), CoupledSampler(parameters, seed))
         )
         assert compiled == reference, f"seed {SEED}, case {case}"
+
+
+@pytest.mark.parametrize(
+    "values",
+    [[0.0], [-0.0, 0.0], [0, 1e-30, 2e-30], [1, 2, 3], [-1e30, -1e20, -np.inf], [0, 1e20, np.inf], np.arange(50) / 9],
+)
+def test_the_nucleus_ends_at_the_same_token_among_equal_weights(values):
+    rng = np.random.default_rng(SEED)
+    logits = rng.choice(np.array(values, np.float32), 256)
+    for top_p in [1, 256, 257, 32_768, 65_535, *rng.integers(1, 65_536, 20).tolist()]:
+        parameters = SamplingParameters(52_429, 0, top_p)
+        expected = CoupledSampler(parameters, SEED).ranked(logits, 0, len(logits))
+        assert CompiledSampler(parameters, SEED).ranked(logits, 0, len(logits)) == expected, f"seed {SEED}, p {top_p}"
 
 
 def test_equal_scores_rank_by_token_id():

@@ -48,7 +48,7 @@ CALLS = {
 class Product:
     """`gemm` for one processor, with its files in `folder`."""
 
-    def __init__(self, cpu: str, bits: int, folder: Path) -> None:
+    def __init__(self, cpu: str, bits: int, folder: Path, vectorize: bool = False) -> None:
         llvm.initialize_all_targets()
         llvm.initialize_all_asmprinters()
         llvm.initialize_native_asmparser()
@@ -58,7 +58,7 @@ class Product:
             kernels._product(module, bits, cpu, features)
         module.triple = triple
         self._machine = llvm.Target.from_triple(triple).create_target_machine(cpu, features, 3, "static", "small")
-        self._module = optimised(module, self._machine)
+        self._module = optimised(module, self._machine, vectorize)
         self._code = self._machine.emit_object(self._module.clone())
 
     @property

@@ -10,10 +10,13 @@ import pytest
 from llvmlite import ir
 
 from dsdpmodels.own import kernels
+from dsdpmodels.own._sampler import NO_SCORE, emit_sampler
 from dsdpmodels.own._scale_search import emit_kernels
-from dsdpmodels.own.jit import Emitter, Library, f32p
+from dsdpmodels.own._selection import SCRATCH_WORDS, emit_top_k
+from dsdpmodels.own.jit import Emitter, Library, f32p, i32p, i64, i64p
 from dsdpmodels.own.kernels import compile_product
 from dsdpmodels.own.panels import PRODUCT
+from dsdproto.sampling import CoupledSampler, SamplingParameters, fixed
 from tests.models.products import HEIGHTS, multiplied, operands
 from tests.platforms.instructions import Product
 
@@ -61,6 +64,33 @@ def test_arm_fits_the_same_scales(tmp_path: Path, cpu: str, monkeypatch: pytest.
     here = np.empty_like(found)
     Library(module).function("gemm")(x.ctypes.data, depth, rows, given.ctypes.data, 0, 0, here.ctypes.data, 0, 0, 0)
     assert found.tobytes() == here.tobytes() and 0 < np.median(here) < 0.27**2 / 12
+
+
+@pytest.mark.parametrize("top_p", [62_259, 65_536])
+@pytest.mark.parametrize("cpu", ["cortex-a72", "cortex-a76", "neoverse-v2"])
+def test_arm_samples_the_same_tokens(tmp_path, cpu, top_p, monkeypatch):
+    seed, position, width, temperature = 3, 77, 8, 52_429
+    row = np.random.default_rng(seed).normal(0, 2, 3001).astype(np.float32)
+
+    def as_product(module, *_):
+        """A `gemm` that outputs the sampler's (score, token) pairs, followed by the top-k indices."""
+        e = Emitter(module, "gemm", PRODUCT, public=True)
+        logits, size, _, _, _, _, out, *_ = e.fn.args
+        best = e.b.bitcast(out, i64p)
+        scratch = e.b.bitcast(e.at(best, 2 * width), i32p)
+        for index in range(width):
+            e.b.store(i64(NO_SCORE), e.at(best, 2 * index))
+        numbers = fixed.logit_q24(float(row.max())), fixed.scale_factor(temperature), top_p, seed, position
+        e.b.call(emit_sampler(module), [logits, i64p(None), size, *map(i64, numbers), best, i64(width), scratch])
+        e.b.call(emit_top_k(module), [logits, size, i64(100), scratch])
+        e.finish()
+
+    monkeypatch.setattr(kernels, "_product", as_product)
+    unused_weights = np.zeros(SCRATCH_WORDS * len(row), np.uint8)  # Their number sets the size of the output.
+    ((out,),) = Product(cpu, 4, tmp_path, vectorize=True).of(row[None], unused_weights, [1])
+    expected = CoupledSampler(SamplingParameters(temperature, 0, top_p), seed).ranked(row, position, width)
+    assert out.view(np.int64).reshape(-1, 2)[:width].tolist() == [[each.score, each.token] for each in expected]
+    assert out.view(np.int32)[4 * width :][:100].tolist() == sorted(np.argsort(-row)[:100])
 
 
 def test_four_bits_gain_by_vnni(tmp_path: Path) -> None:
