@@ -443,7 +443,7 @@ class Engine:
         for start in range(0, len(plan.tokens), self.max_rows):
             part = slice(start, start + self.max_rows)
             positions = np.array(plan.positions[part], np.int32)
-            paths = np.zeros((len(positions), int(positions.max()) + 1), np.int32)
+            paths = np.zeros((len(positions), max(plan.positions[part]) + 1), np.int32)
             for path, chain, tail in zip(paths, plan.chains[part], plan.tails[part]):
                 path[: len(chain)] = chain
                 path[len(chain) : len(chain) + len(tail)] = tail

@@ -102,6 +102,8 @@ class Llama:
             self.more_kernels += (PACKING_CLASS,)
         c = config
         self.embedding = tensor(weights, EMBEDDING, c.vocab_rows, c.hidden)
+        if isinstance(self.embedding, np.memmap):  # Indexing a memmap runs Python code; a plain view does not.
+            self.embedding = np.asarray(self.embedding)
         self._held = range(c.layers) if part is None else part
         first = self._held.start == 0
         self._final = floats(tensor(weights, FINAL, c.hidden)) if first else np.zeros(c.hidden, np.float32)
@@ -109,7 +111,6 @@ class Llama:
         """numbers of a row between pipeline stages"""
         self._load(weights, place)
         self._team = Team(usual_threads() if threads is None else threads)
-        self._buffers: tuple[np.ndarray, np.ndarray, np.ndarray] | None = None
         self.make_room(slots, max_context)
 
     def _load(self, weights: Mapping[str, Matrix], place: Place | None) -> None:
@@ -132,6 +133,16 @@ class Llama:
         self._cos, self._sin = rope_tables(self.config, self.max_context)
         queries = self._shape.together * self._shape.bundle * self._team.threads
         self._scores = aligned((queries, self.max_context + 8), np.float32)
+        self._allocate_rows(1)
+
+    def _allocate_rows(self, rows: int) -> None:
+        """Allocate the activations, and look up the addresses that are the same in every forward pass."""
+        width = padded(self.config.hidden)
+        widest = max(padded(self._shape.qkv), padded(2 * self._shape.intermediate))
+        self._buffers = [aligned((rows, columns), np.float32) for columns in (width, width, widest)]
+        self._buffers[0].fill(0)  # its padding columns take part in residual sums
+        arrays = self._final, self._cos, self._sin, *self._buffers, self._scores
+        self._addresses = [array.ctypes.data for array in arrays]
 
     def _library(self) -> Library:
         # One compilation serves every layer range, so that a shared prefill starts without one.
@@ -202,7 +213,6 @@ class Llama:
         out = self._compute(floats(self.embedding[tokens]), positions, slots, paths, kv_only=True)
         if not selected.any():
             return out[:0]
-        assert self._buffers is not None
         residual = self._buffers[0][: len(tokens), : self.config.hidden]
         rows = residual[selected], positions[selected], slots[selected], paths[selected]
         return self._compute(*rows, skipped=len(self.part) - 1)
@@ -225,7 +235,6 @@ class Llama:
         `layers`: only so many of them. `skipped`: leading layers that `given` has been through already.
         """
         self._compute(given, positions, slots, paths, layers, skipped)
-        assert self._buffers is not None
         return self._buffers[0][: len(given), : self.config.hidden].copy()
 
     def end(self, given: np.ndarray) -> np.ndarray:
@@ -246,25 +255,17 @@ class Llama:
         skipped: int = 0,
         kv_only: bool = False,
     ) -> np.ndarray:
-        rows, width = len(given), padded(self.config.hidden)
-        if self._buffers is None or self._buffers[0].shape[0] < rows:
-            widest = max(padded(self._shape.qkv), padded(2 * self._shape.intermediate))
-            self._buffers = (
-                aligned((rows, width), np.float32),
-                aligned((rows, width), np.float32),
-                aligned((rows, widest), np.float32),
-            )
-            self._buffers[0].fill(0)  # its padding columns take part in residual sums
-        x, normed, wide = self._buffers
-        x[:rows, : self.config.hidden] = given
+        rows = len(given)
+        if len(self._buffers[0]) < rows:
+            self._allocate_rows(rows)
+        self._buffers[0][:rows, : self.config.hidden] = given
         out = np.empty((rows, self.config.hidden), np.float32)
         for array in (positions, slots, paths):
             assert array.dtype == np.int32 and array.flags.c_contiguous
-        slots, paths = self.pool.places[slots], self.pool.places[paths]
+        slots, paths = self.pool.places.take(slots), self.pool.places.take(paths)
         self._team.run(
             self._forward, rows, positions.ctypes.data, slots.ctypes.data, paths.ctypes.data, paths.shape[1],
-            self._table[skipped:].ctypes.data, self.pool.block, self._final.ctypes.data, self._cos.ctypes.data,
-            self._sin.ctypes.data, x.ctypes.data, normed.ctypes.data, wide.ctypes.data, self._scores.ctypes.data,
+            self._table[skipped:].ctypes.data, self.pool.block, *self._addresses,
             self._scores.shape[1], out.ctypes.data, self.scratch.ctypes.data,
             (len(self.part) if layers is None else layers) - skipped, kv_only,
         )  # fmt: skip

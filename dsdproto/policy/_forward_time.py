@@ -168,7 +168,7 @@ class ForwardTime:
     def curve(self, max_rows: int, sessions: int = 1) -> list[float]:
         """Return the times of passes with 1 to ``max_rows`` rows for each of ``sessions``, while no drafter runs."""
         totals, level, variance = [self.mean[0]], self.mean[0], 0.0
-        for index in range(1, len(KNOTS)):
+        for index in range(1, _segment(max(sessions * max_rows, 1))[0] + 1):
             row = self.covariance[index]
             level, variance = level + self.mean[index], variance + 2.0 * sum(row[1:index]) + row[index]
             totals.append(max(level - OPTIMISM_SIGMAS * sqrt(abs(variance)), totals[-1]))
