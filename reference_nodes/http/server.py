@@ -17,6 +17,7 @@ import trio
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
+from dsdpsystem._network import write_socket
 from reference_nodes.config import ConfigError
 from reference_nodes.http._body_budget import SCOPE_KEY, Reservation
 from reference_nodes.http.connection import Connection
@@ -49,9 +50,17 @@ class Patient:
 
     def __init__(self, stream: trio.abc.HalfCloseableStream) -> None:
         self._stream = stream
+        self._unyielded = 0
+        """Bytes sent since a send last let other tasks run."""
 
     async def send_all(self, data: bytes) -> None:
+        await trio.lowlevel.checkpoint_if_cancelled()
         rest = memoryview(data)
+        # A streamed chunk nearly always fits into the socket's buffer, and then needs no timer and no task switch.
+        if isinstance(self._stream, trio.SocketStream) and self._unyielded + len(data) <= PIECE:
+            with suppress(OSError, ValueError):  # The loop below waits, or reports the error.
+                rest = rest[write_socket(self._stream.socket.fileno(), data) :]
+        self._unyielded = 0 if rest else self._unyielded + len(data)
         while rest:
             with trio.move_on_after(SEND_SECONDS) as scope:
                 await self._stream.send_all(rest[:PIECE])
