@@ -44,7 +44,13 @@ from reference_nodes.network._link_limits import has_all_roles
 from reference_nodes.network._own_report import own_report
 from reference_nodes.network._peer_reports import PeerReports
 from reference_nodes.network.connect_errors import NoGuest
-from reference_nodes.network.interfaces import choose_interfaces, is_loopback, listen_addresses, present_interfaces
+from reference_nodes.network.interfaces import (
+    choose_interfaces,
+    is_loopback,
+    list_interfaces,
+    listen_addresses,
+    present_interfaces,
+)
 from reference_nodes.network.link import Link, LinkOptions
 from reference_nodes.network.peers import MAX_HANDSHAKES, Accept, Peers
 from reference_nodes.network.presence import Places, Presence
@@ -267,10 +273,11 @@ def places_of(config: NodeConfig) -> Places:
     fixed = tuple(dict.fromkeys(host for host in (config.host, *config.hosts) if host is not None))
     if config.follow is None:
         return Places(fixed, tuple(present_interfaces(config.interfaces)) if config.interfaces is not None else ())
-    found = present_interfaces(config.follow)
+    available = list_interfaces()
+    found = present_interfaces(config.follow, available)
     hosts = list(listen_addresses(found))
     hosts += [host for host in fixed if is_loopback(host)]
-    missing = tuple(name for name in config.follow if not present_interfaces([name]))
+    missing = tuple(name for name in config.follow if not present_interfaces([name], available))
     return Places(tuple(dict.fromkeys(hosts)), () if config.interfaces is None else tuple(found), missing)
 
 

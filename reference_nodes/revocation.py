@@ -14,6 +14,7 @@ import trio
 
 from dsdproto.identity import short_node_id
 from dsdproto.wire import messages as m
+from reference_nodes._polling import next_poll
 from reference_nodes.config import parse_address
 from reference_nodes.network._known_addresses import known_here
 from reference_nodes.network.link import Link
@@ -76,7 +77,7 @@ class Revocation:
         self._store.reserve_space()
         while not self._is_revoked():
             self.enforce()
-            with trio.move_on_after(LOOK_EVERY):
+            with trio.move_on_at(next_poll(LOOK_EVERY)):
                 await self._node.peers.wait_for_change()
         self._node.nursery.cancel_scope.cancel()
 

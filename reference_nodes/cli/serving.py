@@ -15,6 +15,7 @@ import trio
 
 from dsdproto.registry import Role
 from dsdpsystem._stdin import stdin_ended
+from reference_nodes._polling import next_poll
 from reference_nodes.cli._context import context_of, context_text
 from reference_nodes.cli._supervisor import NodeCrashed, report_restart, start_http
 from reference_nodes.cli._url_files import stored_admin_url
@@ -185,7 +186,7 @@ async def _pass_on_requests(directory: Path, call: trio.MemorySendChannel[int]) 
     from reference_nodes.process_file import REQUEST_EVERY, take_request
 
     while True:
-        await trio.sleep(REQUEST_EVERY)
+        await trio.sleep_until(next_poll(REQUEST_EVERY))
         if take_request(directory):
             await call.send(REQUESTED)
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import trio
 
 from dsdproto.identity import IdentityError, node_id_text, parse_node_id
+from reference_nodes._polling import next_poll
 from reference_nodes.addresses import address_text, peer_address
 from reference_nodes.network._known_addresses import KnownAddresses, joined, load_known, save_known
 from reference_nodes.network.interfaces import is_loopback
@@ -37,7 +38,7 @@ async def maintain_addresses(node: Node, directory: Path, named: Sequence[str], 
     book = _AddressBook(node, directory, replace(load_known(directory), named=(*named,), interfaces=(*interfaces,)))
     while True:
         book.update()
-        with trio.move_on_after(LOOK_EVERY):  # Nothing signals a change of this node's own addresses.
+        with trio.move_on_at(next_poll(LOOK_EVERY)):  # Nothing signals a change of this node's own addresses.
             await node.reports.wait_for_report()
 
 

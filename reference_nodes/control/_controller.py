@@ -25,6 +25,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes._display.names import machine_name
 from reference_nodes._display.overview import Overview
+from reference_nodes._polling import next_poll
 from reference_nodes._problems import Problem, backoff
 from reference_nodes._voting import VOTER_STOPPED
 from reference_nodes.config import NodeConfig
@@ -127,7 +128,7 @@ class Controller:
                 for task in (self._scan_disk, self._take_requests, self._retry_saves, self._report):
                     self._nursery.start_soon(task)
                 while True:
-                    with trio.move_on_at(min(self._reconciler.deadline, trio.current_time() + OBSERVE_INTERVAL_S)):
+                    with trio.move_on_at(min(self._reconciler.deadline, next_poll(OBSERVE_INTERVAL_S))):
                         await node.reports.wait_for_report()
                     self._refresh()
         finally:
@@ -243,7 +244,7 @@ class Controller:
     async def _retry_saves(self) -> None:
         failures = 0
         while True:
-            await trio.sleep(backoff(failures + 1))
+            await trio.sleep_until(next_poll(backoff(failures + 1)))
             if self._save_problem is not None:
                 self._save(self.state.saved)
                 self._dispatch(e.Tick())
@@ -259,10 +260,10 @@ class Controller:
                     found := await in_thread(scan, dict(self.state.saved.sources), dict(self.state.disk))
                 ) != self.state.disk:
                     self._dispatch(e.DiskScanned(found))
-            await trio.sleep(SCAN_INTERVAL_S)
+            await trio.sleep_until(next_poll(SCAN_INTERVAL_S))
             with trio.move_on_after(SETTLE):  # Scanning a large cache would slow down active responses.
                 while self.state.seen.busy:
-                    await trio.sleep(OBSERVE_INTERVAL_S)
+                    await trio.sleep_until(next_poll(SCAN_INTERVAL_S))
 
     def _clear_request(self) -> bool:
         """Delete the request file, and return whether it is gone."""
@@ -276,7 +277,7 @@ class Controller:
             while not self._clear_request():
                 await trio.sleep(SETTLE)
             while (model := read_request(self._directory)) is None:
-                await trio.sleep(OBSERVE_INTERVAL_S)
+                await trio.sleep_until(next_poll(OBSERVE_INTERVAL_S))
             try:
                 await self.wish(model)
             except ModelError as error:

@@ -10,6 +10,7 @@ from itertools import count
 import trio
 
 from dsdproto.identity import JoinToken
+from reference_nodes._polling import next_poll
 from reference_nodes._problems import backoff
 from reference_nodes.errors import NodeError
 from reference_nodes.joining._handler import invite
@@ -90,5 +91,5 @@ async def follow_node(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(retry, hosts, presence.port + offset)
             while set(outer()) in (set(), set(hosts)):
-                await trio.sleep(LOOK_EVERY)
+                await trio.sleep_until(next_poll(LOOK_EVERY))
             nursery.cancel_scope.cancel()

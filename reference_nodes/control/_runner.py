@@ -105,8 +105,9 @@ class Runner:
         leader = self._node.host.machine.roles.get(Role.LEADER)
         planners = leader.planners if isinstance(leader, Leader) else {}
         # The scheduler avoids a busy machine within seconds. Placement must not also move gigabytes for that.
+        # Rounding hides the estimate's drift, which would start a reconciliation at every poll.
         return {
-            name: planner.times.best_pass
+            name: float(f"{planner.times.best_pass:.2g}")
             for (node, name), planner in planners.items()
             if node == self._node.node_id and name in self.models.verifiers and planner.times.best_pass < inf
         }

@@ -16,6 +16,7 @@ import trio
 
 from dsdproto.registry import Feature, ModelState, Role
 from dsdproto.wire.messages import MAX_MODELS, U32, Hello, KeepAlive, NodeReport, PeerReport
+from reference_nodes._polling import next_poll
 from reference_nodes.network import _legacy_reports as _legacy
 from reference_nodes.network.link import Link
 from reference_nodes.network.peers import Peers
@@ -125,7 +126,7 @@ class PeerReports:
         """Send the report on the links where it has changed, and return the time of the next check."""
         now, first = trio.current_time(), replace(self._compose(), keep_alive=self.keep_alive())
         # The load goes only into a link's first report. Later ones repeat the addresses only if they have changed.
-        again, full, brief = now + RECHECK_S, replace(first, load=None), replace(first, load=None, addresses=None)
+        again, full, brief = next_poll(RECHECK_S), replace(first, load=None), replace(first, load=None, addresses=None)
         self._sent = {link: sent for link, sent in self._sent.items() if link.up}
         for link in links:
             report = brief if _is_client(link) else full

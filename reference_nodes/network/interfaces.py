@@ -13,6 +13,7 @@ import re
 import socket
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from dsdpsystem import _network
@@ -222,5 +223,6 @@ def _with_zone(ip: tuple[str, int, int], zone: str) -> str:
     return f"{ip[0]}%{zone}" if _address(ip[0]).is_link_local else ip[0]
 
 
+@lru_cache(maxsize=256)  # A node polls the same addresses for as long as it runs.
 def _address(text: str) -> IPAddress:
     return ipaddress.ip_address(text.partition("%")[0])

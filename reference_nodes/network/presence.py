@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 import trio
 
 from dsdproto.effects import DownCause
+from reference_nodes._polling import next_poll
 from reference_nodes.errors import NodeError
 from reference_nodes.network.discovery import Event, Found, Lost, PeerAddress, announce, browse, open_multicast
 from reference_nodes.network.interfaces import Interface, is_loopback
@@ -164,7 +165,7 @@ class Presence:
             task_status.started()
             while True:
                 wall, inner = time.time(), trio.current_time()
-                await trio.sleep(LOOK_EVERY)
+                await trio.sleep_until(next_poll(LOOK_EVERY))
                 await self._follow(time.time() - wall - (trio.current_time() - inner))
 
     async def _follow(self, slept: float) -> None:

@@ -11,6 +11,7 @@ import logging
 import os
 import threading
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -46,14 +47,15 @@ class NodeRevoked(TrustError):
     code = "revoked"
 
 
-def entries_for(certificate: x509.Certificate) -> set[bytes]:
+@lru_cache(maxsize=8)  # A node checks its own certificate every second.
+def entries_for(certificate: x509.Certificate) -> frozenset[bytes]:
     """Return the list entries that revoke a certificate: its key, its fleet, and the node whose client it is."""
     entries = {certificate_node_id(certificate)}
     if (fleet := fleet_of(certificate)) is not None:
         entries.add(fleet_entry(fleet))
     if (node := parent_node(certificate)) is not None:
         entries.add(node)
-    return entries
+    return frozenset(entries)
 
 
 class TrustStore:

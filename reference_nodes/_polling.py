@@ -1,0 +1,16 @@
+"""Timer coalescing for the tasks that poll for as long as a node runs.
+
+Waking the event loop costs more than most polls do, and it interrupts a forward pass or an idle CPU's sleep. So polls
+are due at multiples of their intervals, where several of them share one wake-up.
+"""
+
+from __future__ import annotations
+
+import trio
+
+
+def next_poll(interval_s: float) -> float:
+    """Return the next multiple of ``interval_s``, which is positive, on Trio's clock."""
+    now = trio.current_time()
+    due = (now // interval_s + 1) * interval_s
+    return due if due > now else due + interval_s  # The product may be rounded down to the present.

@@ -1,0 +1,38 @@
+"""Background polls share their wake-ups."""
+
+from unittest import mock
+
+import trio
+import trio.testing
+from hypothesis import given
+from hypothesis import strategies as st
+
+from reference_nodes._polling import next_poll
+
+
+@given(st.floats(0, 1e8), st.sampled_from([0.001, 0.02, 0.1, 0.25, 2.0, 30.0]))
+def test_polls_advance_by_at_most_their_interval(now, interval_s):
+    for _ in range(20):
+        with mock.patch.object(trio, "current_time", return_value=now):
+            due = next_poll(interval_s)
+        assert now < due <= now + interval_s + 1e-7
+        now = due
+
+
+def test_tasks_that_start_at_different_times_wake_together():
+    wakeups = []
+
+    async def poll(start, interval_s):
+        await trio.sleep(start)
+        while trio.current_time() < 4:
+            await trio.sleep_until(next_poll(interval_s))
+            wakeups.append(trio.current_time())
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            for start, interval_s in [(0.1, 0.5), (0.23, 1.0), (0.37, 2.0)]:
+                nursery.start_soon(poll, start, interval_s)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert len(wakeups) == 8 + 4 + 2
+    assert len(set(wakeups)) == 8
