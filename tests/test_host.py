@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -36,7 +37,7 @@ from dsdproto.node import NodeMachine
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Propose
 from reference_nodes.engine import process
-from reference_nodes.runtime.actor import Timers
+from reference_nodes.runtime.actor import Actor, Timers
 from reference_nodes.runtime.host import Host, HostFailed
 from reference_nodes.votes.journal import MemoryJournal, Record
 
@@ -471,3 +472,33 @@ def test_the_mailbox_is_bounded() -> None:
             nursery.cancel_scope.cancel()
 
     trio.run(test)
+
+
+@pytest.mark.parametrize("path", ["inline", "mailbox", "timer"])
+def test_ctrl_c_is_raised_only_after_the_handler_has_finished(path):
+    finished = []
+
+    def handle(item):
+        signal.raise_signal(signal.SIGINT)
+        finished.append(item)
+
+    async def main():
+        actor = Actor(handle, handle)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(actor.run)
+            if path != "mailbox":
+                await wait_all_tasks_blocked()
+            if path == "timer":
+                actor.timers.set(path, trio.current_time())
+                actor.catch_up()
+            else:
+                await actor.put(path)
+
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(BaseExceptionGroup) as caught:
+            trio.run(main)
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert caught.group_contains(KeyboardInterrupt)
+    assert finished == [path]

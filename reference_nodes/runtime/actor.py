@@ -4,6 +4,9 @@ Nobody else touches the state. Handlers are synchronous, so whoever brings an it
 handler right there and saves two task switches; else the item waits behind those that came before. When the mailbox is
 full, putters wait: a link's reader then reads no further and TCP tells the peer. Waiting putters are served first come,
 first served, so a peer that floods takes one turn like everybody else.
+
+Ctrl-C never interrupts a handler, which would leave the state half changed for the cleanup that follows. Trio raises
+the KeyboardInterrupt in the main task afterwards.
 """
 
 from __future__ import annotations
@@ -96,6 +99,7 @@ class Actor(Generic[T]):
         if not self.take(item):
             await self._send.send(item)
 
+    @trio.lowlevel.enable_ki_protection
     def take(self, item: T, *, more: bool = False) -> bool:
         """Handle ``item`` now, if the actor runs and has nothing else to do; else it is not taken.
 
@@ -114,6 +118,7 @@ class Actor(Generic[T]):
             self.catch_up()
         return True
 
+    @trio.lowlevel.enable_ki_protection
     def catch_up(self) -> None:
         """After items that were taken one right behind the other: fire what is due."""
         nap = self._nap
@@ -135,6 +140,7 @@ class Actor(Generic[T]):
         """For the handlers themselves: take ``item`` after other tasks had a turn. The caller bounds how many."""
         self._soon.append(item)
 
+    @trio.lowlevel.enable_ki_protection
     async def run(self) -> None:
         """The task. Never returns by itself."""
         with self._receive:

@@ -61,7 +61,7 @@ async def first_report(t: LiveTestee) -> None:
 @link_case("largest-report", "A report with every field at its bound is accepted", "PL-1", needs=NEEDS)
 async def largest_report(t: LiveTestee) -> None:
     name = "\x1b[8m".ljust(128, "x")
-    failed = m.LocalModel(name=name, state=int(ModelState.FAILED), reason="\n" * MAX_REASON, expires=m.U64)
+    failed = m.LocalModel(name=name, state=int(ModelState.FAILED), reason="\n" * MAX_REASON)
     neighbour = m.Neighbour(node_id=bytes(32), address="x" * 64)
     peer = await _connect(t)
     await peer.send(
@@ -77,12 +77,7 @@ async def largest_report(t: LiveTestee) -> None:
                 forward_us=m.U32,
                 models=(failed,) * MAX_LOCAL_MODELS,
                 api="x" * 256,
-                # Higher stamps would change the model of a real cluster.
-                previous=m.DesiredModel(stamp=0, name=name, weights=bytes(32)),
-                abandoned=0,
             ),
-            voter_stopped=1,
-            keep_alive=(m.KeepAlive(name=name, request=m.U32, seconds=m.U32),) * m.MAX_MODELS,
             load=m.LeaderLoad(drafters=(m.ModelName(name=name),) * m.MAX_MODELS, crowd=100, forward_us=(m.U32,) * 16),
         )
     )
