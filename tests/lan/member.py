@@ -3,6 +3,7 @@
 ``config`` holds the fields of NodeConfig (see :func:`reference_nodes.node.config_of`), ``forward`` the seconds that a
 forward of its target takes: TM-1 needs microseconds, and a stream would be over before anything could happen to it.
 Optional: ``reads``, the seconds that it takes to read 64 positions of a prefix, and ``errs``: it gives out wrong state.
+With ``deferred``, it reports ``imported`` and starts the node only at the first command.
 Commands: ``forward`` (``seconds``), for the next ones; ``drain``: others are to have its sessions. Events: ``ready``
 (``port``, ``node``), ``links`` (``nodes``: all that it is linked to), at each change, and ``drained``.
 """
@@ -103,4 +104,8 @@ async def serve(options: dict[str, Any]) -> None:
 
 if __name__ == "__main__":
     logging.basicConfig(level="INFO", format="%(asctime)s %(name)s %(message)s", stream=sys.stderr)
-    trio.run(serve, json.loads(sys.argv[1]))
+    settings = json.loads(sys.argv[1])
+    if settings.get("deferred"):
+        say("imported")
+        sys.stdin.buffer.raw.readline()
+    trio.run(serve, settings)

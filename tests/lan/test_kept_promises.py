@@ -226,7 +226,9 @@ def test_without_multicast_a_restart_another_address_and_a_third_machine(tmp_pat
         two = machines.type("two", one.shows(JOIN))
         two.shows("linked .*leader", LOADED)
         one.shows(rf"(?s)joined .*{JOIN}\s+web UI +http")
-        assert "note" not in machines.type("two", "dsdp run Hi --max-tokens 3").ends()
+        output = machines.type("two", "dsdp run Hi --max-tokens 3").ends()
+        (note,) = [line for line in output.splitlines() if "note" in line]
+        assert "cut off after 3 tokens" in note
 
         run("ip", "-n", lan.namespace("one"), "address", "flush", "dev", "eth0")
         run("ip", "-n", lan.namespace("one"), "address", "add", "10.77.0.99/24", "dev", "eth0")

@@ -39,8 +39,8 @@ class Verifiers:
     def tails(self) -> str:
         return tails(list(self.processes.values()))
 
-    def start(self, machine: str, *, errs: bool = False) -> None:
-        """Start a machine's node, and wait until it can be reached. ``errs``: its target gives out wrong state."""
+    def spawn(self, machine: str, *, errs: bool = False) -> None:
+        """Start a machine's process. ``errs``: its target gives out wrong state."""
         config: dict[str, Any] = {
             "home": str(self.home),
             "identity": machine,
@@ -55,9 +55,17 @@ class Verifiers:
         if ROLES[machine] == "verifier":
             config["target"] = TARGET
         module = "tests.lan.reader" if machine == READER else "tests.lan.member"
-        document = {"config": config, "forward": FORWARD, "reads": READS, "errs": errs}
+        document = {"config": config, "forward": FORWARD, "reads": READS, "errs": errs, "deferred": machine == SECOND}
         log = self.home / f"{machine}.log"
-        process = self.processes[machine] = Process(self.lan, machine, module, document, self.watch, log)
+        self.processes[machine] = Process(self.lan, machine, module, document, self.watch, log)
+
+    def start(self, machine: str, *, errs: bool = False) -> None:
+        """Start a machine's node, and wait until it can be reached."""
+        if machine == SECOND:
+            self.processes[machine].tell(do="start")
+        else:
+            self.spawn(machine, errs=errs)
+        process = self.processes[machine]
         line = process.expect("ready")
         self.ids[machine] = line["node"]
         if machine != READER:
@@ -98,9 +106,11 @@ def open_verifiers(kind: str, home: Path, delay: Delay | None = None, *, errs: b
     with open_lan(kind, MACHINES, delay=delay) as lan:
         found = Verifiers(lan, home)
         try:
+            found.spawn(SECOND)  # On a busy machine, its imports take longer than a whole stream.
             found.start(LEADER)
             found.start(FIRST, errs=errs)
             found.start(READER)
+            found.processes[SECOND].expect("imported")
             yield found
         finally:
             for process in found.processes.values():
