@@ -33,8 +33,10 @@ def ask(tmp_path_factory):
 
     def post(path, messages, **fields):
         body = {"input" if path == "/v1/responses" else "messages": messages, "stream": False, **fields}
-        if path != "/api/chat":
-            body["truncation"] = "auto"
+        if path == "/api/chat":
+            body["options"] = {"temperature": 0}
+        else:
+            body |= {"truncation": "auto", "temperature": 0}
         return client.post(path, json=body).raise_for_status()
 
     with (

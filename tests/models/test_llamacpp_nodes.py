@@ -92,4 +92,26 @@ def test_the_demo_says_identical(tmp_path: Path, name: str) -> None:
     )
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
-    assert found["identical"] is True and found["drafted"] > 0 and "promise=" not in found["profile"]
+    assert found["identical"] is True and "promise=" not in found["profile"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", POPULAR)
+@in_trio
+async def test_verifying_drafts_does_not_change_the_text(tmp_path, name):
+    """Drafting is forced here, because the demo pauses a drafter that is as slow as its target."""
+    target, draft = (str(popular_gguf(tmp_path, name, kind)) for kind in ("Q8_0", "Q4_K"))
+    roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER, Role.DRAFTER)
+    compute = Compute(threads=1, engine="llama.cpp")
+    contract = make_contract(vocabulary(target), range(5, 15), max_tokens=40)
+    async with open_node(NodeConfig(roles, target=target, draft=draft, plain_loopback=True, compute=compute)) as node:
+        leader = node.host.machine.roles[Role.LEADER]
+        leader.config = replace(leader.config, never_slower=False)
+        for executor in node.host.executors.values():
+            executor.inline = True  # The models alternate, whatever the machine's load.
+        async with open_session(node, contract, domain=bytes(32)) as drafted:
+            result = await drafted.finish()
+        async with open_session(node, contract, domain=bytes(32), max_drafters=0) as alone:
+            await alone.finish()
+    assert result.stats.drafted > 0
+    assert drafted.tokens == alone.tokens
