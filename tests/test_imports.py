@@ -72,7 +72,7 @@ dsdpmodels
 
 reference_nodes.control.placement reference_nodes.plain reference_nodes.up
 reference_nodes._moved reference_nodes.about reference_nodes.addresses reference_nodes.errors
-reference_nodes._problems reference_nodes.locks
+reference_nodes._polling reference_nodes._problems reference_nodes.locks
 reference_nodes.paths reference_nodes.process_file reference_nodes.textfiles
 reference_nodes._display reference_nodes.trust reference_nodes.votes
 reference_nodes.runtime
