@@ -34,7 +34,7 @@ core: $(VENV)/.core ## the tests of the protocol's core alone, in under two minu
 	$(PYTEST) tests/core $(ARGS)
 
 # Both parts run, unless the first is interrupted (2). ARGS may leave one of them without a test (5), but not both.
-slow: $(VENV)/.tests ## long tests, and the other cases of those that `make test` samples; about an hour and a half
+slow: $(VENV)/.tests ## long tests, and the other cases of those that `make test` samples; about three hours on two cores
 	$(PYTEST) -m 'slow and not alone' $(ARGS); first=$$?; [ $$first != 2 ] || exit 2; \
 	$(PYTEST) -m 'slow and alone' -n 0 $(ARGS); case $$first$$? in 00|05|50) ;; *) exit 1;; esac
 
