@@ -16,6 +16,7 @@ from llvmlite import ir
 from dsdproto.sampling import CoupledSampler, fixed, philox
 from dsdproto.sampling.parameters import Q16
 
+from ._address import address
 from ._selection import SCRATCH_WORDS, Expression, first_key, logit_of, select, sort_key
 from .jit import LANES, Emitter, Library, f32, f32p, i32, i32p, i64, i64p
 
@@ -41,11 +42,11 @@ class CompiledSampler(CoupledSampler):
     ) -> list[tuple[int, int]]:
         logits = np.ascontiguousarray(logits, np.float32)
         ids = None if ids is None else np.ascontiguousarray(ids, np.int64)
-        best = np.array([(NO_SCORE, 0)] * min(width, len(logits)), np.int64)
-        row = logits.ctypes.data, 0 if ids is None else ids.ctypes.data, len(logits)
+        best = np.empty((min(width, len(logits)), 2), np.int64)
+        row = address(logits), 0 if ids is None else address(ids), len(logits)
         scratch = np.empty(SCRATCH_WORDS * len(logits), np.int32)
         parameters = fixed.logit_q24(peak), self._factor, self.parameters.top_p_q16, self.seed, position
-        compile_sampler()(*row, *parameters, best.ctypes.data, len(best), scratch.ctypes.data)
+        compile_sampler()(*row, *parameters, address(best), len(best), address(scratch))
         return [(score, token) for score, token in best.tolist() if score != NO_SCORE]
 
 
@@ -63,6 +64,8 @@ def emit_sampler(module: ir.Module) -> ir.Function:
     logits, ids, size, peak, factor, top_p, seed, position, best, width, scratch = e.fn.args
     b = e.b
     end = b.shl(width, i64(1))
+    with e.loop(i64(0), end) as index:
+        b.store(i64(NO_SCORE), e.at(best, index))
     max_difference = b.udiv(i64(1 << 62), factor)
     words = e.entry.alloca(i64, _CHUNK)  # [4, LANES]: the random words of the blocks from `generated` on
     generated = e.var(i64(-1))

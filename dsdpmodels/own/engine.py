@@ -177,7 +177,8 @@ class Engine:
             caches.append(cache)
             missing += len(tree.prefix) - len(cache.tokens) + len(needed) - 1
         self._reserve(missing, keys, work, caches)
-        plan, drafts = _Plan(), dict[Hashable, Collection[Node]]()
+        plan = _Plan()
+        drafts: dict[Hashable, Collection[Node]] = {}
         picked = []
         for (tree, needed), cache in zip(work, caches):
             self._extend(cache, tree.prefix[len(cache.tokens) :], plan)
@@ -185,7 +186,7 @@ class Engine:
             drafts[tree.key] = nodes.values()
             picked.append([nodes[node].slot for node in tree.wanted])
         self._run(plan, drafts)
-        return [self._hidden[slots] for slots in picked]
+        return [self._hidden.take(slots, 0) for slots in picked]
 
     @staticmethod
     def _follow(cache: SessionCache, prefix: Sequence[int]) -> int:
@@ -444,9 +445,10 @@ class Engine:
             part = slice(start, start + self.max_rows)
             positions = np.array(plan.positions[part], np.int32)
             paths = np.zeros((len(positions), max(plan.positions[part]) + 1), np.int32)
-            for path, chain, tail in zip(paths, plan.chains[part], plan.tails[part]):
-                path[: len(chain)] = chain
-                path[len(chain) : len(chain) + len(tail)] = tail
+            for row, (chain, tail) in enumerate(zip(plan.chains[part], plan.tails[part])):
+                paths[row, : len(chain)] = chain
+                if tail:
+                    paths[row, len(chain) : len(chain) + len(tail)] = tail
             slots = np.array(plan.slots[part], np.int32)
             tokens = np.array(plan.tokens[part])
             if self._trail is not None:

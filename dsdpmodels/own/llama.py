@@ -19,6 +19,7 @@ from dsdpmodels.files.gguf_blocks import Matrix, floats
 from dsdpmodels.files.hf_files import LlamaConfig, rope_tables
 from dsdproto.state.names import kv_layout
 
+from ._address import address
 from .jit import Library, aligned
 from .kernels import compile_forward, compile_product
 from .layers import EMBEDDING, FINAL, Layers, head_of, head_packing, tensor, version_in_effect
@@ -41,7 +42,7 @@ class Head:
         self.size, self._columns = weight.shape[0], padded(weight.shape[0])
         self.packing = model.packing_of(weight)
         self._packed = self.packing.pack([weight], aligned) if panels is None else panels
-        self._product, self._hidden, self._scratch = model.product, weight.shape[1], model.scratch.ctypes.data
+        self._product, self._hidden, self._scratch = model.product, weight.shape[1], address(model.scratch)
 
     def logits(self, hidden: np.ndarray) -> np.ndarray:
         """float32 [rows, hidden] -> float32 [rows, size]; a row's bits don't depend on the others."""
@@ -63,10 +64,10 @@ class Head:
 
     def _compute(self, hidden: np.ndarray, first: int, count: int, out: np.ndarray) -> None:
         """So many groups of ids, from the `first` one on, to their places in `out`."""
-        packed = self._packed.ctypes.data + first * self.packing.size(GROUP, self._hidden)
+        packed = address(self._packed) + first * self.packing.size(GROUP, self._hidden)
         self._product(
-            self.packing, hidden.ctypes.data, self._hidden, len(hidden), packed, self._hidden, count,
-            out[:, first * GROUP :].ctypes.data, self._columns, 0, self._scratch,
+            self.packing, address(hidden), self._hidden, len(hidden), packed, self._hidden, count,
+            address(out) + first * GROUP * out.itemsize, self._columns, 0, self._scratch,
         )  # fmt: skip
 
 
@@ -142,7 +143,7 @@ class Llama:
         self._buffers = [aligned((rows, columns), np.float32) for columns in (width, width, widest)]
         self._buffers[0].fill(0)  # its padding columns take part in residual sums
         arrays = self._final, self._cos, self._sin, *self._buffers, self._scores
-        self._addresses = [array.ctypes.data for array in arrays]
+        self._addresses = [address(array) for array in arrays]
 
     def _library(self) -> Library:
         # One compilation serves every layer range, so that a shared prefill starts without one.
@@ -242,7 +243,7 @@ class Llama:
         given, out = np.ascontiguousarray(given, np.float32), np.empty(given.shape, np.float32)
         width = self.config.hidden
         norm = compile_norm(width, self.config.eps).function("norm")
-        norm(given.ctypes.data, width, len(given), self._final.ctypes.data, out.ctypes.data, width)
+        norm(address(given), width, len(given), address(self._final), address(out), width)
         return out
 
     def _compute(
@@ -264,9 +265,9 @@ class Llama:
             assert array.dtype == np.int32 and array.flags.c_contiguous
         slots, paths = self.pool.places.take(slots), self.pool.places.take(paths)
         self._team.run(
-            self._forward, rows, positions.ctypes.data, slots.ctypes.data, paths.ctypes.data, paths.shape[1],
-            self._table[skipped:].ctypes.data, self.pool.block, *self._addresses,
-            self._scores.shape[1], out.ctypes.data, self.scratch.ctypes.data,
+            self._forward, rows, address(positions), address(slots), address(paths), paths.shape[1],
+            address(self._table[skipped:]), self.pool.block, *self._addresses,
+            self._scores.shape[1], address(out), address(self.scratch),
             (len(self.part) if layers is None else layers) - skipped, kv_only,
         )  # fmt: skip
         return out

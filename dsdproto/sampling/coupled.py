@@ -94,9 +94,9 @@ class CoupledSampler:
         if width < 1:
             raise RowError(f"invalid width {width}: the number of top tokens to return must be at least 1")
         best = self._top(logits, position, max(width, _FIELD), ids)
-        return [Ranked(token, score, cost) for (score, token), cost in zip(best, self._costs(best))][:width]
+        return [Ranked(token, score, cost) for (score, token), cost in zip(best, self._costs(best, width))]
 
-    def _costs(self, best: list[tuple[int, int]]) -> list[int]:
+    def _costs(self, best: list[tuple[int, int]], width: int) -> list[int]:
         peak = best[0][0]
         field = best[:_FIELD]
         if self.parameters.greedy:
@@ -106,7 +106,7 @@ class CoupledSampler:
         weights = [fixed.weight_q40(gap) >> 8 for gap in gaps]
         total = fixed.log2_q24(sum(weights[: len(field)]))
         half = 1 << 19
-        costs = [(total - fixed.log2_q24(weight) + half) >> 20 if weight else COST_MAX for weight in weights]
+        costs = [(total - fixed.log2_q24(weight) + half) >> 20 if weight else COST_MAX for weight in weights[:width]]
         return [min(cost, COST_MAX) for cost in costs]
 
     def _top(self, logits: Row, position: int, width: int, ids: Row | None) -> list[tuple[int, int]]:
@@ -118,7 +118,7 @@ class CoupledSampler:
                 return self._top_small(_pairs(logits, ids), position, width)
             logits = np.array(logits, np.float32)
         logits, ids = _arrays(logits, ids)
-        peak = float(logits.max())
+        peak = float(logits.item(logits.argmax()))  # Unlike max(), this needs no ufunc, which is slow to start.
         if peak != peak:
             raise RowError(f"logit {int(np.isnan(logits).argmax())} of the row at position {position} is NaN")
         if peak == -_INF:
@@ -314,7 +314,7 @@ def _arrays(logits: np.ndarray, ids: Row | None) -> tuple[np.ndarray, np.ndarray
     ids = np.asarray(ids, np.int64)
     if ids.shape != logits.shape:
         raise RowError(f"{len(logits)} logits for token ids of shape {ids.shape}: give one logit for each")
-    if (ids[1:] > ids[:-1]).all():
+    if not np.count_nonzero(ids[1:] <= ids[:-1]):
         return logits, ids
     order = np.argsort(ids, kind="stable")
     ids = ids[order]

@@ -10,7 +10,7 @@ import pytest
 from llvmlite import ir
 
 from dsdpmodels.own import kernels
-from dsdpmodels.own._sampler import NO_SCORE, emit_sampler
+from dsdpmodels.own._sampler import emit_sampler
 from dsdpmodels.own._scale_search import emit_kernels
 from dsdpmodels.own._selection import SCRATCH_WORDS, emit_top_k
 from dsdpmodels.own.jit import Emitter, Library, f32p, i32p, i64, i64p
@@ -78,8 +78,6 @@ def test_arm_samples_the_same_tokens(tmp_path, cpu, top_p, monkeypatch):
         logits, size, _, _, _, _, out, *_ = e.fn.args
         best = e.b.bitcast(out, i64p)
         scratch = e.b.bitcast(e.at(best, 2 * width), i32p)
-        for index in range(width):
-            e.b.store(i64(NO_SCORE), e.at(best, 2 * index))
         numbers = fixed.logit_q24(float(row.max())), fixed.scale_factor(temperature), top_p, seed, position
         e.b.call(emit_sampler(module), [logits, i64p(None), size, *map(i64, numbers), best, i64(width), scratch])
         e.b.call(emit_top_k(module), [logits, size, i64(100), scratch])
