@@ -1,8 +1,8 @@
 """A thread pool (`Team`) for compiled kernels. Any free thread takes the next part, so a late thread delays nothing.
 
 The calling thread distributes work between its own steps. Worker threads spin while a call is running and sleep between
-calls. A part consists of whole output elements, each computed exactly as a single thread would, so results are
-bit-identical for any number of threads.
+calls. They stay in compiled code throughout, so they never compete for the GIL. A part consists of whole output
+elements, each computed exactly as a single thread would, so results are bit-identical for any number of threads.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from llvmlite import ir
 
 from dsdpsystem._native import yield_address
 
+from ._address import address
+from ._semaphore import Semaphore, emit_wait
 from .jit import Emitter, Library, aligned, i32, i64, i64p
 
 PARTS = 4  # parts per thread, so that a slow thread causes only a short delay
@@ -27,6 +29,7 @@ LEFT = 0xFFFFFFFF  # mask of the ticket bits that count remaining parts; the hig
 TICKET, DONE, WORK, ARGUMENTS, COUNT, SHARES, THREADS, TURN = (8 * line for line in range(8))
 """Word offsets of the fields in a team's shared state, each in its own cache line."""
 CLOSED = -1  # the ticket value that sends worker threads back to sleep
+_STOPPED = -2  # the ticket value that ends them
 
 _part = ir.FunctionType(ir.VoidType(), [i64p, i64, i64, i64])
 
@@ -150,18 +153,25 @@ def _spin_wait(module: ir.Module) -> ir.Function:
 
 @lru_cache(maxsize=1)
 def _helper() -> Library:
-    """Compile `help(team, worker)`, which runs parts of any posted job until the team is closed."""
+    """Compile `help(team, worker, wakeup)`, which runs parts of any posted job until the team is stopped."""
     module = ir.Module("dsdp_team")
     take, rest = _take(module), _spin_wait(module)
-    e = Emitter(module, "help", [i64p, i64], public=True)
-    team, worker = e.fn.args
+    e = Emitter(module, "help", [i64p, i64, i64p], public=True)
+    team, worker, wakeup = e.fn.args
     b = e.b
     waited = e.var(i64(0))
     look, idle, busy, do, over = (e.fn.append_basic_block(name) for name in ("look", "idle", "busy", "do", "over"))
+    closed, sleep = (e.fn.append_basic_block(name) for name in ("closed", "sleep"))
     b.branch(look)
     b.position_at_end(look)
     ticket = b.load_atomic(e.at(team, TICKET), "acquire", 8)
-    b.cbranch(b.icmp_signed("<", ticket, i64(0)), over, busy)
+    b.cbranch(b.icmp_signed("<", ticket, i64(0)), closed, busy)
+    b.position_at_end(closed)
+    b.cbranch(b.icmp_signed("==", ticket, i64(_STOPPED)), over, sleep)
+    b.position_at_end(sleep)
+    emit_wait(e, wakeup)
+    e.set(waited, i64(0))
+    b.branch(look)
     b.position_at_end(busy)
     b.cbranch(b.icmp_signed("==", b.and_(ticket, i64(LEFT)), i64(0)), idle, do)
     b.position_at_end(do)
@@ -186,47 +196,39 @@ class Team:
     def __init__(self, threads: int) -> None:
         """`threads` includes the calling thread and must be at least 1."""
         self.threads = threads
-        self._gates = [threading.Lock() for _ in range(threads - 1)]
-        if not self._gates:
+        self._wakeups = [Semaphore() for _ in range(threads - 1)]
+        if not self._wakeups:
             return
         self._state = aligned((8 * 8,), np.int64)
         self._state[:] = 0
         self._state[TICKET], self._state[THREADS] = CLOSED, threads
-        ended = threading.Event()
-        for number, gate in enumerate(self._gates, 1):
-            gate.acquire()
+        self._address = address(self._state)
+        for number, wakeup in enumerate(self._wakeups, 1):
             threading.Thread(
-                target=_worker_loop, args=(gate, ended, self._state, number), name=f"dsdp-product-{number}", daemon=True
+                target=_run_worker, args=(self._state, number, wakeup), name=f"dsdp-product-{number}", daemon=True
             ).start()
-        weakref.finalize(self, _stop_workers, self._gates, ended)
+        # Not at exit: a daemon thread may still be in `run`, and would wait forever for its remaining parts.
+        weakref.finalize(self, _stop_workers, self._state, self._wakeups).atexit = False
 
     def run(self, function: Callable[..., None], *arguments: int) -> None:
         """Call a compiled function whose last argument is the team."""
-        if not self._gates:
+        if not self._wakeups:
             function(*arguments, 0)
             return
-        self._state[TICKET] = 0  # open but idle: a job's ticket is never 0
-        for gate in self._gates:
-            if gate.locked():  # otherwise its thread has not yet woken for the previous call
-                gate.release()
         try:
-            function(*arguments, self._state.ctypes.data)
+            self._state[TICKET] = 0  # open but idle: a job's ticket is never 0
+            for wakeup in self._wakeups:
+                wakeup.signal()
+            function(*arguments, self._address)
         finally:
             self._state[TICKET] = CLOSED
 
 
-def _worker_loop(gate: threading.Lock, ended: threading.Event, state: np.ndarray, number: int) -> None:
-    library = _helper()
-    help_with = library.function("help")
-    while True:
-        gate.acquire()
-        if ended.is_set():
-            return
-        help_with(state.ctypes.data, number)
+def _run_worker(state: np.ndarray, number: int, wakeup: Semaphore) -> None:
+    _helper().function("help")(address(state), number, wakeup.handle)
 
 
-def _stop_workers(gates: Sequence[threading.Lock], ended: threading.Event) -> None:
-    ended.set()
-    for gate in gates:
-        if gate.locked():
-            gate.release()
+def _stop_workers(state: np.ndarray, wakeups: Sequence[Semaphore]) -> None:
+    state[TICKET] = _STOPPED
+    for wakeup in wakeups:
+        wakeup.signal()

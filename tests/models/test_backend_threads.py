@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import threading
 
@@ -71,6 +72,30 @@ def test_every_part_is_done_once_and_before_the_next_step(threads: int) -> None:
         for _ in range(5):
             team.run(count, counts.ctypes.data, 200, length)
         assert (counts == 1000).all()
+
+
+def test_every_call_wakes_every_worker():
+    module = ir.Module("callbacks")
+    e = Part(module, "call_back", [i64])
+    e.b.call(e.b.inttoptr(e.given[0], ir.FunctionType(ir.VoidType(), [i64]).as_pointer()), [e.worker])
+    part = e.finish()
+    e = Emitter(module, "run", [i64, i64p], public=True)
+    share(e, e.fn.args[1], part, [e.fn.args[0]], i64(3))
+    e.finish()
+    run = Library(module).function("run")
+    barrier = threading.Barrier(3)
+    arrived = []
+
+    @ctypes.CFUNCTYPE(None, ctypes.c_int64)
+    def arrive(worker):
+        barrier.wait(60)
+        arrived.append(worker)
+
+    team = Team(3)
+    for _ in range(100):
+        team.run(run, ctypes.cast(arrive, ctypes.c_void_p).value)
+        assert sorted(arrived) == [0, 1, 2]
+        arrived.clear()
 
 
 def test_a_team_ends_with_its_model() -> None:
