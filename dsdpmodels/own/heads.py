@@ -15,6 +15,7 @@ import numpy as np
 from dsdpmodels.base import Candidates
 from dsdpmodels.files.gguf_blocks import Blocks, Matrix, floats
 
+from ._candidates import CandidateSelector
 from ._selection import top_k
 from .llama import Head
 from .scoring import ComputesLogits
@@ -81,24 +82,22 @@ class ShortHead:
 
     def __init__(self, rough: Head, weight: Matrix, ids: np.ndarray) -> None:
         """`weight`: [V, hidden]; `ids`: the shortlist, int32 ascending; `rough`: a head over those."""
-        self._rough, self._ids = rough, ids
+        self._rough = rough
         self._weight = weight if isinstance(weight, Blocks) else np.asarray(weight)  # indexing a mapped file's is slow
         self._listed = np.zeros(weight.shape[0], bool)
         self._listed[ids] = True
+        self._lists_all = bool(self._listed.all())
+        self._selector = CandidateSelector(self._weight, ids, self.CANDIDATES, self.EXACT)
 
     def __call__(self, hidden: np.ndarray, met: Sequence[np.ndarray]) -> list[Candidates]:
-        return [self._pick(*row) for row in zip(hidden, self._rough.logits(hidden), met, strict=True)]
+        rows = self._rough.logits(hidden)
+        return [self._pick(hidden[index], rows[index], ids) for index, ids in enumerate(met)]
 
     def _pick(self, state: np.ndarray, row: np.ndarray, met: np.ndarray) -> Candidates:
-        places = best_ids(row, self.CANDIDATES)
-        ids = self._ids.take(places)
-        logits = row.take(places)
-        best = best_ids(logits, self.EXACT)
-        missed = met[~self._listed.take(met)]
-        exact = floats(self._weight[np.concatenate((ids.take(best), missed))]) @ state
-        logits[best] = exact[: len(best)]
-        if not len(missed):
+        ids, logits = self._selector.select(row, state)
+        if self._lists_all or not len(missed := met[~self._listed.take(met)]):
             return Candidates(ids, logits)
         ids = np.concatenate((ids, missed))
+        logits = np.concatenate((logits, floats(self._weight[missed]) @ state))
         order = np.argsort(ids)
-        return Candidates(ids[order], np.concatenate((logits, exact[len(best) :]))[order])
+        return Candidates(ids[order], logits[order])
