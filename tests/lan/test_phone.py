@@ -32,6 +32,8 @@ LARGE, SMALL = 400_008, 40_000
 PIECE = 4 << 20
 """The draft model has two of these, and a smaller one."""
 REAL = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
+NO_OWN_DRAFTER = "--roles leader,verifier,voter"
+"""The tab shares the server's cores here, so the planner may rightly prefer a drafter of the server to it."""
 SAMPLED = {"temperature": 0.8, "seed": 7}
 LONG = 120
 """Tokens of an answer in the middle of which something can happen."""
@@ -48,7 +50,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
     write_model(folder / "hub" / "acme" / "small", SMALL)
     with open_home(folder) as home:
         home.type("server", "dsdp pull acme/small").ends()
-        home.up("--model acme/large")
+        home.up(f"--model acme/large {NO_OWN_DRAFTER}")
         yield home
 
 
@@ -70,10 +72,7 @@ def drafting(home: Home, *flags: str, preferences: Any = None) -> Iterator[Perso
 
 
 def drafts_the_targets_own_text(home: Home, phone: Person, question: str = "hello") -> None:
-    """Greedy and sampled. The server drafts too, and a word counts for who was first: that can take some answers.
-
-    A tab that was seldom first is resting, so the answers must outlast two rests.
-    """
+    """Greedy and sampled. The planner may have paused the tab, so its first token can take several responses."""
     mine = ""
     for seed in range(32):
         settings = {"temperature": 0.8, "seed": seed} if seed else {}
@@ -187,7 +186,7 @@ def test_with_real_models(tmp_path_factory: pytest.TempPathFactory) -> None:
         (folder / "hub" / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / "hub" / name).symlink_to(str(snapshot(HubName(name))))
     with open_home(folder) as home:
-        home.up("--model smollm2-360m")
+        home.up(f"--model smollm2-360m {NO_OWN_DRAFTER}")
         with drafting(home) as phone:
             drafts_the_targets_own_text(home, phone, "Why is the sky blue?")
 
