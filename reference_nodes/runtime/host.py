@@ -9,6 +9,9 @@
 
 The core task waits for nobody but its mailbox. What a peer does wrong was turned into effects before it got here, so an
 exception in a machine is a bug of ours: it is logged with what led to it and ends the node, loudly.
+
+While the event loop sleeps, a worker thread hands its result to the machine itself and starts the next job. So draft
+steps and the verification that follows them need no thread switch. To tasks, an event and its effects stay atomic.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Protocol
 
 import trio
@@ -46,6 +50,7 @@ from dsdproto.effects import (
 from dsdproto.errors import DsdpError, PeerError
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
+from reference_nodes.runtime._idle_lock import Continuation, IdleLock
 from reference_nodes.runtime.actor import BURST, MAILBOX, Actor
 from reference_nodes.runtime.executors import Executor
 from reference_nodes.votes.journal import Journal, MemoryJournal
@@ -130,6 +135,7 @@ class Host:
         """ports with something to send, while a burst is handled outside the core task"""
         self._jobs: dict[_Lane, deque[Compute]] = {}
         """what runs in a thread (the first one) and what waits for that"""
+        self._idle = IdleLock()
         self._unstored: list[Persist] = []
         """what waits until the journal has written the rest"""
         self._written = trio.Event()
@@ -229,10 +235,13 @@ class Host:
         """The core task with its helpers. Ends only by cancellation or with :class:`HostFailed`."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
+            self._token = trio.lowlevel.current_trio_token()
+            self._clock = trio.lowlevel.current_clock()
             try:
                 self._perform(self.machine.start(trio.current_time()))
                 task_status.started()
-                await self._actor.run()
+                with self._idle:
+                    await self._actor.run()
             except Exception as error:
                 self._fail(error)
             finally:
@@ -416,7 +425,6 @@ class Host:
         abandoned.
         """
         executor, effect = self.executors[lane[0]], self._jobs[lane][0]
-        token = trio.lowlevel.current_trio_token()
 
         def job() -> Computed:
             try:
@@ -425,19 +433,61 @@ class Host:
                 return Computed(effect.job, error=f"the thread was ended by {type(error).__name__}: {error}")
 
         def hand_back(done: Any) -> None:
-            with contextlib.suppress(trio.RunFinishedError):
-                token.run_sync_soon(self._job_ended, lane, done.unwrap())
+            computed = done.unwrap()
+            if not self._idle.try_run(lambda: self._job_ended_in_thread(lane, computed)):
+                with contextlib.suppress(trio.RunFinishedError):
+                    self._token.run_sync_soon(self._job_ended, lane, computed)
 
         trio.lowlevel.start_thread_soon(job, hand_back)
 
     def _job_ended(self, lane: _Lane, computed: Computed) -> None:
         if lane not in self._jobs:
             return  # the host has ended
+        self._next_job(lane)
+        if not self.take(deque((computed,))):
+            self._actor.put_own(computed)
+
+    def _next_job(self, lane: _Lane) -> None:
         self._jobs[lane].popleft()
         if self._jobs[lane]:
             self._start_job(lane)
-        if not self.take(deque((computed,))):
-            self._actor.put_own(computed)
+
+    def _job_ended_in_thread(self, lane: _Lane, computed: Computed) -> Continuation | None:
+        """Handle a result under the idle lock, and return what is left for the event loop to do."""
+        try:
+            self._next_job(lane)
+            effects = self._handle(computed, self._clock.current_time())
+            if Send not in map(type, effects):  # Peers must not wait while the loop competes with a job for a core.
+                effects = [effect for effect in effects if not self._perform_in_thread(effect)]
+        except Exception as error:
+            return partial(self._actor.fail, error)
+        return partial(self._finish, effects) if effects or self._actor.wakes_late else None
+
+    def _perform_in_thread(self, effect: Effect) -> bool:
+        """Perform an effect that needs no event loop; return False for any other.
+
+        It may overtake the others, because neither a timer nor a job causes an event before they are performed.
+        """
+        if isinstance(effect, SetTimer):
+            self._actor.timers.set(effect.key, effect.at)
+        elif isinstance(effect, CancelTimer):
+            self._actor.timers.cancel(effect.key)
+        elif isinstance(effect, Compute) and (executor := self.executors.get(effect.job[0])) and not executor.inline:
+            self._compute(effect)
+        else:
+            return False
+        return True
+
+    def _finish(self, effects: Sequence[Effect]) -> None:
+        self._gathered = []
+        try:
+            try:
+                self._perform(effects)
+                self._actor.catch_up()
+            finally:
+                self._send_gathered()
+        except Exception as error:
+            self._actor.fail(error)
 
 
 def _of_sessions(event: Event) -> bool:
