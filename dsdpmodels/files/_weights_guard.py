@@ -47,9 +47,13 @@ class WeightsGuard:
                 self._changed = True
         return self._changed
 
-    def __enter__(self) -> None:
+    def check(self) -> None:
+        """Raise WeightsChanged if a file has been overwritten."""
         if self.changed():
             raise WeightsChanged(f"the weights of {self._name} changed on disk; restart the node to load them")
 
+    def __enter__(self) -> None:
+        self.check()
+
     def __exit__(self, *exception: object) -> None:
-        self.__enter__()
+        self.check()

@@ -50,7 +50,8 @@ class LlamaDraft:
         states = [found[: len(r.nodes)] for r, found in zip(requests, self._engine.hidden_states(trees))]
         self.counters.head_rows += sum(map(len, states))
         met = [self._met.setdefault(r.key, Met()).follow(r.prefix) for r in requests]
-        candidates = iter(self._head(np.concatenate(states), [ids for r, ids in zip(requests, met) for _ in r.nodes]))
+        hidden = states[0] if len(states) == 1 else np.concatenate(states)
+        candidates = iter(self._head(hidden, [ids for r, ids in zip(requests, met) for _ in r.nodes]))
         return [[next(candidates) for _ in r.nodes] for r in requests]
 
     def _with_guesses(self, request: ExpandRequest) -> Tree:

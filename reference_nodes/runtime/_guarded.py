@@ -27,7 +27,10 @@ class GuardedVerifier(Guarded, VerifyExecutor):
 
 
 class GuardedDrafter(Guarded, DraftExecutor):
-    pass
+    def run(self, work: Any) -> Any:
+        """Check the files only before a step. Wrong drafts are harmless, because the target verifies them."""
+        self.guard.check()
+        return DraftExecutor.run(self, work)
 
 
 class GuardedHead(Guarded, HeadExecutor):
