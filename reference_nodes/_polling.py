@@ -6,6 +6,9 @@ are due at multiples of their intervals, where several of them share one wake-up
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
 import trio
 
 
@@ -14,3 +17,12 @@ def next_poll(interval_s: float) -> float:
     now = trio.current_time()
     due = (now // interval_s + 1) * interval_s
     return due if due > now else due + interval_s  # The product may be rounded down to the present.
+
+
+async def wait_for_file(path: Path, interval_s: float) -> None:
+    """Return at the next poll that finds the file."""
+    name = os.fsencode(path)
+    while True:
+        await trio.sleep_until(next_poll(interval_s))
+        if os.access(name, os.F_OK):  # Unlike `exists`, this raises no exception internally.
+            return

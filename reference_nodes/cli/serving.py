@@ -15,7 +15,7 @@ import trio
 
 from dsdproto.registry import Role
 from dsdpsystem._stdin import stdin_ended
-from reference_nodes._polling import next_poll
+from reference_nodes._polling import wait_for_file
 from reference_nodes.cli._context import context_of, context_text
 from reference_nodes.cli._supervisor import NodeCrashed, report_restart, start_http
 from reference_nodes.cli._url_files import stored_admin_url
@@ -183,10 +183,10 @@ async def _pass_on_signals(signals: AsyncIterator[int], call: trio.MemorySendCha
 async def _pass_on_requests(directory: Path, call: trio.MemorySendChannel[int]) -> None:
     """Poll for `dsdp drain` requests and forward them like signals."""
     from reference_nodes.leaving import REQUESTED
-    from reference_nodes.process_file import REQUEST_EVERY, take_request
+    from reference_nodes.process_file import REQUEST, REQUEST_EVERY, take_request
 
     while True:
-        await trio.sleep_until(next_poll(REQUEST_EVERY))
+        await wait_for_file(directory / REQUEST, REQUEST_EVERY)
         if take_request(directory):
             await call.send(REQUESTED)
 

@@ -25,7 +25,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes._display.names import machine_name
 from reference_nodes._display.overview import Overview
-from reference_nodes._polling import next_poll
+from reference_nodes._polling import next_poll, wait_for_file
 from reference_nodes._problems import Problem, backoff
 from reference_nodes._voting import VOTER_STOPPED
 from reference_nodes.config import NodeConfig
@@ -172,8 +172,8 @@ class Controller:
             name for name, each in verifiers.items() if each.sessions or each.counters.forwards != before.get(name, 0)
         }
         head = head_report(verifiers.values())
-        seen = e.Observed(node.hello, node.reports.peers(), is_needed(node), frozenset(active), tuple(node.asks), head)
-        return replace(seen, forward_s=self.runner.forward_times(), voter_stopped=VOTER_STOPPED in node.problems)
+        seen = node.hello, node.reports.peers(), is_needed(node), frozenset(active), tuple(node.asks), head
+        return e.Observed(*seen, forward_s=self.runner.forward_times(), voter_stopped=VOTER_STOPPED in node.problems)
 
     def _refresh(self) -> None:
         seen = replace(self._observe(), keep_alive=self._node.reports.keep_alive())
@@ -277,7 +277,7 @@ class Controller:
             while not self._clear_request():
                 await trio.sleep(SETTLE)
             while (model := read_request(self._directory)) is None:
-                await trio.sleep_until(next_poll(OBSERVE_INTERVAL_S))
+                await wait_for_file(self._directory / REQUEST_FILE, OBSERVE_INTERVAL_S)
             try:
                 await self.wish(model)
             except ModelError as error:

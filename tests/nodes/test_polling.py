@@ -7,7 +7,7 @@ import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reference_nodes._polling import next_poll
+from reference_nodes._polling import next_poll, wait_for_file
 
 
 @given(st.floats(0, 1e8), st.sampled_from([0.001, 0.02, 0.1, 0.25, 2.0, 30.0]))
@@ -36,3 +36,20 @@ def test_tasks_that_start_at_different_times_wake_together():
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert len(wakeups) == 8 + 4 + 2
     assert len(set(wakeups)) == 8
+
+
+def test_a_file_is_found_at_the_first_poll_after_it_appears(tmp_path):
+    path = tmp_path / "request"
+
+    async def create():
+        await trio.sleep(1.1)
+        path.touch()
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(create)
+            for expected in (1.5, 2.0):  # A file that cannot be deleted must not cause a busy loop.
+                await wait_for_file(path, 0.5)
+                assert trio.current_time() == expected
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
