@@ -67,7 +67,10 @@ def common_ids(size: int) -> np.ndarray:
 
 
 def best_ids(row: np.ndarray, count: int) -> np.ndarray:
-    """Return the indices of the `count` largest elements of a float32 row: int32 [count], ascending."""
+    """Return the indices of the `count` largest elements of a float32 row: int32 [count], ascending.
+
+    Unused, and kept for programs that import it.
+    """
     return top_k(row, count)
 
 
