@@ -37,7 +37,8 @@ def made(**how: Any) -> Case:
 def test_what_was_not_said_is_not_asked() -> None:
     asked = {name: {each.id for each in said(load(), version(name))} for name in (*names(), NOW)}
     assert asked[NOW] == {each.id for each in load()}
-    assert asked["draft-1"] < asked["draft-2"] < asked["draft-3"] < asked["draft-4"] < asked["draft-5"] <= asked[NOW]
+    assert asked["draft-1"] < asked["draft-2"] < asked["draft-3"] < asked["draft-4"] < asked["draft-5"]
+    assert asked["draft-5"] < asked["draft-6"] <= asked[NOW]
     assert "trie/too-deep" in asked["draft-1"]
     assert "trie/too-deep-to-wait" not in asked["draft-1"]
     assert "verifier/state-names" not in asked["draft-2"]

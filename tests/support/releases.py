@@ -25,6 +25,7 @@ RELEASES = {
     "0.3.0": Release("73715c9a", "draft-3"),
     "0.4.0": Release("e7ed5099", "draft-4"),
     "0.5.0": Release("d672b82e", "draft-5"),
+    "0.6.0": Release("7046a852", "draft-6"),
 }
 
 
