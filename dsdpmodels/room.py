@@ -15,7 +15,7 @@ from .base import ModelError
 from .choice import LLAMA_CPP, OWN, TORCH, Choice, choose
 from .compute import Compute
 from .engines import engine_for
-from .files._stacks import STACK_ARCHITECTURES
+from .files._families import BLOCK_ARCHITECTURES
 from .files._weight_types import FLOATS, FOUR_BITS, bits_per_weight
 from .files.converted import mark_of
 from .files.dense import ARCHITECTURES
@@ -113,7 +113,7 @@ def listed(
 ) -> Wanted:
     """Build a `Wanted` from the hub listing of a model that is not downloaded yet."""
     gguf = files[-1].endswith(".gguf")
-    own = listing.architecture in (*ARCHITECTURES, *STACK_ARCHITECTURES)
+    own = listing.architecture in (*ARCHITECTURES, *BLOCK_ARCHITECTURES)
     found = ModelFiles(
         "llama" if own else "gguf" if gguf else "hf",
         str(name),

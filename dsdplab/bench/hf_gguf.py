@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files._stack_names import DRAFT_HEAD
+from dsdpmodels.files._families import DRAFT_HEAD
 from dsdpmodels.files.gguf_export import interleaved
 from dsdpmodels.llamacpp.quantise import quantise
 

@@ -38,7 +38,7 @@ def make(files: ModelFiles, target: ModelFiles | None) -> Image:
     """See `image_of`. Raises Unfit and UnsupportedModel."""
     c = read_config(files.directory)
     if c.stack:
-        raise Unfit(f"A browser supports no experts and no recurrent layers, and {files.name} has some.")
+        raise Unfit(f"A browser runs only Llama, Mistral and dense Qwen 2.5 and 3, and {files.name} is none of them.")
     _layout(files.name, c, tied=True)  # check the smallest possible size before reading weights
     weights, shortlist = _open(files, target)
     layout = _layout(files.name, c, tied=HEAD not in weights)

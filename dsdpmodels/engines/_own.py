@@ -5,7 +5,7 @@ model, `load_head` loads the first pipeline stage and `load_stage` a later one; 
 the other stages. `Head` is something else: the output projection. A draft model applies it to the whole vocabulary
 (`WholeHead`), or at four bits to pick candidates that the exact weights then rescore (`ShortHead`).
 
-`config.stack` is set for hybrid and mixture-of-experts models. `files.options` is "q4" for a four-bit copy.
+`config.stack` is set for the families of the block engine. `files.options` is "q4" for a four-bit copy.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from dsdpmodels.files.converted import mark_of
 from dsdpmodels.files.hf_files import LlamaConfig, function_digest, read_config
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import vocabulary
-from dsdpmodels.own._blocks import open_draft_head, session_size
+from dsdpmodels.own._blocks import open_draft_head
+from dsdpmodels.own._logit_cap import capped_candidates, output_head
 from dsdpmodels.own.draft import LlamaDraft
 from dsdpmodels.own.heads import ShortHead, WholeHead, common_ids
 from dsdpmodels.own.idle_layers import with_idle_layers
@@ -32,7 +33,7 @@ from dsdpmodels.own.opening import Opened, build, open_model
 from dsdpmodels.own.opening import fitting as fitting
 from dsdpmodels.own.packing import FOUR
 from dsdpmodels.own.parted import LlamaHead, held
-from dsdpmodels.own.portion import cell_bytes
+from dsdpmodels.own.portion import cell_bytes, session_size
 from dsdpmodels.own.stage import LlamaStage
 from dsdpmodels.own.target import LlamaTarget
 from dsdpmodels.parts import ComputesHead, ComputesPart
@@ -52,7 +53,8 @@ def state_bytes(files: ModelFiles) -> tuple[int, int]:
     config, kinds = read_config(files.directory), mark_of(files.directory).get("contents", ())
     four_bits = files.options or any(bits_per_weight(kind) < 8 if config.stack else kind in FOUR_BITS for kind in kinds)
     layers = range(config.layers)
-    return cell_bytes(config, layers, 2 if four_bits else 4), session_size(config, layers)
+    element = 2 if four_bits else 4
+    return cell_bytes(config, layers, element), session_size(config, layers, element)
 
 
 def load_target(request: LoadRequest) -> TargetBackend:
@@ -80,10 +82,11 @@ def load_draft(request: LoadRequest) -> DraftBackend:
     model, panels = _build(request, opened)
     size, rows = _vocabulary_size(source, opened), model.head_weight(opened.weights)
     if model.packings != (FOUR,):
-        return LlamaDraft(files.name, model, WholeHead(Head(model, rows[:size], panels)), size)
+        return LlamaDraft(files.name, model, WholeHead(output_head(model, rows[:size], panels)), size)
     ids = _draftable_ids(size, opened.config, request.target) if shortlist is None else shortlist
     listed = rows[: len(ids)] if shortlist is None else rows[ids]  # the first ids are the common ones
-    return LlamaDraft(files.name, model, ShortHead(Head(model, listed, panels), rows, ids), size)
+    head = ShortHead(Head(model, listed, panels), rows, ids)
+    return LlamaDraft(files.name, model, capped_candidates(model, head), size)
 
 
 def _draftable_ids(size: int, config: LlamaConfig, target: ModelFiles | None) -> np.ndarray:
@@ -124,7 +127,7 @@ def _with_head(request: LoadRequest, opened: Opened) -> tuple[Llama, Head, int]:
     """Return the model, its output head, and the size of its vocabulary."""
     model, panels = _build(request, opened)
     size = _vocabulary_size(request.files.directory, opened)
-    return model, Head(model, model.head_weight(opened.weights)[:size], panels), size
+    return model, output_head(model, model.head_weight(opened.weights)[:size], panels), size
 
 
 def _vocabulary_size(directory: Path, opened: Opened) -> int:

@@ -12,10 +12,9 @@ from typing import Any
 from dsdpmodels.base import UnsupportedModel
 from dsdpsystem._files import extend
 
+from ._families import ROPE_TENSORS, family_of_gguf
 from ._hub_requests import RemoteFile
-from ._stack_keys import stack_type
 from .gguf_blocks import FLOATS
-from .gguf_config import DIVISORS
 from .gguf_files import GgufFile, Progress, describe
 from .gguf_reader import read_gguf
 from .hub import HEADS, Bytes
@@ -49,7 +48,7 @@ def download_headers(
     first = list(remotes)[-1]
     model = GgufFile(work / first)
     kinds = {tensor.tensor_type.name for name, tensor in model.tensors.items() if _LAYER.match(name)}
-    needs_whole = model.refusal or (kinds <= set(FLOATS) and not stack_type(model.fields))
+    needs_whole = model.refusal or (kinds <= set(FLOATS) and not family_of_gguf(model.fields))
     if needs_whole and not allow_whole:
         raise WholeFileRequired
     describe(model, work)
@@ -66,7 +65,7 @@ def download_headers(
 
 
 def _fetch_header(remote: RemoteFile, path: Path, progress: Progress) -> list[tuple[int, int]]:
-    """Create a sparse file of the remote file's size, and download its header and RoPE frequency tensor into it.
+    """Create a sparse file of the remote file's size, and download its header and RoPE frequency tensors into it.
 
     Returns the byte ranges that were downloaded.
     """
@@ -84,7 +83,7 @@ def _fetch_header(remote: RemoteFile, path: Path, progress: Progress) -> list[tu
         else:
             raise UnsupportedModel(f"{path.name}: no GGUF header ends within its first {count} bytes")
         there = [(0, out.tell())]
-        if (tensor := tensors.get(DIVISORS)) is not None:
+        for tensor in (tensors[name] for name in ROPE_TENSORS if name in tensors):
             out.seek(tensor.offset)
             remote.read(out, tensor.offset + tensor.data.nbytes, lambda place: None)
             there.append((tensor.offset, out.tell()))

@@ -1,6 +1,6 @@
 """Metadata that changes what a model computes, and that llama.cpp or transformers would silently ignore.
 
-Each function returns the reason for refusing the model, or an empty string.
+Each check returns the reason for refusing the model, or an empty string.
 """
 
 from __future__ import annotations
@@ -9,13 +9,17 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ._stacks import text_fields
-
 _ROTATION = re.compile(r"(?!general\.|tokenizer\.).*(hadamard|rotation|rotated)", re.IGNORECASE)
 _SUPPORTED: dict[str, tuple[Any, ...]] = {"is_causal": (True,), "compression_config": ({},)}
 """Values of config.json that the engines implement. A missing field and null are always supported."""
 _SUPPORTED_IN_QWEN = {"output_gate_type": ("silu", "swish"), "attn_output_gate": (True,)}
 _MLX_TENSOR = re.compile(r"language_model\.model\..*\.linear_attn\.|.*\.switch_(mlp|glu)\.")
+
+
+def text_fields(config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the fields of a config.json, merged with its `text_config`."""
+    inner = config.get("text_config")
+    return {**config, **inner} if isinstance(inner, Mapping) else config
 
 
 def unsupported_key(fields: Mapping[str, Any]) -> str:

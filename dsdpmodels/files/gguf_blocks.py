@@ -3,7 +3,7 @@
 The matmul kernels support two formats, both with 32 weights per block and float16 d and m: d * q + m with 4-bit q, and
 d * q with 8-bit q. Q4_0, Q4_1, Q8_0 and the types in `WHOLE` convert exactly. Q4_K fits the first, except for the last
 bits of its scales. Any other quantized matrix is requantized to 8 bits, which loses as little as bfloat16. The families
-in `_stacks`, and models with 4-bit layers, also keep the other K-quants of 3 bits or more.
+in `_families`, and models with 4-bit layers, also keep the other K-quants of 3 bits or more. The former keep MXFP4.
 """
 
 from __future__ import annotations
@@ -19,8 +19,7 @@ from dsdpmodels.base import UnsupportedModel
 from ._k_quants import K_QUANTS
 from ._weight_types import FLOATS
 from ._weight_types import FOUR_BITS as FOUR_BITS
-from .dense import FAMILIES
-from .gguf_config import hf_name
+from .dense import FAMILIES, hf_name
 from .layer_names import wanted
 from .mapped import give_back
 from .safetensors_files import Rounded, from_bf16
@@ -94,6 +93,13 @@ class Blocks:
         with np.errstate(invalid="ignore"):  # NaN is rejected below
             q, scales = kind.unpack(self._in_blocks(SUPER_BLOCK, kind.size).reshape(-1, kind.size))
         return q.reshape(rows, -1, BLOCK), self._finite(_rounded(scales)).reshape(rows, -1, 2)
+
+    def mxfp4(self) -> tuple[np.ndarray, np.ndarray]:
+        """Unpack MXFP4 to codes, uint8 [rows, width / 32, 32], and biased exponents, uint8 [rows, width / 32]."""
+        blocks = self._in_blocks(BLOCK, 1 + BLOCK // 2)
+        if (blocks[..., 0] == 255).any():
+            raise UnsupportedModel("the file is damaged: its MXFP4 weights have a scale that is NaN")
+        return np.concatenate((blocks[..., 1:] & 15, blocks[..., 1:] >> 4), axis=-1), blocks[..., 0]
 
     def eight_bits(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the weights as d * q: q int8 [rows, width / 32, 32], d float16 [rows, width / 32].

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -10,30 +11,26 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
 
-from ._stack_keys import KEYS, stack_fields, stack_type
-from ._stacks import STACKS
+from . import _families
+from ._families import GgufContents, family_of_gguf, sizes_from_gguf
+from ._settings import MALFORMED, Settings
 from .dense import FAMILIES, IN_GGUF
+from .dense import TENSORS as TENSORS
+from .dense import TOP as TOP
+from .dense import hf_name as hf_name
 
-TENSORS = {
-    "attn_norm": "input_layernorm", "ffn_norm": "post_attention_layernorm",
-    "attn_q": "self_attn.q_proj", "attn_k": "self_attn.k_proj", "attn_v": "self_attn.v_proj",
-    "attn_output": "self_attn.o_proj",
-    "ffn_gate": "mlp.gate_proj", "ffn_up": "mlp.up_proj", "ffn_down": "mlp.down_proj",
-}  # fmt: skip
-"""Hugging Face names of a layer's tensors, by GGUF name."""
-TOP = {"token_embd": "model.embed_tokens", "output_norm": "model.norm", "output": "lm_head"}
-"""The same for the tensors outside the layers."""
 DIVISORS = "rope_freqs.weight"
 """Tensor by which llama.cpp divides the RoPE frequencies. GGUF files express Llama 3's RoPE scaling this way."""
 
 READ = {
     "vocab_size", "context_length", "embedding_length", "block_count", "feed_forward_length", "attention.head_count",
     "attention.head_count_kv", "attention.key_length", "attention.layer_norm_rms_epsilon", "rope.freq_base",
-    "rope.scaling.type", "rope.scaling.factor", "rope.scale_linear",
+    "rope.scaling.type", "rope.scaling.factor", "rope.scale_linear", "rope.scaling.yarn_beta_fast",
+    "rope.scaling.yarn_beta_slow",
 }  # fmt: skip
 """GGUF keys, without the architecture prefix, from which the configuration is built."""
 IDLE = {"rope.scaling.original_context_length", "rope.scaling.finetuned", "tensor_data_layout", "expert_used_count"}
-"""GGUF keys that have no effect on any model that the built-in engine supports."""
+"""GGUF keys that have an effect only together with other keys, or in families that read them."""
 ENDS = {
     "<|eot_id|>", "<|eom_id|>", "<|im_end|>", "<|end|>", "<|return|>", "<|call|>", "<|calls|>", "<|flush|>",
     "<end_of_turn>", "<turn|>", "<|tool_response>", "<end_of_utterance>",
@@ -58,12 +55,15 @@ CHAT = "Use a text generation model, such as an instruct model"
 
 
 def config_of(
-    fields: Mapping[str, Any], tensors: Collection[str], divisors: np.ndarray | None = None
+    fields: Mapping[str, Any],
+    tensors: Collection[str],
+    divisors: np.ndarray | None = None,
+    rope_factors: Mapping[str, np.ndarray] | None = None,
 ) -> dict[str, Any]:
-    """Return a config.json for any architecture. For `IN_GGUF` and `STACKS`, `hf_files.read_config` accepts it.
+    """Return a config.json for any architecture. Unless there is a `refusal`, `hf_files.read_config` accepts it.
 
     `fields`: the file's keys. `tensors`: tensor names. `divisors`: the tensor `DIVISORS`, float32 [head_dim / 2].
-    Raises UnsupportedModel if a required key is missing.
+    `rope_factors`: all tensors that scale RoPE, by name. Raises UnsupportedModel if a required key is missing.
     """
     family = str(fields["general.architecture"])
     get = partial(_get, fields, family)
@@ -76,11 +76,10 @@ def config_of(
         "eos_token_id": ends_of(fields),
         "pad_token_id": fields.get("tokenizer.ggml.padding_token_id"),
     }
-    if stack_type(fields):
-        found = stack_fields(fields)
-        rope = _rope(get, found.get("head_dim", 0), divisors)
-        return common | found | {"rope_parameters": rope, "tie_word_embeddings": "output.weight" not in tensors}
-    if family not in IN_GGUF:
+    if blocks := family_of_gguf(fields):
+        with suppress(UnsupportedModel, *MALFORMED):  # `refusal` reports it, and another engine may run the file.
+            return common | _block_config(blocks, _contents(fields, tensors, rope_factors or {}))
+    if blocks or family not in IN_GGUF:
         sizes = {"num_hidden_layers": "block_count", "hidden_size": "embedding_length"}
         return common | {name: get(key, None) for name, key in sizes.items()}
     heads = get("attention.head_count")
@@ -102,6 +101,20 @@ def config_of(
     }
 
 
+def _contents(fields: Mapping[str, Any], tensors: Collection[str], factors: Mapping[str, np.ndarray]) -> GgufContents:
+    prefix = f"{fields['general.architecture']}."
+    keys = {key.removeprefix(prefix): value for key, value in fields.items() if key.startswith(prefix)}
+    return GgufContents(Settings(keys), tensors, factors)
+
+
+def _block_config(family: _families.Family, file: GgufContents) -> dict[str, Any]:
+    """Return the config.json fields of a block family's file. Raises UnsupportedModel, or one of `MALFORMED`."""
+    assert family.gguf is not None
+    config = sizes_from_gguf(family, file)
+    config["rope_parameters"] = _rope(file.keys.get, config["head_dim"], None)
+    return config | dict(family.gguf.derive(file, config))
+
+
 def _get(fields: Mapping[str, Any], family: str, name: str, *default: Any) -> Any:
     key = f"{family}.{name}"
     if key not in fields and not default:
@@ -114,6 +127,11 @@ def _rope(get: Callable[..., Any], size: int, divisors: np.ndarray | None) -> di
     theta = float(get("rope.freq_base", 10000.0))
     kind = get("rope.scaling.type", None)
     factor = float(get("rope.scaling.factor", 0.0)) or float(get("rope.scale_linear", 1.0))
+    if kind == "yarn":
+        original = get("rope.scaling.original_context_length", get("context_length"))
+        betas = {f"beta_{name}": get(f"rope.scaling.yarn_beta_{name}", None) for name in ("fast", "slow")}
+        found = {"rope_type": kind, "rope_theta": theta, "factor": factor, "original_max_position_embeddings": original}
+        return found | betas if divisors is None else {"rope_type": "unknown", "rope_theta": theta}
     if kind not in (None, "none", "linear"):
         return {"rope_type": kind, "rope_theta": theta}
     scaled = kind != "none" and factor != 1.0
@@ -175,22 +193,49 @@ def other_purpose(fields: Mapping[str, Any]) -> str:
     return ""
 
 
-def refusal(fields: Mapping[str, Any], tensors: Collection[str]) -> str:
-    """Return why the built-in engine cannot run this model, or "" if it can."""
-    family, stacked = fields["general.architecture"], stack_type(fields)
-    if family not in IN_GGUF and not stacked:
-        converted = [name for name, each in STACKS.items() if each.converted]
-        return f"architecture is {family!r}; supported architectures are {', '.join([*IN_GGUF, *converted])}"
-    known = READ | IDLE | (KEYS if stacked else set())
-    for key, value in fields.items():
-        name = key.removeprefix(f"{family}.")
-        if name != key and name not in known and not _has_default_value(name, value, fields):
-            return f"{key} is {_short(value)}"
-    for name in () if stacked else tensors:  # a `Stack`'s tensors depend on its configuration
+def refusal(
+    fields: Mapping[str, Any], tensors: Collection[str], rope_factors: Mapping[str, np.ndarray] | None = None
+) -> str:
+    """Return why the built-in engine cannot run this model, or "" if it can. The arguments are as for `config_of`."""
+    family = fields["general.architecture"]
+    file = _contents(fields, tensors, rope_factors or {})
+    if blocks := family_of_gguf(fields):
+        return _block_refusal(blocks, fields, file)
+    if family not in IN_GGUF:
+        supported = ", ".join(dict.fromkeys([*IN_GGUF, *_families.IN_GGUF]))
+        return f"architecture is {family!r}; supported architectures are {supported}"
+    if why := _unread_key(fields, file.keys):
+        return why
+    for name in tensors:
         if hf_name(name, family) is None and (name != DIVISORS or family != "llama"):
             return f"it has a tensor {name!r}"
     if isinstance(fields.get(f"{family}.attention.head_count_kv"), list):
         return "its layers have different numbers of heads"
+    return ""
+
+
+def _block_refusal(family: _families.Family, fields: Mapping[str, Any], file: GgufContents) -> str:
+    assert family.gguf is not None
+    try:
+        config = _block_config(family, file) | {"max_position_embeddings": file.keys["context_length"]}
+        architecture, _ = _families.describe(family, config | {"vocab_size": len(fields["tokenizer.ggml.tokens"])})
+    except UnsupportedModel as error:
+        return str(error)
+    except MALFORMED as error:
+        return f"missing or malformed key ({type(error).__name__}: {error})"
+    stored = [name for name in file.tensors if name not in family.gguf.rope_tensors]
+    names = {_families.from_gguf(family.gguf, name, len(architecture.layers)): name for name in stored}
+    if len(names) < len(stored):
+        return "it has two tensors for the same purpose"
+    unread = architecture.unread_tensors(names)
+    return _unread_key(fields, file.keys) or (f"it has a tensor {names[unread[0]]!r}" if unread else "")
+
+
+def _unread_key(fields: Mapping[str, Any], keys: Settings) -> str:
+    """Return a refusal for the first key that nothing has read and that would have an effect, or ""."""
+    for name, value in keys.unread().items():
+        if name not in READ | IDLE and not _has_default_value(name, value, fields):
+            return f"{fields['general.architecture']}.{name} is {_short(value)}"
     return ""
 
 
@@ -215,16 +260,3 @@ def _has_default_value(name: str, value: Any, fields: Mapping[str, Any]) -> bool
 def _short(value: Any) -> str:
     text = repr(value)
     return text if len(text) <= 40 else text[:37] + "..."
-
-
-def hf_name(name: str, family: str = "llama") -> str | None:
-    """Return the Hugging Face name of a tensor for a family in `IN_GGUF`, or None if the family has no such tensor."""
-    stem, _, kind = name.rpartition(".")
-    if kind == "weight" and stem in TOP:
-        return f"{TOP[stem]}.{kind}"
-    block, _, part = name.removeprefix("blk.").partition(".")
-    known = {f"{ours}.weight": f"{theirs}.weight" for ours, theirs in TENSORS.items()}
-    known |= FAMILIES[family].tensors
-    if not name.startswith("blk.") or part not in known or not block.isdecimal():
-        return None
-    return f"model.layers.{block}.{known[part]}"

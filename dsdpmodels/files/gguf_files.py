@@ -13,14 +13,12 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel, unreadable
 
+from ._families import ROPE_TENSORS, family_of_gguf
+from ._families import describe as describe_blocks
 from ._generation_config import write_sampling
 from ._gguf_types import tensor_types
-from ._stack_keys import stack_type
-from ._stack_names import TOP as STACK_TOP
-from ._stack_names import from_gguf, is_supported_tensor
-from ._stacks import STACKS, stack_of
 from ._unsupported import unsupported_key
-from ._weight_types import bits_per_weight
+from ._weight_types import MXFP4, bits_per_weight
 from .dense import FAMILIES, IN_GGUF
 from .gguf_config import DIVISORS, TENSORS, TOP, config_of, hf_name, other_purpose, refusal
 from .gguf_reader import Tensor, parts_of, read_gguf
@@ -35,7 +33,7 @@ Progress = Callable[[str, int, int], None]
 INTEGERS = ("I8", "I16", "I32", "I64")
 """Types of tensors that count something; matrices and norms are of other types."""
 MOST_GROWTH = 1.15
-"""Times its bytes in the file that a stack may take in the own engine. Any other is left to llama.cpp."""
+"""Times its bytes in the file that a model may take in the block engine. Any other is left to llama.cpp."""
 
 
 class GgufFile:
@@ -52,7 +50,8 @@ class GgufFile:
             self._join()
         self._check()
         try:
-            self.config = config_of(self.fields, self.tensors, self._divisors())
+            self._factors = {name: self.unpacked(self.tensors[name]) for name in ROPE_TENSORS if name in self.tensors}
+            self.config = config_of(self.fields, self.tensors, self._factors.get(DIVISORS), self._factors)
         except (UnsupportedModel, TypeError, ValueError, ArithmeticError) as error:
             raise UnsupportedModel(f"{path}: {error}") from error
 
@@ -83,10 +82,6 @@ class GgufFile:
             if kind == "F64" or (kind in INTEGERS and family in IN_GGUF):
                 raise UnsupportedModel(f"{self.path}: tensor {name} is of type {kind}, which no engine supports")
 
-    def _divisors(self) -> np.ndarray | None:
-        tensor = self.tensors.get(DIVISORS)
-        return None if tensor is None else self.unpacked(tensor)
-
     @property
     def family(self) -> str:
         """Its architecture, as the file names it."""
@@ -95,25 +90,22 @@ class GgufFile:
     @property
     def refusal(self) -> str:
         """Why the own engine cannot compute this model; empty: it can."""
-        return refusal(self.fields, self.tensors) or next(self._packed_unknown(), "") or self._stack_refusal()
+        why = refusal(self.fields, self.tensors, self._factors)
+        return why or next(self._packed_unknown(), "") or self._growth_refusal()
 
-    def _stack_refusal(self) -> str:
-        if not stack_type(self.fields):
+    def _growth_refusal(self) -> str:
+        family = family_of_gguf(self.fields)
+        if family is None:
             return ""
-        family = STACKS[stack_type(self.fields)]
-        raw = {**family.usual, **self.config}
-        try:
-            stack = stack_of(family, raw, raw["head_dim"], raw["partial_rotary_factor"])
-        except (UnsupportedModel, KeyError, TypeError, ValueError, ArithmeticError):
-            return ""  # Whoever reads the configuration says what is wrong with it.
-        for name in self.tensors:
-            if not is_supported_tensor(stack, from_gguf(name, len(stack.layers))):
-                return f"it has a tensor {name!r}"
+        pinned = describe_blocks(family, self.config)[0].pinned
+        # An embedding that is not also the output head stays in the file.
+        mapped = {"per_layer_token_embd.weight"} | ({"token_embd.weight"} if "output.weight" in self.tensors else set())
         held = Counter[str]()
-        embedding, _, output = STACK_TOP
         for name, tensor in self.tensors.items():
-            if name != embedding or output not in self.tensors:  # An embedding that is no head stays in the file.
-                held[tensor.tensor_type.name] += int(tensor.n_elements * bits_per_weight(tensor.tensor_type.name)) // 8
+            kind = tensor.tensor_type.name
+            bits = bits_per_weight("Q8_0" if pinned and kind == MXFP4 else kind)
+            if name not in mapped:
+                held[kind] += int(tensor.n_elements * bits) // 8
         growth = held.total() / max(1, sum(tensor.data.nbytes for tensor in self.tensors.values()))
         if growth > MOST_GROWTH:
             return f"with its {held.most_common(1)[0][0]} weights it would take {growth:.2f} times the file's memory"

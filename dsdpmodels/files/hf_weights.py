@@ -17,7 +17,7 @@ from .converted import add_weights, mark_of
 from .gguf_blocks import pieces
 from .gguf_config import TENSORS, TOP
 from .layer_names import LAYER, wanted
-from .safetensors_files import Rounded, bf16_bits, from_bf16, read_json, read_tensors, tensor_types
+from .safetensors_files import MXFP4_PARTS, Rounded, bf16_bits, from_bf16, read_json, read_tensors, tensor_types
 
 log = logging.getLogger("dsdp.models")
 
@@ -97,16 +97,20 @@ def foreign_tensor(directory: Path, more: Collection[str] = (), takes: Callable[
 
     def known(name: str) -> bool:
         part = LAYER.fullmatch(name)
-        taken = takes(name) if takes else OWN.fullmatch(name) or (part is not None and part[2] in more)
-        return bool(taken or IDLE.fullmatch(name))
+        return bool(takes(name) if takes else OWN.fullmatch(name) or (part is not None and part[2] in more))
 
-    for path, names in weight_files(directory).items():
-        for name, (kind, _) in tensor_types(path).items():
-            if names is not None and name not in names:
-                continue
-            if kind.startswith(("F", "BF")) and not known(name):
-                return f"it has a tensor {name!r}"
-    return ""
+    return next((f"it has a tensor {name!r}" for name in weight_names(directory) if not known(name)), "")
+
+
+def weight_names(directory: Path) -> list[str]:
+    """Return the names of a directory's tensors, except masks, counters and computed tables. Reads only headers."""
+    return [
+        name
+        for path, names in weight_files(directory).items()
+        for name, (kind, _) in tensor_types(path).items()
+        if (names is None or name in names) and not IDLE.fullmatch(name)
+        if kind.startswith(("F", "BF")) or name.endswith(MXFP4_PARTS)
+    ]
 
 
 def contents(directory: Path) -> Counter[str]:

@@ -101,7 +101,8 @@ def listing_of(name: HubName) -> Listing:
     config = info.config or {}
     file = gguf.get("architecture")
     named = str((config.get("architectures") or [FAMILIES[file].architecture if file in IN_GGUF else ""])[0])
-    if config.get("quantization_config"):
+    quantization = config.get("quantization_config")
+    if quantization and not (isinstance(quantization, Mapping) and quantization.get("quant_method") == "mxfp4"):
         named += ", quantised"
     elements = {} if info.safetensors is None else dict(info.safetensors.parameters)
     return Listing(info.sha or BRANCH, sizes, named, elements, int(gguf.get("total") or 0))

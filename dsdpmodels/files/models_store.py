@@ -17,7 +17,7 @@ from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
 
 from ._embedding import EmbeddingOnly, is_embedding
-from ._stacks import STACK_ARCHITECTURES
+from ._families import BLOCK_ARCHITECTURES
 from ._store import PART_OF, PULLABLE, TEXT_OF, Manifest, Origin, find_part, peer_copy, resolve, resolve_hub
 from .converted import FORMAT, build, is_pulled, mark_of, open_gguf
 from .gguf_files import Progress
@@ -61,8 +61,8 @@ class ModelFiles:
 
     @property
     def dense(self) -> bool:
-        """Whether it is of kind "llama", and has neither experts nor recurrent layers."""
-        return self.kind == "llama" and self.architecture not in STACK_ARCHITECTURES
+        """Whether it is of kind "llama", and runs in the Llama forward pass instead of the block engine."""
+        return self.kind == "llama" and self.architecture not in BLOCK_ARCHITECTURES
 
     @property
     def directory(self) -> Path:

@@ -16,6 +16,8 @@ import numpy as np
 
 _CHUNK_POSITIONS = 512
 """Positions per chunk. Computing all at once would temporarily take ten times the tables' memory."""
+_MIN_FREQUENCY = 1e-20
+"""A lower frequency is flushed to 0. Its sines would produce denormals, which are slow on some processors."""
 _DIGITS = Context(prec=60)
 _HALF_PI = Fraction("1.570796326794896619231321691639751442098584699687552910487472296153908203143")
 
@@ -23,19 +25,33 @@ _HALF_PI = Fraction("1.570796326794896619231321691639751442098584699687552910487
 def tables(rope: Mapping[str, Any], head_dim: int, positions: int) -> tuple[np.ndarray, np.ndarray]:
     """Return (cos, sin), each float32 [positions, head_dim / 2], computed in float64 and rounded once.
 
-    `rope`: rope_type, rope_theta and the type's own parameters, as config.json names them.
+    `rope`: rope_type, rope_theta and the type's own parameters, as `_rope_settings.read_rope` returns them.
     """
     frequency = _powers(float(rope["rope_theta"]), head_dim)
     if rope["rope_type"] == "linear":
         frequency = frequency / float(rope["factor"])
     if rope["rope_type"] == "llama3":
         frequency = _llama3(frequency, rope)
+    if rope["rope_type"] == "yarn":
+        frequency = _yarn(frequency, rope)
+    if rope["rope_type"] == "longrope":
+        frequency = frequency / np.array(rope["divisors"], np.float64)
+        frequency[frequency < _MIN_FREQUENCY] = 0
+    if rope["rope_type"] == "proportional":
+        frequency = frequency / float(rope["factor"])
+        frequency[int(rope["rotated"] * head_dim // 2) :] = 0
+    magnitude = float(rope.get("attention_factor", 1.0))
     cosine, sine = (np.empty((positions, len(frequency)), np.float32) for _ in range(2))
     for start in range(0, positions, _CHUNK_POSITIONS):
         some = np.arange(start, min(start + _CHUNK_POSITIONS, positions), dtype=np.float64)
         rows = slice(start, start + _CHUNK_POSITIONS)
-        sine[rows], cosine[rows] = _sine_and_cosine(some[:, None] * frequency[None, :])
+        sine[rows], cosine[rows] = (magnitude * each for each in _sine_and_cosine(some[:, None] * frequency[None, :]))
     return cosine, sine
+
+
+def exact_log(value: float) -> float:
+    """Return the natural logarithm, correctly rounded. Raises ArithmeticError unless `value` is positive."""
+    return float(_DIGITS.ln(Decimal(value)))
 
 
 def _powers(theta: float, size: int) -> np.ndarray:
@@ -54,6 +70,25 @@ def _llama3(frequency: np.ndarray, rope: Mapping[str, Any]) -> np.ndarray:
     turns = float(rope["original_max_position_embeddings"]) * frequency / (2 * math.pi)
     blend = np.clip((turns - low) / (high - low), 0.0, 1.0)
     return frequency * (blend + (1 - blend) / factor)
+
+
+def _yarn(frequency: np.ndarray, rope: Mapping[str, Any]) -> np.ndarray:
+    """Apply YaRN (Peng et al., 2023): like `_llama3`, but blend linearly over the dimensions."""
+    dims = 2 * len(frequency)
+
+    def dimension(turns: float) -> float:
+        """Return the pair of dimensions that makes this many turns over the original context."""
+        wavelength = rope["original_max_position_embeddings"] / (turns * 2 * math.pi)
+        return dims * exact_log(wavelength) / (2 * exact_log(rope["rope_theta"]))
+
+    low = dimension(rope["beta_fast"])
+    high = dimension(rope["beta_slow"])
+    if rope["truncate"]:
+        low, high = math.floor(low), math.ceil(high)
+    low, high = max(low, 0), min(high, dims - 1)
+    blend = np.clip((np.arange(len(frequency)) - low) / (high - low or 0.001), 0.0, 1.0)
+    scaled: np.ndarray = frequency * (1 - blend + blend / rope["factor"])
+    return scaled
 
 
 def _parts(value: Fraction, bits: int, count: int) -> list[float]:

@@ -53,9 +53,12 @@ def read_json(path: Path) -> dict[str, Any]:
 
 _TYPES = {
     "BF16": np.uint16, "F16": np.float16, "F32": np.float32, "F64": np.float64, "I32": np.int32, "I64": np.int64,
+    "U8": np.uint8,
 }  # fmt: skip
 _SKIPPED_TYPES = ("BOOL", "U8", "I8", "I16", "U16", "U32", "U64")
 """Data types that never hold weights, only masks and counters in older checkpoints. Such tensors are skipped."""
+MXFP4_PARTS = ("_blocks", "_scales")
+"""Name endings of the U8 tensors that hold MXFP4 weights, which are not skipped."""
 SAFETENSORS = "a readable safetensors file"
 _POINTER = b"version https://git-lfs"
 
@@ -114,7 +117,7 @@ def read_tensors(path: Path) -> dict[str, np.ndarray]:
         tensors = {}
         for name, entry in header.items():
             begin, end = entry["data_offsets"]
-            if entry["dtype"] in _SKIPPED_TYPES:
+            if entry["dtype"] in _SKIPPED_TYPES and not (entry["dtype"] == "U8" and name.endswith(MXFP4_PARTS)):
                 continue
             if entry["dtype"] not in _TYPES:
                 raise ValueError(f"tensor {name} has dtype {entry['dtype']}; supported types are {', '.join(_TYPES)}")

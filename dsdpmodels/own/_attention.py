@@ -8,6 +8,9 @@ A row is one token of the batch, and its *path* lists the cache slots that it at
 LLVM IR through an `Emitter`, `e`, on vectors of `LANES` (8) floats. `shape.together` query heads are processed at once.
 `wide` is the work buffer with each row's queries; `ldw`, `lds` and `ldp` are the row strides of it, scores and paths.
 Where the CPU has `lanes` = 16, a vector holds two such groups of eight, so the order of operations stays the same.
+
+A sliding window masks the scores before it. A bundle skips the positions before its earliest window in multiples of
+`SPAN`, so every position keeps its lane in the sums, and a masked one adds exactly 0.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from functools import reduce
 
 from llvmlite import ir
 
-from .jit import LANES, Emitter, f32, f32p, f32x8, i16, i16p, i32p, i64, i64p
+from .jit import LANES, Emitter, f32, f32p, f32x8, i16, i16p, i32, i32p, i64, i64p
 from .panels import least, parts
 from .shape import Shape
 from .team import Part, share, thread_count
@@ -130,8 +133,8 @@ def _parts(e: Emitter, shape: Shape, queries: int, lanes: int) -> list[range]:
     return [range(first, min(first + at_once, vectors)) for first in range(0, vectors, at_once)]
 
 
-def _softmax(e: Emitter, scores: ir.Value, length: ir.Value, lanes: int) -> ir.Value:
-    """Replace one query's scores by their unnormalized softmax weights, and return the sum of those."""
+def _softmax(e: Emitter, scores: ir.Value, length: ir.Value, lanes: int, sink: ir.Value | None) -> ir.Value:
+    """Replace one query's scores by their unnormalized softmax weights, and return their sum, with the sink's last."""
     b = e.b
     full = b.and_(b.add(length, i64(LANES - 1)), i64(-LANES))
     with e.loop(length, full) as p:
@@ -146,6 +149,7 @@ def _softmax(e: Emitter, scores: ir.Value, length: ir.Value, lanes: int) -> ir.V
         for best, at in zip(maxima, range(0, size, LANES)):
             e.set(best, larger(e.load8(e.at(scores, p, at)), e.get(best)))
     top = e.max8(reduce(larger, map(e.get, maxima)))
+    top = top if sink is None else larger(sink, top)
     total = e.var(e.const8(0.0))
     for p, size in _tiles(e, full, LANES if e.wasm else 2 * lanes, LANES):
         score = e.load8(e.at(scores, p), ir.VectorType(f32, size))
@@ -153,13 +157,16 @@ def _softmax(e: Emitter, scores: ir.Value, length: ir.Value, lanes: int) -> ir.V
         e.store8(weights, e.at(scores, p))
         for at in range(0, size, LANES):
             e.set(total, b.fadd(e.get(total), e.lanes(range(at, at + LANES), weights)))
-    return e.sum8(e.get(total))
+    if sink is None:
+        return e.sum8(e.get(total))
+    return b.fadd(e.sum8(e.get(total)), b.extract_element(e.exp8(e.splat(b.fsub(sink, top))), i32(0)))
 
 
 def _weights(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.Function:
     """Emit one row's scores from position `first` (a multiple of 8) on, then its softmax except for the division.
 
-    The divisors are written to `norms`. The queries are overwritten with zeros, to accumulate the weighted sums.
+    `norms` holds the heads' sinks, if any, and receives the divisors. The queries are overwritten with zeros, to
+    accumulate the weighted sums.
     """
     e = Emitter(module, "attention_weights", [f32p, i32p, i64, i64, cell, f32p, i64, f32p])
     queries, path, first, length, all_keys, scores, lds, norms = e.fn.args
@@ -183,7 +190,12 @@ def _weights(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.F
         for h, dots in enumerate(dots_at(p)):
             b.store(e.sum8(dots), e.at(score_row[h], p))
     with e.loop(i64(0), i64(shape.together)) as h:
-        b.store(_softmax(e, e.at(scores, b.mul(lds, h)), length, lanes), e.at(norms, h))
+        own = e.at(scores, b.mul(lds, h))
+        if shape.window:
+            with e.loop(i64(0), b.sub(length, i64(shape.window))) as p:
+                b.store(f32(-math.inf), e.at(own, p))
+        sink = b.load(e.at(norms, h)) if shape.sinks else None
+        b.store(_softmax(e, own, length, lanes, sink), e.at(norms, h))
     for place in range(0, shape.together * shape.head_dim, LANES):
         e.store8(e.const8(0.0), e.at(queries, place))
     return e.finish()
@@ -271,7 +283,7 @@ class Attention:
     def emit(self, wide: ir.Value, ldw: int, room: Sequence[ir.Value]) -> None:
         """Emit one layer's attention. The output overwrites the queries in `wide`.
 
-        `room` is (keys, values, slot stride between heads, score buffer, score buffer stride).
+        `room` is (keys, values, slot stride between heads, score buffer, score buffer stride), then any sinks.
         """
         given = [self._bundles, self._tops, self._shared, wide, i64(ldw), *self._rows[1:], *room]
         units = self._e.b.mul(self._bundles, i64(self._shape.heads // self._shape.together))
@@ -314,14 +326,26 @@ class Attention:
             e.set(same, least(b, e.get(same), b.select(differ, p, most)))
         return e.get(same)
 
+    def _before_windows(self, e: Emitter, positions: ir.Value, rows: ir.Value) -> ir.Value:
+        """Return how many leading positions none of these rows attends to, rounded down to a multiple of `SPAN`."""
+        if not self._shape.window:
+            return i64(0)
+        b = e.b
+        shortest = e.var(_length(e, positions, i64(0)))
+        with e.loop(i64(1), rows) as r:
+            e.set(shortest, least(b, e.get(shortest), _length(e, positions, r)))
+        return b.and_(b.sub(e.get(shortest), least(b, e.get(shortest), i64(self._shape.window))), i64(-SPAN))
+
     def _attend(self, cell: ir.Type) -> ir.Function:
         """Emit attention for a range of work units, each a (group of query heads, bundle) pair.
 
         All bundles of one KV head run before the next head: they may share keys, which then stay in the CPU cache.
         """
         module, shape, together = self._e.module, self._shape, self._shape.together
-        e = Part(module, "attend", [i64, i64p, i64p, f32p, i64, i32p, i32p, i64, cell, cell, i64, f32p, i64])
-        bundles, tops, all_shared, wide, ldw, positions, all_paths, ldp, keys, values, pool, all_scores, lds = e.given
+        kinds = [i64, i64p, i64p, f32p, i64, i32p, i32p, i64, cell, cell, i64, f32p, i64]
+        e = Part(module, "attend", kinds + [f32p] * shape.sinks)
+        bundles, tops, all_shared, wide, ldw, positions, all_paths, ldp, *room = e.given
+        keys, values, pool, all_scores, lds, *sinks = room
         b = e.b
         scores = e.at(all_scores, b.mul(b.mul(e.worker, i64(together * self._most)), lds))
         norms = b.bitcast(e.entry.alloca(ir.ArrayType(f32, together * self._most)), f32p)
@@ -337,13 +361,18 @@ class Attention:
             with e.loop(i64(0), rows) as r, e.loop(i64(0), i64(width), LANES) as i:
                 e.store8(e.load8(e.at(source, b.mul(r, ldw), i)), e.at(queries, b.mul(r, i64(width)), i))
             paths, spans = e.at(all_paths, b.mul(top, ldp)), b.and_(b.load(e.at(all_shared, bundle)), i64(-SPAN))
-            shared = b.select(b.icmp_signed(">", rows, i64(1)), spans, i64(0))
+            skipped = self._before_windows(e, e.at(positions, top), rows)
+            paths = e.at(paths, skipped)
+            shared = b.select(b.icmp_signed(">", rows, i64(1)), b.sub(spans, least(b, spans, skipped)), i64(0))
+            if sinks:
+                with e.loop(i64(0), b.mul(rows, i64(together))) as query:
+                    b.store(b.load(e.at(sinks[0], head, b.srem(query, i64(together)))), e.at(norms, query))
             for cells, for_all, for_each in ((keys, _shared_scores, _weights), (values, _shared_sums, _weighted)):
                 if self._most > 1:
                     given = [queries, b.mul(rows, i64(together)), paths, shared, e.at(cells, plane), scores, lds]
                     b.call(for_all(module, shape, cell, self._lanes), given)
                 with e.loop(i64(0), rows) as r:
-                    length = _length(e, positions, b.add(top, r))
+                    length = b.sub(_length(e, positions, b.add(top, r)), skipped)
                     query = b.mul(r, i64(together))
                     given = [e.at(queries, b.mul(r, i64(width))), e.at(paths, b.mul(r, ldp)), shared, length]
                     given += [e.at(cells, plane), e.at(scores, b.mul(query, lds)), lds, e.at(norms, query)]

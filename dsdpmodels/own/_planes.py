@@ -125,7 +125,7 @@ class Planes(Kind):
                 self._block(e, e.at(block, b.mul(panel, i64(p))), records, totals[p::together])
                 for line in range(0, self._words, 2 * LANES):
                     e.prefetch(e.at(fetching, b.mul(panel, i64(p)), line))
-            e.set(fetched, e.at(fetching, b.sdiv(b.mul(pace, i64(self._bits + 1)), i64(2))))
+            e.set(fetched, e.at(fetching, b.sdiv(b.mul(pace, i64(self._words)), i64(2 * LANES))))
             e.set(values, e.at(record, stride))
             e.set(weights, e.at(block, self._words))
         keep_sums(e, totals, sums)
@@ -133,16 +133,19 @@ class Planes(Kind):
 
     def _block(self, e: Emitter, panel: ir.Value, rows: Sequence[ir.Value], totals: Sequence[ir.Value]) -> None:
         """Add one panel's products of a block to each row's total, 16 k at a time."""
-        scales = block_scales(e, self._isa, [panel])
+        scales = self._scales(e, [panel])
         for half in (0, 1):
             update = self._unpack_half(e, [panel], scales, half)
             for row, total in zip(rows, totals):
                 e.set(total, update(row, e.get(total)))
 
     def unpack(self, e: Emitter, blocks: Sequence[ir.Value]) -> RowUpdate:
-        scales = block_scales(e, self._isa, blocks)
+        scales = self._scales(e, blocks)
         first, second = (self._unpack_half(e, blocks, scales, half) for half in (0, 1))
         return lambda row, total: second(row, first(row, total))
+
+    def _scales(self, e: Emitter, blocks: Sequence[ir.Value]) -> list[ir.Value]:
+        return block_scales(e, self._isa, blocks)
 
     def _unpack_half(self, e: Emitter, blocks: Sequence[ir.Value], scales: Sequence[ir.Value], half: int) -> RowUpdate:
         """Like `unpack`, for the first or second 16 k of a block."""

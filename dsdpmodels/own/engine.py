@@ -6,7 +6,7 @@ Target and drafter are both this engine; they differ in the nodes they ask for a
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -15,6 +15,7 @@ from dsdpmodels.base import BadRequest, CacheFull, ContextFull, Counters, StateD
 from dsdproto.registry import STATE_BLOCK
 
 from ._trail import Advice, Recurs
+from ._windows import Windows
 from .kv import Node, SessionCache, Slots
 from .rows import ComputesRows as ComputesRows
 from .rows import MovesState, SelectsRows, TakesRows
@@ -46,6 +47,16 @@ class _Plan:
         self.chains.append(chain)
         self.tails.append(tail)
 
+    def windows(self, start: int, length: int) -> Iterator[np.ndarray]:
+        """Yield slots that cover the last `length` positions of the paths of all rows from `start` on."""
+        seen = set()
+        for cache, chain, tail in zip(self.caches[start:], self.chains[start:], self.tails[start:]):
+            if (cache, bool(tail)) not in seen:  # A chain's later rows read only its first row's window, and new rows.
+                seen.add((cache, bool(tail)))
+                yield chain[-length:]
+            if tail:
+                yield np.array(tail[-length:])
+
     def advice(self, part: slice) -> Advice:
         rows = list(zip(self.caches[part], self.positions[part]))
         committed = [len(cache.tokens) for cache, _ in rows]
@@ -75,6 +86,8 @@ class Engine:
         self.counters = Counters()
         self._slots = Slots(model.slots)
         self._trail = model.trail if isinstance(model, Recurs) else None
+        self._windows: Windows | None = getattr(model, "windows", None)
+        self._states = self._trail or self._windows
         # With a recurrent state, computing a skipped row later could mean replaying the whole prompt.
         self._selects = model if isinstance(model, SelectsRows) and not every_row and self._trail is None else None
         self._hidden = np.empty((model.slots, 0), np.float32)  # in the form of the first rows that come
@@ -91,8 +104,8 @@ class Engine:
 
     @property
     def max_sessions(self) -> int | None:
-        """Sessions whose recurrent states it holds at one time; None: the model has no such states."""
-        return None if self._trail is None else self._trail.sessions
+        """Sessions whose recurrent states or windows it holds at one time; None: the model has neither."""
+        return None if self._states is None else self._states.sessions
 
     @property
     def free_slots(self) -> int:
@@ -109,7 +122,7 @@ class Engine:
         cache = self._sessions.get(key)
         if cache is None:
             return 0
-        return cache.match(prefix) if self._trail is None else self._trail.reach(cache.path(prefix))
+        return cache.match(prefix) if self._states is None else self._states.reach(cache.path(prefix))
 
     def path(self, key: Hashable, prefix: Sequence[int]) -> np.ndarray:
         """int32: the slots of the leading positions of `prefix` that are computed."""
@@ -164,6 +177,8 @@ class Engine:
         keys = {tree.key for tree in trees}
         if len(keys) != len(trees):
             raise BadRequest("two requests of one call have the same session key")
+        if self._windows is not None and len(trees) > (most := self._windows.sessions):
+            return self.hidden_states(trees[:most]) + self.hidden_states(trees[most:])
         work = [(tree, self._closure(tree)) for tree in trees]
         caches = []
         missing = 0
@@ -202,8 +217,10 @@ class Engine:
 
     def _reached(self, cache: SessionCache) -> int:
         """Give back the end of a chain as far as no recurrent state leads there; returns the length that is left."""
-        if self._trail is not None and (length := self._trail.reach(cache.chain)) < len(cache.tokens):
+        if self._states is not None and (length := self._states.reach(cache.chain)) < len(cache.tokens):
             cache.cut(length)
+        if self._windows is not None:
+            cache.drop(self._windows.evicted)
         return len(cache.tokens)
 
     def _answerable(self, cache: SessionCache) -> None:
@@ -441,6 +458,8 @@ class Engine:
 
     def _compute(self, plan: _Plan, wanted: bool) -> None:
         """`wanted`: somebody is about to ask for the hidden states."""
+        if self._windows is not None:
+            self._windows.forget(np.array(plan.slots, np.int32))
         for start in range(0, len(plan.tokens), self.max_rows):
             part = slice(start, start + self.max_rows)
             positions = np.array(plan.positions[part], np.int32)
@@ -453,6 +472,9 @@ class Engine:
             tokens = np.array(plan.tokens[part])
             if self._trail is not None:
                 self._trail.advice = plan.advice(part)
+            if self._windows is not None:
+                needed = plan.windows(start, self._windows.window)
+                self._windows.assign(slots, needed, [*reversed(self._sessions.values())])
             if not wanted and self._takes is not None:
                 self._takes.take(tokens, positions, slots, paths)
                 self._blank[slots] = True

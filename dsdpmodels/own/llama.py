@@ -168,7 +168,16 @@ class Llama:
     @property
     def recurs(self) -> bool:
         """Whether some layers have a recurrent state. Keys and values alone then say nothing of a text."""
-        return self.config.stack is not None and self.config.stack.delta is not None
+        return self.config.stack is not None and self.config.stack.recurrent
+
+    @property
+    def why_no_transfer(self) -> str:
+        """Why its KV cache cannot be sent to another machine, or "" if it can."""
+        return self.config.stack.why_no_transfer if self.config.stack else ""
+
+    def embed(self, tokens: np.ndarray) -> np.ndarray:
+        """Return the residual stream before the first layer, float32 [rows, hidden]."""
+        return floats(self.embedding[tokens])
 
     def packing_of(self, weight: Matrix) -> Packing:
         """In which it holds an output head."""
@@ -177,7 +186,7 @@ class Llama:
     def product(self, packing: Packing, *arguments: int) -> None:
         """A matrix product; `arguments` as in `panels.PRODUCT`."""
         if packing not in self._products:
-            self._products[packing] = compile_product(packing.bits).function(f"team_gemm_i{packing.bits}")
+            self._products[packing] = compile_product(packing.kernel).function(f"team_gemm_i{packing.kernel}")
         self._team.run(self._products[packing], *arguments)
 
     def head_weight(self, weights: Mapping[str, Matrix]) -> Matrix:
@@ -186,9 +195,9 @@ class Llama:
 
     @property
     def layout(self) -> tuple[str, int]:
-        """The KV cache layout and its bytes per block (clause ST-15); empty for a model with recurrent layers."""
+        """The KV cache layout and its bytes per block (clause ST-15); empty if it cannot be transferred."""
         c = self.config
-        return ("", 0) if self.recurs else kv_layout(c.layers, c.kv_heads, c.head_dim, c.hidden, self.short)
+        return ("", 0) if self.why_no_transfer else kv_layout(c.layers, c.kv_heads, c.head_dim, c.hidden, self.short)
 
     def state(self, slots: np.ndarray) -> np.ndarray:
         """Keys and values in some slots: float32 [layers, 2, heads, len(slots), dim], a copy."""
@@ -205,13 +214,13 @@ class Llama:
         Every row of a path that isn't in the pool yet must be in this call. Returns the final, normed
         hidden states: float32 [rows, hidden].
         """
-        return self._compute(floats(self.embedding[tokens]), positions, slots, paths)
+        return self._compute(self.embed(tokens), positions, slots, paths)
 
     def forward_selected(
         self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, selected: np.ndarray
     ) -> np.ndarray:
         """See `SelectsRows`. For the other rows, the last layer stops after their keys and values."""
-        out = self._compute(floats(self.embedding[tokens]), positions, slots, paths, kv_only=True)
+        out = self._compute(self.embed(tokens), positions, slots, paths, kv_only=True)
         if not selected.any():
             return out[:0]
         residual = self._buffers[0][: len(tokens), : self.config.hidden]
@@ -220,7 +229,7 @@ class Llama:
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """`through` of the first layers, from tokens."""
-        return self.through(floats(self.embedding[tokens]), positions, slots, paths)
+        return self.through(self.embed(tokens), positions, slots, paths)
 
     def through(
         self,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import chain
 from pathlib import Path
 
@@ -18,8 +18,8 @@ import numpy as np
 from dsdpmodels import memory
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import LATEST_PACKING, PACKING, Compute
-from dsdpmodels.files._stack_files import stack_in_folder, stack_in_gguf
-from dsdpmodels.files._stack_names import DRAFT_HEAD
+from dsdpmodels.files._block_weights import weights_in_folder, weights_in_gguf
+from dsdpmodels.files._families import DRAFT_HEAD
 from dsdpmodels.files.gguf_blocks import Matrix, floats, read_blocks
 from dsdpmodels.files.gguf_reader import parts_of
 from dsdpmodels.files.hf_files import LlamaConfig, known_digest, read_config
@@ -29,13 +29,23 @@ from dsdpmodels.files.layer_digests import joined, layer_digests
 from dsdpmodels.files.models_store import Q4, ModelFiles, home
 from dsdpmodels.files.scratch import Say, silent
 
-from ._blocks import StackModel, planned, quantising, session_size
-from ._trail import Trail
+from ._blocks import StackModel, packing_for, planned
 from .kept import Form, made_earlier
 from .layers import FINAL, head_of, head_packing, plan_layers, tensor, version_in_effect
 from .llama import Llama
-from .packing import SIXTEEN, closest_packing
-from .portion import USEFUL, Matrices, budget, cache_tokens, cell_bytes, layers_within, number_bytes, places, size_of
+from .packing import SIXTEEN
+from .portion import (
+    USEFUL,
+    Matrices,
+    budget,
+    cache_tokens,
+    cell_bytes,
+    layers_within,
+    number_bytes,
+    places,
+    session_size,
+    size_of,
+)
 
 READ = "weights-layers.json"
 """File in the models folder that caches the digests of weights that were already read."""
@@ -89,10 +99,10 @@ def open_model(files: ModelFiles, part: range | None = None) -> Opened:
             f"invalid layer range: {files.name} has layers 0 to {config.layers}, not {part.start} to {part.stop}"
         )
     if files.gguf is not None and config.stack:
-        return _with_draft_head(config, stack_in_gguf(GgufFile(files.gguf), config, part), parts_of(files.gguf), part)
+        return _with_draft_head(config, weights_in_gguf(GgufFile(files.gguf), config, part), parts_of(files.gguf), part)
     if files.gguf is not None and (blocks := read_blocks(GgufFile(files.gguf), part)) is not None:
         return Opened(config, blocks, parts_of(files.gguf), part)
-    weights = stack_in_folder(files.path, part) if config.stack else open_weights(files.path, part)
+    weights = weights_in_folder(files.path, part) if config.stack else open_weights(files.path, part)
     index = [path for path in [files.path / INDEX] if path.is_file()]  # it determines which tensors are used
     return _with_draft_head(config, weights, [*weight_files(files.path), *index], part)
 
@@ -118,12 +128,21 @@ def _packing_version(compute: Compute) -> int:
 def _by_layer(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool, version: int) -> tuple[list[Matrices], Matrices]:
     """Plan the packed matrices of each layer and of the output head. Reads no data. Raises UnsupportedModel."""
     head = [head_of(c, weights)]
+
+    def final() -> np.ndarray:
+        return floats(tensor(weights, FINAL, c.hidden))
+
     if c.stack is None:
-        packing = head_packing(head[0], q4, version, lambda: floats(tensor(weights, FINAL, c.hidden)))
+        packing = head_packing(head[0], q4, version, final)
         return [[*layer.values()] for layer in plan_layers(c, weights, q4, version)], [(packing, head)]
-    stack = planned(c, weights, q4, version)
+    stack = planned(c.stack, weights, q4, version)
     layers = [[each for block in blocks for each in block.matrices.values()] for blocks in stack]
-    return [*layers], [(quantising(version) if q4 else closest_packing(head), head)]
+    return [*layers], [(packing_for(c.stack, head, q4, version, final), head)]
+
+
+def _check_splittable(name: str, c: LlamaConfig) -> None:
+    if c.stack and (why := c.stack.why_no_split):
+        raise ModelError(f"{name} cannot be split by layers, because it has {why}; run it on one machine")
 
 
 def build(
@@ -147,17 +166,16 @@ def build(
     matrices = [*chain(*layers[part.start : part.stop]), *(head if part.start == 0 else [])]
     size, sessions = size_of(matrices), 0
     if len(part) < c.layers:
+        _check_splittable(files.name, c)
         slots = places(room[0], part) if room[0] else cache_tokens(c, part, number, size, context)
     else:  # subtract the memory that the weights are about to take
-        each, free = (cell_bytes(c, part, number), session_size(c, part)), max(0, memory.free_bytes() - size)
+        each, free = (cell_bytes(c, part, number), session_size(c, part, number)), max(0, memory.free_bytes() - size)
         slots, sessions = memory.cache_and_sessions(*each, context, room[0], free)
     kept = None
     if opened.files and size >= WORTH_KEEPING and any(packing is not SIXTEEN for packing, _ in matrices):
         kept = _form(files, opened, part, q4, version).open(matrices, say)
-    kind = StackModel if c.stack else Llama
+    kind = partial(StackModel, sessions=sessions) if c.stack else Llama
     model = kind(c, opened.weights, slots, context, q4, compute.threads, kept, part, version)
-    if isinstance(model, StackModel) and model.recurs and sessions:
-        model.trail = Trail(sessions)
     return model, None if kept is None else kept.head
 
 
@@ -178,7 +196,10 @@ def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
         size_of(layers[one.start]) + session_size(c, one) + positions * (cell_bytes(c, one, number) - beside)
         for one in (range(layer, layer + 1) for layer in range(first, c.layers))
     ]
-    return first + layers_within(budget() - (0 if first else size_of(head)), sizes, positions, 0, beside)
+    last = first + layers_within(budget() - (0 if first else size_of(head)), sizes, positions, 0, beside)
+    if last - first < c.layers:
+        _check_splittable(files.name, c)
+    return last
 
 
 def _form(files: ModelFiles, opened: Opened, part: range, q4: bool, version: int) -> Form:

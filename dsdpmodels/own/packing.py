@@ -11,9 +11,10 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._k_quants import K_QUANTS
+from dsdpmodels.files._tensors import is_matrix as is_matrix
 from dsdpmodels.files.gguf_blocks import FOUR_BITS, Blocks, Matrix
 
-from . import matrix8, matrix16, quantised
+from . import _mxfp4, matrix8, matrix16, quantised
 from ._planes import PLANES, pack_planes, planes_bytes
 from ._scale_search import importance_of
 from .jit import Allocate, Arena
@@ -21,9 +22,9 @@ from .panels import padded
 from .quantised import BLOCK
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, order=True)
 class Packing:
-    """A weight format: `SIXTEEN`, `EIGHT`, `FOUR` or one for K-quants. Packings with the same layout are equal."""
+    """A weight format: `SIXTEEN`, `EIGHT`, `FOUR`, MXFP4 or a K-quant. Packings with the same layout are equal."""
 
     bits: int
     """Bits per weight."""
@@ -33,6 +34,13 @@ class Packing:
     """Packs vertically stacked matrices of equal width."""
     multiple: int = BLOCK
     """K must be a multiple of this."""
+    variant: str = ""
+    """Distinguishes formats with the same number of bits."""
+
+    @property
+    def kernel(self) -> int | str:
+        """The key of its matmul kernel: the number of bits, unless it is a variant."""
+        return self.variant or self.bits
 
     def size_of(self, parts: Sequence[Matrix]) -> int:
         """Return the bytes that these matrices take when packed together."""
@@ -46,6 +54,7 @@ def _four(parts: Sequence[Matrix], allocate: Allocate, importance: np.ndarray | 
 SIXTEEN = Packing(16, matrix16.packed_bytes, matrix16.pack_together, 8)
 EIGHT = Packing(8, matrix8.q8_bytes, matrix8.pack_together)
 FOUR = Packing(4, quantised.q4_bytes, _four)
+MICROSCALED = Packing(4, _mxfp4.mxfp4_bytes, _mxfp4.pack_mxfp4, variant=_mxfp4.KERNEL)
 _IN_PLANES = {bits: Packing(bits, partial(planes_bytes, bits), partial(pack_planes, bits)) for bits in PLANES}
 
 
@@ -93,11 +102,6 @@ def closest_packing(parts: Sequence[Matrix]) -> Packing:
     """Like `packing_of`, but K-quants keep their native width if all parts have the same type."""
     kind, *others = {K_QUANTS.get(part.kind) if isinstance(part, Blocks) else None for part in parts}
     return packing_of(parts) if kind is None or others else _IN_PLANES[kind.bits]
-
-
-def is_matrix(value: Matrix) -> bool:
-    """Return whether a tensor holds floats in a form that can be packed."""
-    return isinstance(value, Blocks) or value.dtype in (np.uint16, np.float32)
 
 
 def check_widths(packing: Packing, widths: Mapping[str, int]) -> None:

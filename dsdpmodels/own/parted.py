@@ -25,7 +25,7 @@ MAX_ROWS = 256
 
 def held(name: str, model: Llama, opened: Opened) -> Held:
     """Return the description of this machine's layers that it sends to other pipeline stages."""
-    c, bits = model.config, [packing.bits for packing in model.packings]
+    c, bits = model.config, [packing.kernel for packing in model.packings]
     kernels = " ".join([*(KERNEL_CLASSES[kind] for kind in bits), *model.more_kernels])
     text = f"config={function_digest(c, {}, 'none')}\nlayers={bits}\nkernels={kernels}\n"
     digests = tuple(bytes.fromhex(opened.digests[str(layer)]) for layer in model.part)

@@ -13,7 +13,7 @@ from dsdpmodels.files.gguf_blocks import Matrix
 from dsdpmodels.files.hf_files import LlamaConfig
 from dsdproto.policy.splitting import offered
 
-from ._blocks import attending, session_size
+from ._blocks import position_bytes, state_bytes
 from .packing import Packing
 
 FILLED = 0.8
@@ -81,7 +81,13 @@ def cell_bytes(c: LlamaConfig, part: range, number: int = 4) -> int:
     `number` is the bytes per key or value element.
     """
     rows = 1 if len(part) == c.layers else 2
-    return 2 * attending(c, part) * c.kv_heads * c.head_dim * number + 4 * rows * c.hidden
+    cached = position_bytes(c.stack, part, number) if c.stack else 2 * len(part) * c.kv_heads * c.head_dim * number
+    return cached + 4 * rows * c.hidden
+
+
+def session_size(c: LlamaConfig, part: range, number: int = 4) -> int:
+    """Return the maximum bytes of one session's recurrent states and windows. `number` is as in `cell_bytes`."""
+    return state_bytes(c.stack, part, number) if c.stack else 0
 
 
 def number_bytes(matrices: Matrices) -> int:

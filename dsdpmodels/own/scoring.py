@@ -102,7 +102,7 @@ class TreeTarget:
         self._guessing = draft_head and DraftHeadRunner(self._engine, draft_head, self.head_logits)
         self.counters = self._engine.counters
         self.max_sessions = self._engine.max_sessions
-        """Maximum sessions whose recurrent states are cached at once; None if the model has no such states."""
+        """Maximum sessions whose recurrent states or windows are cached at once; None if the model has neither."""
 
     @property
     def capacity(self) -> int:

@@ -20,6 +20,12 @@ class Shape:
     head_norms: bool = False
     unturned: int = 0
     """Trailing dimensions of each head that RoPE does not rotate."""
+    scale: float | None = None
+    """The factor on attention scores, if it is not 1 / sqrt(head_dim)."""
+    window: int = 0
+    """Positions that a row attends to, including its own; 0 for all."""
+    sinks: bool = False
+    """Whether each head has an extra score in its softmax."""
 
     @property
     def turned(self) -> int:

@@ -79,16 +79,16 @@ class LlamaStage:
 
     def state(self, slots: Sequence[int]) -> bytes:
         """Export the keys and values in `slots`, layer by layer."""
-        if self._model.recurs:
-            raise BadRequest("these layers have recurrent states, which cannot be exported")
+        if why := self._model.why_no_transfer:
+            raise BadRequest(f"the model has {why}, whose state cannot be exported")
         pool = self._model.pool
         return pool.state(np.array(slots)).astype(pool.cell, copy=False).tobytes()
 
     def restore(self, slots: Sequence[int], parents: Sequence[int], state: bytes) -> None:
         """Import keys and values, the reverse of `state`. Raises BadRequest or ContextFull."""
         model = self._model
-        if model.recurs:
-            raise BadRequest("these layers have recurrent states, which cannot be imported")
+        if why := model.why_no_transfer:
+            raise BadRequest(f"the model has {why}, whose state cannot be imported")
         shape = len(model.part), 2, model.config.kv_heads, len(slots), model.config.head_dim
         size = prod(shape) * model.pool.cell.itemsize
         if len(state) != size:

@@ -9,11 +9,11 @@ from collections.abc import Hashable, Sequence
 import numpy as np
 
 from dsdpmodels.base import BadRequest, NumericProfile
-from dsdpmodels.files.gguf_blocks import floats
 from dsdpmodels.parts import Held
 from dsdproto.registry import STATE_BLOCK
 
 from ._guessing import ComputesGuesses
+from ._mxfp4 import KERNEL as MXFP4
 from ._sampler import CompiledSampler
 from .kernels import KERNEL_CLASSES
 from .llama import Head, Llama
@@ -23,18 +23,19 @@ from .stage import LlamaStage
 __all__ = ["HEAD_ROWS", "LazyRows", "LlamaTarget"]
 
 VALUES = {bits: f"{bits}-bit weights, i8 values" for bits in range(3, 7)}
-VALUES |= {8: "8-bit weights, i16 values", 16: "16-bit weights, i14 values"}
+VALUES |= {8: "8-bit weights, i16 values", 16: "16-bit weights, i14 values", MXFP4: "MXFP4 weights, i8 values"}
 BFLOAT16 = "bf16 weights as i16, i14 values, f32 sums and cache"
 
 
 def profile_of(model: Llama, head: Head, weights: str) -> NumericProfile:
     """The function that model and head compute; `weights` is the hex digest of what was read."""
-    bits = [packing.bits for packing in model.packings]
-    kernels = " ".join([*(KERNEL_CLASSES[kind] for kind in sorted({*bits, head.packing.bits})), *model.more_kernels])
+    bits = [packing.kernel for packing in model.packings]
+    packings = sorted({*model.packings, head.packing})
+    kernels = " ".join([*(KERNEL_CLASSES[packing.kernel] for packing in packings), *model.more_kernels])
     if bits == [16] and head.packing.bits == 16:
         return NumericProfile(weights, BFLOAT16, kernels)
     layers, cache = " or ".join(VALUES[kind] for kind in bits), "bf16" if model.short else "f32"
-    dtype = f"layers: {layers}; head: {VALUES[head.packing.bits]}; f32 sums, {cache} cache"
+    dtype = f"layers: {layers}; head: {VALUES[head.packing.kernel]}; f32 sums, {cache} cache"
     return NumericProfile(weights, dtype, kernels)
 
 
@@ -59,8 +60,8 @@ class LlamaTarget(TreeTarget):
         """
         super().__init__(name, model, head, vocab_size, profile_of(model, head, weights), max_rows, draft_head)
         self._model, self._held = model, held
-        # Recurrent layers and draft heads need to know where the whole prompt ends.
-        self.batches_prefill = not model.recurs and draft_head is None
+        # Recurrent layers, windows and draft heads need to know where the whole prompt ends.
+        self.batches_prefill = self.max_sessions is None and draft_head is None
         self.layout, self.block_bytes = model.layout
         c = model.config
         self._shape = (c.layers, 2, c.kv_heads, STATE_BLOCK, c.head_dim)
@@ -87,7 +88,7 @@ class LlamaTarget(TreeTarget):
 
     def all_layers(self) -> tuple[Held, int, int] | None:
         """See `TakesHelp`."""
-        if self._held is None or self._model.recurs:
+        if self._held is None or self._model.why_no_transfer:
             return None
         c, cell = self._model.config, self._model.pool.cell
         return self._held, 4 * c.hidden, 2 * c.kv_heads * c.head_dim * cell.itemsize
@@ -104,7 +105,7 @@ class LlamaTarget(TreeTarget):
         """See `TakesHelp`."""
         model, end = self._model, start + count
         slots, paths = self._engine.open_rows(key, tokens[:end], start)
-        given, positions = floats(model.embedding[np.array(tokens[start:end])]), np.arange(start, end, dtype=np.int32)
+        given, positions = model.embed(np.array(tokens[start:end])), np.arange(start, end, dtype=np.int32)
         return model.through(given, positions, slots, paths, layers).astype("<f4", copy=False).tobytes()
 
     def complete(self, key: Hashable, start: int, state: bytes, rows: bytes) -> None:

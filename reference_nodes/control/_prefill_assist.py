@@ -48,7 +48,7 @@ def _unsupported_reason(files: ModelFiles) -> str:
     if files.kind != "llama":
         return f"{files.name} runs on another engine"
     stack = None if files.dense else read_config(files.directory).stack
-    return f"{files.name} has recurrent layers" if stack and stack.delta else ""
+    return f"{files.name} has {stack.why_no_transfer}" if stack and stack.why_no_transfer else ""
 
 
 def helping(part: Part, model: str, nodes: Sequence[Peer], compute: Compute) -> Part:
@@ -60,7 +60,7 @@ def helping(part: Part, model: str, nodes: Sequence[Peer], compute: Compute) -> 
         raise ModelError("--assist-prefill cannot be used on a machine that runs the target model; omit the flag")
     files = ensure_layers(model, compute=compute)
     if why := _unsupported_reason(files):
-        raise ModelError(f"--assist-prefill needs the built-in engine and a model without recurrent layers, but {why}")
+        raise ModelError(f"--assist-prefill needs the built-in engine and a KV cache that can be sent, but {why}")
     first, last = share(layers_of(files), layers_held(name_of(files), nodes))
     if fitting(files, first, compute) < last:
         raise ModelError(f"--assist-prefill: not enough memory for layers {first} to {last - 1} of {files.name}")

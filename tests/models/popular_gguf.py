@@ -229,11 +229,14 @@ RECURRENT = [name for name, each in LAYOUTS.items() if {"ssm.conv_kernel", "shor
 SLIDING = [name for name, each in LAYOUTS.items() if WINDOW.keys() & each.keys.keys() and name not in RECURRENT]
 
 
-def popular_gguf(folder: Path, name: str, kind: str = "Q4_K") -> Path:
-    """The model `name` of `LAYOUTS` with matrices of the type `kind`, written once. Kinds round the same numbers."""
+def popular_gguf(folder: Path, name: str, kind: str = "Q4_K", layout: Layout | None = None) -> Path:
+    """The model `name` of `LAYOUTS`, or `layout`, with matrices of the type `kind`, written once.
+
+    Kinds round the same numbers.
+    """
     from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, GGUFValueType, GGUFWriter
 
-    path, layout = folder / f"{name}-{kind}.gguf", LAYOUTS[name]
+    path, layout = folder / f"{name}-{kind}.gguf", layout or LAYOUTS[name]
     if path.exists():
         return path
     writer, rng, packed = GGUFWriter(path, layout.family), np.random.default_rng(1), GGMLQuantizationType[kind]

@@ -14,16 +14,9 @@ Each phase is a `Part`, a function over a range of steps, strips or rows, which 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from decimal import Context, Decimal
-
-import numpy as np
 from llvmlite import ir
 
-from dsdpmodels.files._stacks import Delta
-from dsdpmodels.files.gguf_blocks import Matrix
-from dsdpmodels.files.hf_files import LlamaConfig
+from dsdpmodels.files._families import DeltaNet
 from dsdpmodels.own._steps import sigmoid, silu
 from dsdpmodels.own.jit import LANES, Emitter, f32, f32p, i64, i64p
 from dsdpmodels.own.norms import rmsnorm
@@ -32,7 +25,6 @@ from dsdpmodels.own.team import Part, share
 
 from ._kind import Kernel, Kind, Memory, Size
 from ._states import AFTER, BEFORE, ROW, TAPED, Sizes, States
-from ._tensors import Tensors
 
 STRIPS = (32, 24, 16, 8)
 """Candidate strip widths in columns. The first that divides a head is used. With 128 rows, a strip has 16 kB."""
@@ -40,95 +32,58 @@ UNIT_EPS = 1e-6
 """Epsilon under the square root when normalizing queries and keys to unit length."""
 MIN_DECAY = 1e-20
 """A smaller decay is flushed to 0. It would produce denormals, which are 100 times slower on some processors."""
-_DIGITS = Context(prec=30, traps=[])
 
 
-@dataclass(frozen=True)
-class GatedDelta(Kind):
+class GatedDelta(Kind[DeltaNet]):
     """The block kind. A row of `wide` is [q | k | v | a | b | z]. A *prepared* step is [q | k | v | decay | rate]."""
-
-    delta: Delta
-    exact = ("a", "b")
-
-    @classmethod
-    def of(cls, c: LlamaConfig, short: bool) -> GatedDelta:
-        assert c.stack is not None and c.stack.delta is not None
-        return cls(c.hidden, c.eps, c.stack.delta)
 
     @property
     def _keys(self) -> int:
-        return self.delta.key_heads * self.delta.key_dim
-
-    @property
-    def _values(self) -> int:
-        return self.delta.value_heads * self.delta.value_dim
-
-    @property
-    def _channels(self) -> int:
-        return 2 * self._keys + self._values
+        return self.block.key_heads * self.block.key_dim
 
     @property
     def _gates(self) -> int:
         """Floats needed for one number per value head, padded to whole vectors."""
-        return -(-self.delta.value_heads // LANES) * LANES
+        return -(-self.block.value_heads // LANES) * LANES
 
     @property
     def _strip(self) -> int:
-        return next(columns for columns in STRIPS if self.delta.value_dim % columns == 0)
+        return next(columns for columns in STRIPS if self.block.value_dim % columns == 0)
 
     @property
     def sizes(self) -> Sizes:
-        d = self.delta
-        return Sizes(self._values // self._strip, d.key_dim * self._strip, self._channels + 2 * self._gates, d.taps)
+        d = self.block
+        return Sizes(
+            self.block.values // self._strip, d.key_dim * self._strip, self.block.channels + 2 * self._gates, d.taps
+        )
 
     @property
     def _columns(self) -> dict[str, tuple[int, int]]:
         """The offset and width, in a row, of each projection's columns."""
-        heads, channels = self.delta.value_heads, self._channels
+        heads, channels = self.block.value_heads, self.block.channels
         gates = {"a": (channels, heads), "b": (channels + self._gates, heads)}
-        return {"qkv": (0, channels), **gates, "z": (self.sizes.taped, self._values)}
+        return {"qkv": (0, channels), **gates, "z": (self.sizes.taped, self.block.values)}
 
     @property
     def width(self) -> int:
-        return padded(self.sizes.taped + self._values) + GROUP
-
-    def matrices(self, tensors: Tensors) -> Mapping[str, Sequence[Matrix]]:
-        found = {
-            name: tensors.matrix(f"linear_attn.in_proj_{name}.weight", count, self.hidden)
-            for name, (_, count) in self._columns.items()
-        }
-        return found | {"out": tensors.matrix("linear_attn.out_proj.weight", self.hidden, self._values)}
-
-    def vectors(self, tensors: Tensors) -> Mapping[str, np.ndarray]:
-        d, filled = self.delta, (0, self._gates - self.delta.value_heads)
-        if "linear_attn.A" in tensors:
-            slopes = tensors.numbers("linear_attn.A", d.value_heads)
-        else:  # numpy's exp differs in the last bits between processors
-            logs = tensors.numbers("linear_attn.A_log", d.value_heads).tolist()
-            slopes = np.array([-float(_DIGITS.exp(Decimal(log))) for log in logs], np.float32)
-        return {
-            "taps": np.ascontiguousarray(tensors.numbers("linear_attn.conv1d.weight", self._channels, d.taps).T),
-            "slopes": np.pad(slopes, filled),
-            "biases": np.pad(tensors.numbers("linear_attn.dt_bias", d.value_heads), filled),
-            "head norm": tensors.numbers("linear_attn.norm.weight", d.value_dim),
-        }
+        return padded(self.sizes.taped + self.block.values) + GROUP
 
     def memory(self, size: Size) -> Memory:
         return States(self.sizes, size)
 
     def emit(self, e: Kernel) -> None:
         for name, (first, count) in self._columns.items():
-            e.product(e.matrix(name), (count, self.hidden), e.normed, (e.at(e.wide, first), self.width))
+            e.product(e.matrix(name), (count, self.block.hidden), e.normed, (e.at(e.wide, first), self.width))
         count, given = e.common("steps"), [e.common("table"), e.own("number", i64), e.wide, e.common("prepared")]
         share(e, e.team, self._record(e.module), given, count, MANY)
         share(e, e.team, self._prepare(e.module), [*given, e.own("taps"), e.own("slopes"), e.own("biases")], count)
         share(e, e.team, self._scan(e.module), [*given, count], i64(self.sizes.strips))
         e.for_rows(self._finish(e.module), [e.wide, e.own("head norm")])
-        e.product(e.matrix("out"), (self.hidden, self._values), (e.wide, self.width), e.x, add=True)
+        e.output("out", self.block.values, (e.wide, self.width))
 
     def _word(self, e: Part, step: ir.Value, word: int) -> ir.Value:
         """Load a word of a step from the step table, which is the first argument of `e`."""
-        return e.b.load(e.at(e.given[0], e.b.mul(step, i64(TAPED + self.delta.taps)), word))
+        return e.b.load(e.at(e.given[0], e.b.mul(step, i64(TAPED + self.block.taps)), word))
 
     def _taped(self, e: Part, step: ir.Value, tap: int) -> ir.Value:
         """Return a tape row's address for the block numbered in `e`'s second argument. The last tap is the step."""
@@ -139,22 +94,22 @@ class GatedDelta(Kind):
         e = Part(module, "record", [i64p, i64, f32p])
         b = e.b
         with e.loop(e.first, e.last) as step:
-            row, taped = self._word(e, step, ROW), self._taped(e, step, self.delta.taps - 1)
+            row, taped = self._word(e, step, ROW), self._taped(e, step, self.block.taps - 1)
             with b.if_then(b.icmp_signed(">=", row, i64(0))), e.loop(i64(0), i64(self.sizes.taped), LANES) as i:
                 e.store8(e.load8(e.at(e.given[2], b.mul(row, i64(self.width)), i)), e.at(taped, i))
         return e.finish()
 
     def _prepare(self, module: ir.Module) -> ir.Function:
         """Emit the convolution, query and key normalization, and gates for a range of steps."""
-        e, d = Part(module, "prepare", [i64p, i64, f32p, f32p, f32p, f32p, f32p]), self.delta
+        e, d = Part(module, "prepare", [i64p, i64, f32p, f32p, f32p, f32p, f32p]), self.block
         b, (prepared, taps, slopes, biases) = e.b, e.given[3:]
         with e.loop(e.first, e.last) as step:
             out = e.at(prepared, b.mul(step, i64(self.sizes.taped)))
             window = [self._taped(e, step, tap) for tap in range(d.taps)]
-            with e.loop(i64(0), i64(self._channels), LANES) as i:
+            with e.loop(i64(0), i64(self.block.channels), LANES) as i:
                 total = e.const8(0.0)
                 for tap, row in enumerate(window):
-                    total = e.fma(e.load8(e.at(taps, i, tap * self._channels)), e.load8(e.at(row, i)), total)
+                    total = e.fma(e.load8(e.at(taps, i, tap * self.block.channels)), e.load8(e.at(row, i)), total)
                 e.store8(silu(e, total), e.at(out, i))
             for first, length in ((0, d.key_dim**-0.5), (self._keys, 1.0)):
                 with e.loop(i64(first), i64(first + self._keys), d.key_dim) as head:
@@ -164,13 +119,13 @@ class GatedDelta(Kind):
                 time = _softplus(e, b.fadd(for_decay, e.load8(e.at(biases, i))))
                 decay = e.exp8(b.fmul(e.load8(e.at(slopes, i)), time))
                 decay = b.select(b.fcmp_ordered("<", decay, e.const8(MIN_DECAY)), e.const8(0.0), decay)
-                e.store8(decay, e.at(out, i, self._channels))
-                e.store8(sigmoid(e, for_rate), e.at(out, i, self._channels + self._gates))
+                e.store8(decay, e.at(out, i, self.block.channels))
+                e.store8(sigmoid(e, for_rate), e.at(out, i, self.block.channels + self._gates))
         return e.finish()
 
     def _scan(self, module: ir.Module) -> ir.Function:
         """Emit the recurrence for a range of strips over all steps. A row's output overwrites the start of the row."""
-        e, d = Part(module, "scan", [i64p, i64, f32p, f32p, i64]), self.delta
+        e, d = Part(module, "scan", [i64p, i64, f32p, f32p, i64]), self.block
         b, (_, number, wide, prepared, steps) = e.b, e.given
         lanes = range(0, self._strip, LANES)
         with e.loop(e.first, e.last) as strip, e.loop(i64(0), steps) as step:
@@ -180,7 +135,7 @@ class GatedDelta(Kind):
             before, after = (self._state(e, step, place, of_all) for place in (BEFORE, AFTER))
             given = e.at(prepared, b.mul(step, i64(self.sizes.taped)))
             query = e.at(given, b.mul(key_head, i64(d.key_dim)))
-            decay, rate = (e.splat(b.load(e.at(given, head, self._channels + at))) for at in (0, self._gates))
+            decay, rate = (e.splat(b.load(e.at(given, head, self.block.channels + at))) for at in (0, self._gates))
             known, found = ([e.var(e.const8(0.0)) for _ in lanes] for _ in range(2))
             with e.loop(i64(0), i64(d.key_dim)) as k:
                 key, line = e.splat(b.load(e.at(query, k, self._keys))), b.mul(k, i64(self._strip))
@@ -207,12 +162,12 @@ class GatedDelta(Kind):
 
     def _finish(self, module: ir.Module) -> ir.Function:
         """Emit the per-head RMSNorm and output gate for a range of rows."""
-        norm, size = rmsnorm(module, "head_norm", self.delta.value_dim, self.eps), i64(self.delta.value_dim)
+        norm, size = rmsnorm(module, "head_norm", self.block.value_dim, self.block.eps), i64(self.block.value_dim)
         e = Part(module, "finish", [f32p, f32p])
         with e.loop(e.first, e.last) as r:
             row = e.at(e.given[0], e.b.mul(r, i64(self.width)))
-            e.b.call(norm, [row, size, i64(self.delta.value_heads), e.given[1], row, size])
-            with e.loop(i64(0), i64(self._values), LANES) as i:
+            e.b.call(norm, [row, size, i64(self.block.value_heads), e.given[1], row, size])
+            with e.loop(i64(0), i64(self.block.values), LANES) as i:
                 gate = silu(e, e.load8(e.at(row, i, self.sizes.taped)))
                 e.store8(e.b.fmul(e.load8(e.at(row, i)), gate), e.at(row, i))
         return e.finish()

@@ -12,16 +12,16 @@ from collections.abc import Mapping
 import numpy as np
 
 from dsdpmodels.base import MAX_GUESSES, UnsupportedModel
-from dsdpmodels.files._stack_names import DRAFT_HEAD
-from dsdpmodels.files._stacks import ATTENTION
-from dsdpmodels.files.gguf_blocks import Matrix, floats
+from dsdpmodels.files._families import DRAFT_HEAD, Attention
+from dsdpmodels.files._tensors import Tensors
+from dsdpmodels.files.gguf_blocks import Matrix
 from dsdpmodels.own._trail import Route
 from dsdpmodels.own.llama import Head, Llama
 from dsdpmodels.own.packing import InMemory
 
-from ._kind import Rows
-from ._stack import Block, Forward, plan_layer
-from ._tensors import Tensors
+from ._forward import Forward, Loaded
+from ._kind import Rows, Size
+from ._plan import plan_layer
 
 log = logging.getLogger("dsdp.models")
 
@@ -38,15 +38,15 @@ class DraftHead:
         self._norms = [around.norm(f"pre_fc_norm_{name}.weight", c.hidden) for name in ("embedding", "hidden")]
         self._final = around.norm("norm.weight", c.hidden)
         self._merge = Head(model, around.matrix("fc.weight", c.hidden, 2 * c.hidden)[0])
-        blocks = plan_layer(c, layer, (ATTENTION, c.stack.layers[-1][1]), model.q4)
+        blocks = plan_layer(c.stack, (next(c.stack.blocks(Attention)), c.stack.layers[-1][1]), layer, model.q4)
         place = InMemory(sum(packing.size_of(parts) for block in blocks for packing, parts in block.matrices.values()))
-        self._blocks = [Block(c, block, model.short, place) for block in blocks]
+        self._blocks = [Loaded(block, 0, model.short, place) for block in blocks]
         self.make_room()
 
     def make_room(self) -> None:
         """Allocate a KV cache that matches the model's current size. Raises ModelError."""
         model = self._model
-        self._forward = Forward(self._blocks, model.slots + MAX_GUESSES, model.max_context, model.threads)
+        self._forward = Forward(self._blocks, Size(0, model.slots + MAX_GUESSES, model.max_context, model.threads))
 
     def forward(
         self, tokens: np.ndarray, before: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
@@ -55,7 +55,7 @@ class DraftHead:
 
         `before` holds each row's preceding hidden state, `slots` its cache slot, and `paths` the slots it attends to.
         """
-        halves = map(self._normed, (floats(self._model.embedding[tokens]), before), self._norms)
+        halves = map(self._normed, (self._model.embed(tokens), before), self._norms)
         rows = self._merge.logits(np.concatenate([*halves], axis=1))
         return self._normed(self._forward(self._model.team, rows, Rows(Route(), positions, slots, paths)), self._final)
 

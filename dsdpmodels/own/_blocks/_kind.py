@@ -1,7 +1,7 @@
 """The interface for a kind of block, and the framework in which its kernel is emitted.
 
-A *block* is half a layer, such as attention or an MLP. Its kernel is generated as LLVM IR. It normalizes the residual
-stream `x` into `normed`, computes in the work buffer `wide`, and adds the result to `x`. Each has one row per token.
+A block's kernel is generated as LLVM IR. It normalizes the residual stream `x` into `normed`, computes in the work
+buffer `wide`, and adds the result to `x`. Each has one row per token.
 
 A kernel takes two records of 64-bit words and a thread team. Its *own* record has the addresses of one block's weights
 and memory. The *common* record describes the forward pass. A kernel requests words by name, which defines the layout.
@@ -10,28 +10,31 @@ and memory. The *common* record describes the forward pass. A kernel requests wo
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import ClassVar, NamedTuple
+from types import MappingProxyType
+from typing import Generic, NamedTuple, TypeVar
 
 import numpy as np
 from llvmlite import ir
 
-from dsdpmodels.files.gguf_blocks import Matrix
+from dsdpmodels.files._families import Block
 from dsdpmodels.own._steps import norm_rows
 from dsdpmodels.own._trail import Route
-from dsdpmodels.own.jit import Emitter, Library, f32p, i32p, i64, i64p
+from dsdpmodels.own._windows import Windows
+from dsdpmodels.own.jit import LANES, Emitter, Library, f32p, i32p, i64, i64p
 from dsdpmodels.own.norms import rmsnorm
 from dsdpmodels.own.panels import GROUP, MANY, PRODUCT, padded
-from dsdpmodels.own.team import share
-
-from ._tensors import Tensors
+from dsdpmodels.own.team import Part, share
 
 Words = Mapping[str, int | np.ndarray]
 """Named values for a record. An array is stored as its address."""
 MATRIX = ("product", "weights", "bytes")
 """The record words of a matrix: the matmul function for its packing, its address and its size in bytes."""
+Array = tuple[ir.Value, int]
+"""Rows of floats: the address of the first, and their stride."""
+B = TypeVar("B", bound=Block)
 KERNEL = ir.FunctionType(ir.VoidType(), [i64p, i64p, i64p])
 _GEMM = ir.FunctionType(ir.VoidType(), [*PRODUCT, i64p])
 
@@ -47,6 +50,8 @@ class Rows(NamedTuple):
     positions: np.ndarray
     slots: np.ndarray
     paths: np.ndarray
+    layer_inputs: np.ndarray | None = None
+    """The per-layer embeddings, float32 [rows, layers, inner], if the model has them."""
 
 
 class Size(NamedTuple):
@@ -57,10 +62,15 @@ class Size(NamedTuple):
     slots: int
     max_context: int
     threads: int
+    windows: Windows | None = None
+    """Maps slots to the rows of caches that keep only the latest positions. None: they keep all."""
 
 
 class Memory:
     """State that all blocks of one kind keep between forward passes. This base class keeps none."""
+
+    constants: Words = MappingProxyType({})
+    """The words of the common record that are the same in every forward pass."""
 
     def of_block(self, number: int) -> Words:
         """Return the words for the own record of this kind's block with index `number`."""
@@ -72,26 +82,17 @@ class Memory:
 
 
 @dataclass(frozen=True)
-class Kind(ABC):
-    """A type of block with its dimensions: everything that its kernel is specialized for."""
+class Kind(ABC, Generic[B]):
+    """A block's kernel, with everything that it is specialized for."""
 
-    hidden: int
-    eps: float
-    exact: ClassVar[tuple[str, ...]] = ()
-    """Matrices that are never quantized to four bits, because they are small and sensitive."""
+    block: B
+    short: bool
+    """Whether the KV cache holds bfloat16."""
 
     @property
     @abstractmethod
     def width(self) -> int:
         """Floats per row needed in the work buffer `Kernel.wide`; a multiple of 16."""
-
-    @abstractmethod
-    def matrices(self, tensors: Tensors) -> Mapping[str, Sequence[Matrix]]:
-        """Return each matrix by name, as parts that are stacked vertically when packed. Reads no tensor data."""
-
-    def vectors(self, tensors: Tensors) -> Mapping[str, np.ndarray]:
-        """Return the block's float32 vectors by name."""
-        return {}
 
     def memory(self, size: Size) -> Memory:
         """Allocate this kind's state. Raises ModelError if it does not fit."""
@@ -99,7 +100,7 @@ class Kind(ABC):
 
     @abstractmethod
     def emit(self, e: Kernel) -> None:
-        """Emit code that computes the block on `e.normed` and adds the result to `e.x`."""
+        """Emit code that computes the block on `e.normed`, and ends with `e.output` or `e.add_normed`."""
 
 
 class Product(NamedTuple):
@@ -114,14 +115,14 @@ class Product(NamedTuple):
         self,
         matrix: ir.Value,
         shape: tuple[int, int],
-        source: tuple[ir.Value, int],
-        out: tuple[ir.Value, int],
+        source: Array,
+        out: Array,
         add: bool = False,
         expert: tuple[ir.Value, int] | None = None,
     ) -> None:
         """Emit one multiplication. `matrix` points to its record words, and `shape` is [N, K].
 
-        `source` and `out` are (first row, row stride in floats). `expert` is (index, number of experts in the matrix).
+        `expert` is (index, number of experts in the matrix).
         The N output columns are zero-padded to a multiple of 64, so adjacent results must be computed left to right.
         """
         e, b = self.e, self.e.b
@@ -136,16 +137,48 @@ class Product(NamedTuple):
 class Kernel(Emitter):
     """Emitter for a block's kernel. The constructor emits the block's input norm."""
 
-    def __init__(self, module: ir.Module, kind: Kind) -> None:
+    def __init__(self, module: ir.Module, block: Block) -> None:
         super().__init__(module, "block", KERNEL.args, public=True)
+        self._block = block
         self._own, self._common, self.team = self.fn.args
         self.own_names: list[str] = []
         self.common_names: list[str] = []
         self.rows, self.wide = self.common("rows"), self.common("wide", f32p)
-        self.x, self.normed = ((self.common(name, f32p), padded(kind.hidden)) for name in ("x", "normed"))
+        self.x, self.normed = ((self.common(name, f32p), padded(block.hidden)) for name in ("x", "normed"))
         self.product = Product(self, self.rows, self.common("scratch", f32p), self.team)
-        given = [self.x[0], i64(self.x[1]), self.own("norm"), self.normed[0], i64(self.normed[1])]
-        self.for_rows(norm_rows(module, rmsnorm(module, "rmsnorm", kind.hidden, kind.eps)), given, MANY)
+        self._norm = norm_rows(module, rmsnorm(module, "rmsnorm", block.hidden, block.eps))
+        if block.norm:
+            self.norm(self.x, "norm", self.normed)
+
+    def norm(self, source: Array, weight: str, out: Array) -> None:
+        """Emit an RMSNorm of rows as wide as the residual stream, with the own word `weight`."""
+        self.for_rows(self._norm, [source[0], i64(source[1]), self.own(weight), out[0], i64(out[1])], MANY)
+
+    def elementwise(self, columns: int, function: Callable[..., ir.Value], out: Array, *more: Array) -> None:
+        """Emit `out = function(emitter, out, *more)` on the vectors of all rows. A stride of 0 repeats one row."""
+        arrays = out, *more
+        e = Part(self.module, self.module.get_unique_name("elementwise"), [f32p] * len(arrays))
+        with e.loop(e.first, e.last) as r, e.loop(i64(0), i64(columns), LANES) as i:
+            places = [e.at(first, e.b.mul(r, i64(stride)), i) for first, (_, stride) in zip(e.given, arrays)]
+            e.store8(function(e, *map(e.load8, places)), places[0])
+        self.for_rows(e.finish(), [first for first, _ in arrays], MANY)
+
+    def output(self, matrix: str, depth: int, source: Array, bias: str = "") -> None:
+        """Emit the block's last product, and add it to the residual stream. `bias` names an own word."""
+        block = self._block
+        direct = not (bias or block.post_norm) and block.residual == 1
+        self.product(self.matrix(matrix), (block.hidden, depth), source, self.x if direct else self.normed, add=direct)
+        if bias:
+            self.elementwise(block.hidden, lambda e, x, y: e.b.fadd(x, y), self.normed, (self.own(bias), 0))
+        if not direct:
+            self.add_normed()
+
+    def add_normed(self) -> None:
+        """Add the block's result, which is in `normed`, to the residual stream."""
+        block = self._block
+        if block.post_norm:
+            self.norm(self.normed, "post norm", self.normed)
+        self.elementwise(block.hidden, lambda e, x, y: e.fma(y, e.const8(block.residual), x), self.x, self.normed)
 
     def own(self, name: str, kind: ir.Type = f32p) -> ir.Value:
         """Load a word of the block's own record."""
@@ -181,10 +214,12 @@ class Compiled(NamedTuple):
 
 
 @lru_cache(maxsize=32)
-def compile_kind(kind: Kind) -> Compiled:
+def compile_kind(kind: Kind[Block]) -> Compiled:
     """Compile a kind's kernel. The code is stateless and shared between blocks."""
-    e = Kernel(ir.Module("dsdp_block"), kind)
+    e = Kernel(ir.Module("dsdp_block"), kind.block)
     kind.emit(e)
+    if kind.block.scalar:
+        e.elementwise(kind.block.hidden, lambda part, x, y: part.b.fmul(x, y), e.x, (e.own("scalar"), 0))
     e.finish()
     return Compiled(Library(e.module), e.own_names, e.common_names)
 

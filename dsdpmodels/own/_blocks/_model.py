@@ -1,6 +1,6 @@
-"""A hybrid or mixture-of-experts model for the built-in engine, with the interface of `Llama`.
+"""A model of the block engine, with the interface of `Llama`.
 
-Each layer is two *blocks*: attention or a recurrent layer, then an MLP. A machine may hold only some layers. A pipeline
+Each layer is a few *blocks*, such as attention and an MLP. A machine may hold only some of the layers. A pipeline
 then calls `begin` on the first stage, `through` on the others, and `end` on the result; `forward` does it all at once.
 Each row is one token, with its position, its KV cache slot and its *path*, the slots that it attends to.
 """
@@ -9,19 +9,26 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from typing import Any
 
 import numpy as np
 
-from dsdpmodels.files.gguf_blocks import Matrix, floats
+from dsdpmodels.files._families import Architecture
+from dsdpmodels.files._tensors import Tensors
+from dsdpmodels.files.gguf_blocks import Matrix
+from dsdpmodels.files.hf_files import LlamaConfig
 from dsdpmodels.memory import MOST_CONTEXTS
 from dsdpmodels.own._trail import Advice, Route, Trail
+from dsdpmodels.own._windows import Windows
 from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.llama import Llama
 from dsdpmodels.own.matrix16 import scratch_bytes
-from dsdpmodels.own.packing import InMemory, Packing, Place, closest_packing
+from dsdpmodels.own.packing import InMemory, Packing, Place
 
-from ._kind import Rows
-from ._stack import Block, Forward, planned, quantising
+from ._forward import Forward, Loaded
+from ._kind import Rows, Size
+from ._layer_inputs import LayerInputs
+from ._plan import packing_for, planned
 
 KERNEL_CLASS = "dsdp-blocks-1"
 """Identifies the blocks' operation order in the numeric profile, as `kernels.KERNEL_CLASS` does for the matmuls."""
@@ -37,41 +44,65 @@ class StackModel(Llama):
     more_kernels = (KERNEL_CLASS,)
     trail: Trail | None
     """The cache of recurrent states, or None without recurrent layers. It plans each forward pass as a `Route`."""
+    windows: Windows | None
+    """The rows of the layers that keep only the latest positions, which an `Engine` assigns. None: they keep all."""
+
+    def __init__(self, config: LlamaConfig, *arguments: Any, sessions: int = 0, **named: Any) -> None:
+        """`sessions`: how many sessions' recurrent states and windows to cache, if an `Engine` runs the whole model.
+
+        With 0, windows are kept for every position, and recurrent states for as many sessions as full contexts fit,
+        since pipeline stages agree on nothing else. The other arguments are those of `Llama`.
+        """
+        assert config.stack is not None
+        self._stack: Architecture = config.stack
+        self._sessions = sessions
+        super().__init__(config, *arguments, **named)
 
     def _load(self, weights: Mapping[str, Matrix], place: Place | None) -> None:
-        c, layers = self.config, planned(self.config, weights, self.q4, self.version)
-        assert c.stack is not None
+        stack = self._stack
+        layers = planned(stack, weights, self.q4, self.version)
         self.width += len(Advice._fields) * self.recurs
-        self._final = self._final + np.float32(c.stack.centred)
+        self._gains = self._final
+        # The head is linear, so the last norm can apply the logits' scale.
+        self._final = (self._final + np.float32(stack.centred)) * np.float32(stack.logit_scale)
         # Use the whole model's packings even for a part: they determine the cache dtype, and so the exact results.
         packings = {
-            packing for blocks in layers for block in blocks for name, (packing, _) in block.matrices.items()
-            if name not in block.exact
+            packing for blocks in layers for plan in blocks for name, (packing, _) in plan.matrices.items()
+            if name not in plan.block.exact
         }  # fmt: skip
-        self.packings = tuple(sorted(packings, key=lambda packing: packing.bits))
-        held = [block for layer in self._held for block in layers[layer]]
-        matrices = [matrix for block in held for matrix in block.matrices.values()]
+        self.packings = tuple(sorted(packings))
+        held = [(plan, layer) for layer in self._held for plan in layers[layer]]
+        matrices = [matrix for plan, _ in held for matrix in plan.matrices.values()]
         place = place or InMemory(sum(packing.size_of(parts) for packing, parts in matrices))
-        self._blocks = [Block(c, block, self.short, place) for block in held]
-        self.scratch = aligned((scratch_bytes(2 * c.hidden),), np.uint8)  # A draft head takes two rows at once.
+        self._blocks = [Loaded(plan, layer, self.short, place) for plan, layer in held]
+        self.scratch = aligned((scratch_bytes(2 * self.config.hidden),), np.uint8)  # A draft head takes two rows.
         self._products = {}
+        tensors = stack.layer_inputs(Tensors(weights, "", stack.centred), self.config.vocab_rows)
+        self._layer_inputs = LayerInputs(self, *tensors) if tensors else None
 
     def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
-        """Allocate the cache; see `Llama`.
-
-        Recurrent states are kept for as many sessions as full contexts fit in `slots`, since pipeline stages agree on
-        nothing else. For an unsplit model, the caller may replace `trail`.
-        """
+        """Allocate the cache; see `Llama`."""
         self.part, self.slots = part or self._held, slots
         self.max_context = min(max_context, self.config.max_positions)
-        first, last = (2 * (layer - self._held.start) for layer in (self.part.start, self.part.stop))
-        self._blocks_forward = Forward(self._blocks[first:last], slots, self.max_context, self.threads)
-        self.trail = Trail(min(max(1, slots // self.max_context), MOST_CONTEXTS)) if self.recurs else None
+        contexts = min(max(1, slots // self.max_context), MOST_CONTEXTS)
+        self.trail = Trail(self._sessions or contexts) if self.recurs else None
+        window = self._stack.window
+        self.windows = Windows(window, slots, self._sessions) if window and self._sessions else None
+        blocks = [each for each in self._blocks if each.layer in self.part]
+        self._starts = np.searchsorted([each.layer for each in blocks], [*self.part, self.part.stop]).tolist()
+        """The index of each layer's first block, and the number of blocks."""
+        self._writers_end = max((n + 1 for n, each in enumerate(blocks) if each.block.cache_bytes(1)), default=0)
+        self._blocks_forward = Forward(blocks, Size(0, slots, self.max_context, self.threads, self.windows))
         if (pool := self._blocks_forward.pool) is not None:
             self.pool = pool
 
     def packing_of(self, weight: Matrix) -> Packing:
-        return quantising(self.version) if self.q4 else closest_packing([weight])
+        return packing_for(self._stack, [weight], self.q4, self.version, lambda: self._gains)
+
+    def embed(self, tokens: np.ndarray) -> np.ndarray:
+        rows = super().embed(tokens)
+        scale = self._stack.embedding_scale
+        return rows if scale == 1 else rows * np.float32(scale)
 
     def forward(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Return the final hidden state of each token, for an unsplit model."""
@@ -80,8 +111,16 @@ class StackModel(Llama):
     def forward_selected(
         self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, selected: np.ndarray
     ) -> np.ndarray:
-        """See `SelectsRows`. Blocks cannot stop early, so this saves nothing."""
-        return self.forward(tokens, positions, slots, paths)[selected]
+        """See `SelectsRows`. The other rows stop after the last block that writes to a cache."""
+        if self.trail is not None:
+            return self.forward(tokens, positions, slots, paths)[selected]
+        given, rows = self._inputs(Route(), tokens, positions, slots, paths)
+        stream = self._blocks_forward(self.team, given, rows, slice(self._writers_end))[selected]
+        if not len(stream):
+            return stream
+        inputs = None if rows.layer_inputs is None else rows.layer_inputs[selected]
+        rest = Rows(rows.route, positions[selected], slots[selected], paths[selected], inputs)
+        return self.end(self._blocks_forward(self.team, stream, rest, slice(self._writers_end, None)))
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Embed the tokens and run this stage's layers. Each returned row has `width` floats."""
@@ -118,10 +157,17 @@ class StackModel(Llama):
         skipped: int = 0,
     ) -> np.ndarray:
         """Return the residual stream after the blocks. `given` is token ids, or the residual stream before them."""
-        compute = partial(self._through_blocks, slice(2 * skipped, layers and 2 * layers))
+        blocks = slice(self._starts[skipped], self._starts[-1 if layers is None else layers])
+        compute = partial(self._through_blocks, blocks)
         rows = given, positions, slots, paths
         return compute(Route(), *rows) if self.trail is None else self.trail.forward(compute, *rows)
 
     def _through_blocks(self, blocks: slice, route: Route, given: np.ndarray, *places: np.ndarray) -> np.ndarray:
-        rows = floats(self.embedding[given]) if given.ndim == 1 else given
-        return self._blocks_forward(self.team, rows, Rows(route, *map(np.ascontiguousarray, places)), blocks)
+        return self._blocks_forward(self.team, *self._inputs(route, given, *places), blocks)
+
+    def _inputs(self, route: Route, given: np.ndarray, *places: np.ndarray) -> tuple[np.ndarray, Rows]:
+        """Return the residual stream before the blocks, and the description of its rows."""
+        stream = self.embed(given) if given.ndim == 1 else given
+        positions, slots, paths = map(np.ascontiguousarray, places)
+        inputs = None if self._layer_inputs is None else self._layer_inputs(given, stream)
+        return stream, Rows(route, positions, slots, paths, inputs)

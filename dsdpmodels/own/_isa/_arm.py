@@ -34,6 +34,11 @@ class Neon(InstructionSet):
     def word_sums(self, e: Emitter, rows: int, panels: int) -> Accumulator:
         return _WordSums(e, rows, panels)
 
+    def lookup(self, e: Emitter, table: Sequence[int], codes: ir.Value) -> ir.Value:
+        halves = (e.b.bitcast(e.lanes(range(4 * side, 4 * side + 4), codes), i8x16) for side in SIDES)
+        found = [e.call("llvm.aarch64.neon.tbl1.v16i8", i8x16, i8x16([*table]), half) for half in halves]
+        return e.b.bitcast(e.join(found), codes.type)
+
     def _products(self, e: Emitter) -> Products:
         return Products(e, avx2=False, f16c=True)
 

@@ -108,6 +108,15 @@ class InstructionSet:
         sums = [products.added(reduce(b.add, pairs[at : at + fitting])) for at in range(0, len(pairs), fitting)]
         return reduce(b.add, sums)
 
+    def lookup(self, e: Emitter, table: Sequence[int], codes: ir.Value) -> ir.Value:
+        """Replace each byte of a vector of i32, which must be below 16, by its entry in `table`."""
+        b = e.b
+        kind = ir.VectorType(i8, 4 * codes.type.count)
+        found = kind(0)
+        for code, value in enumerate(table):
+            found = b.select(b.icmp_unsigned("==", b.bitcast(codes, kind), kind(code)), kind(value), found)
+        return b.bitcast(found, codes.type)
+
     def assembled(self, rows: int, panels: int) -> Callable[[Emitter, Places, Places, ir.Value], None] | None:
         """Return a hand-scheduled emitter (e, panels, rows, totals) for a whole 4-bit block with scaling, or None."""
         return None

@@ -17,7 +17,7 @@ from llvmlite import ir
 
 from dsdpmodels.own.jit import LANES, Emitter, i32, i32p, i32x8
 from dsdpmodels.own.panels import AVX512_TILE_ROWS, FEW, TILE_ROWS, TOGETHER
-from dsdpmodels.own.products import Products, WordSums, has
+from dsdpmodels.own.products import Products, WordSums, has, i8
 
 from ._portable import LOW_HALVES, VECTORS, Accumulator, InstructionSet, Places, Sums, nibbles
 
@@ -73,6 +73,15 @@ class X86(InstructionSet):
         for at, q in enumerate(weights):
             sums = _dot(e, sums, q, e.splat(e.b.load(e.at(row, at)), q.type.count))
         return sums
+
+    def lookup(self, e: Emitter, table: Sequence[int], codes: ir.Value) -> ir.Value:
+        if not self.avx2:
+            return InstructionSet.lookup(self, e, table, codes)
+        kind = ir.VectorType(i8, 4 * codes.type.count)
+        name = "llvm.x86.avx2.pshuf.b" if codes.type == i32x8 else "llvm.x86.avx512.pshuf.b.512"
+        return e.b.bitcast(
+            e.call(name, kind, kind([*table] * (kind.count // 16)), e.b.bitcast(codes, kind)), codes.type
+        )
 
     def assembled(self, rows: int, panels: int) -> Callable[[Emitter, Places, Places, ir.Value], None] | None:
         plain = self.avx2 and self.f16c and self.fma and not (self.avx512 or self.vnni)

@@ -1,0 +1,83 @@
+"""The kernel of the short convolution block.
+
+It caches each position's input by slot and reads earlier ones along the row's path, as attention does. So draft trees
+and rollbacks need no checkpoints.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from llvmlite import ir
+
+from dsdpmodels.files._families import ShortConv
+from dsdpmodels.own.jit import LANES, f32p, i32p, i64
+from dsdpmodels.own.panels import MANY, padded
+from dsdpmodels.own.team import Part
+
+from ._kind import Kernel, Kind, Memory, Rows, Size, Words
+
+
+class ConvKind(Kind[ShortConv]):
+    """A row of `wide` is [input gate | output gate | x]. The result overwrites its start."""
+
+    @property
+    def width(self) -> int:
+        return padded(3 * self.block.hidden)
+
+    def memory(self, size: Size) -> Memory:
+        return _Inputs(self.block, size)
+
+    def emit(self, e: Kernel) -> None:
+        hidden = self.block.hidden
+        e.product(e.matrix("in"), (3 * hidden, hidden), e.normed, (e.wide, self.width))
+        given = [e.wide, e.common("window"), e.own("inputs"), e.own("taps")]
+        e.for_rows(self._store(e.module), given, MANY)
+        e.for_rows(self._convolve(e.module), given, MANY)
+        e.output("out", hidden, (e.wide, self.width))
+
+    def _cached(self, e: Part, row: ir.Value, tap: int) -> ir.Value:
+        """Return the address of the input that a row multiplies by a tap. The last tap has the row's own input."""
+        place = e.b.load(e.at(e.given[1], e.b.mul(row, i64(self.block.taps)), tap))
+        return e.at(e.given[2], e.b.mul(e.b.sext(place, i64), i64(self.block.hidden)))
+
+    def _store(self, module: ir.Module) -> ir.Function:
+        e = Part(module, "store_inputs", [f32p, i32p, f32p, f32p])
+        hidden = self.block.hidden
+        with e.loop(e.first, e.last) as r:
+            row = e.at(e.given[0], e.b.mul(r, i64(self.width)))
+            own = self._cached(e, r, self.block.taps - 1)
+            with e.loop(i64(0), i64(hidden), LANES) as i:
+                e.store8(e.b.fmul(e.load8(e.at(row, i)), e.load8(e.at(row, i, 2 * hidden))), e.at(own, i))
+        return e.finish()
+
+    def _convolve(self, module: ir.Module) -> ir.Function:
+        e = Part(module, "convolve", [f32p, i32p, f32p, f32p])
+        hidden = self.block.hidden
+        with e.loop(e.first, e.last) as r:
+            row = e.at(e.given[0], e.b.mul(r, i64(self.width)))
+            window = [self._cached(e, r, tap) for tap in range(self.block.taps)]
+            with e.loop(i64(0), i64(hidden), LANES) as i:
+                total = e.const8(0.0)
+                for tap, cached in enumerate(window):
+                    total = e.fma(e.load8(e.at(cached, i)), e.load8(e.at(e.given[3], i, tap * hidden)), total)
+                e.store8(e.b.fmul(total, e.load8(e.at(row, i, hidden))), e.at(row, i))
+        return e.finish()
+
+
+class _Inputs(Memory):
+    """The cached inputs of all convolution blocks. Row 0 holds the zeros that precede a sequence."""
+
+    def __init__(self, block: ShortConv, size: Size) -> None:
+        self._back = np.arange(1 - block.taps, 1)
+        self._windows = size.windows
+        rows = size.slots + 1 if size.windows is None else size.windows.size
+        self._inputs = [np.zeros((rows, block.hidden), np.float32) for _ in range(size.blocks)]
+
+    def of_block(self, number: int) -> Words:
+        return {"inputs": self._inputs[number]}
+
+    def of_forward(self, rows: Rows) -> Words:
+        positions = rows.positions[:, None] + self._back
+        slots = np.take_along_axis(rows.paths, positions.clip(0), 1)
+        places = slots + 1 if self._windows is None else self._windows.rows[slots]
+        return {"window": np.where(positions < 0, 0, places).astype(np.int32)}

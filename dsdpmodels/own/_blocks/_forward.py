@@ -1,0 +1,191 @@
+"""Load blocks, and run a forward pass through a range of them.
+
+Equal blocks have the same `Kind`, and share one compiled kernel. A kernel gets its arguments as two records of named
+values (`Words`): the block's *own*, and one that is *common* to all blocks of its kind in a forward pass.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
+from typing import Any
+
+import numpy as np
+from llvmlite import ir
+
+from dsdpmodels.files import _families
+from dsdpmodels.own._address import address
+from dsdpmodels.own.jit import Emitter, Library, aligned, i64, i64p
+from dsdpmodels.own.kernels import compile_product
+from dsdpmodels.own.matrix16 import scratch_bytes
+from dsdpmodels.own.packing import Place
+from dsdpmodels.own.panels import padded
+from dsdpmodels.own.pool import Pool
+from dsdpmodels.own.team import Team
+
+from ._attention import AttentionKind, KvCache
+from ._conv import ConvKind
+from ._delta import GatedDelta
+from ._experts import Mixture, MixtureBesideMlp
+from ._kind import KERNEL, MATRIX, Kind, Memory, Rows, Size, Words, compile_kind, record
+from ._layer_inputs import LayerInputKind
+from ._mlp import MlpKind
+from ._plan import Planned
+
+KINDS: Mapping[type[_families.Block], type[Kind[Any]]] = {
+    _families.Attention: AttentionKind,
+    _families.DeltaNet: GatedDelta,
+    _families.ShortConv: ConvKind,
+    _families.Mlp: MlpKind,
+    _families.Experts: Mixture,
+    _families.ExpertsBesideMlp: MixtureBesideMlp,
+    _families.LayerInput: LayerInputKind,
+}
+"""The kernel for each type of block."""
+
+
+class Loaded:
+    """A block of layer number `layer`, with its weights in memory."""
+
+    def __init__(self, plan: Planned, layer: int, short: bool, place: Place) -> None:
+        """`short` means that the KV cache holds bfloat16. Raises UnsupportedModel."""
+        self.block = plan.block
+        self.layer = layer
+        self.kind = KINDS[type(plan.block)](plan.block, short)
+        self.deepest = max(parts[0].shape[1] for _, parts in plan.matrices.values())
+        words: dict[str, int | np.ndarray] = {**plan.block.vectors(plan.tensors)}
+        for name, (packing, parts) in plan.matrices.items():
+            found = _address(_product(packing.kernel)), place.matrix(packing, parts), packing.size_of(parts)
+            words |= zip((f"{name} {word}" for word in MATRIX), found)
+        self.words: Words = words
+
+
+class _Common:
+    """A kind's common record, and the memories that contribute to it."""
+
+    def __init__(self, kind: Kind[Any], memories: Sequence[Memory]) -> None:
+        self.compiled = compile_kind(kind)
+        self.memories = memories
+        names = self.compiled.common
+        constants = {name: word for memory in memories for name, word in memory.constants.items()}
+        self.record = record(names, dict.fromkeys(names, 0) | constants)
+        self._varying = [name for name in names if name not in constants]
+        self._places = np.array([names.index(name) for name in self._varying], np.intp)
+
+    def update(self, words: Mapping[str, int]) -> None:
+        self.record[self._places] = [words[name] for name in self._varying]
+
+
+class Forward:
+    """Runs consecutive blocks and owns their state. Not safe for concurrent calls."""
+
+    def __init__(self, blocks: Sequence[Loaded], size: Size) -> None:
+        """`size.blocks` is ignored. Raises ModelError if the cache does not fit."""
+        self._blocks = blocks
+        self._caches, cache_words = _kv_caches(blocks, size)
+        self._common: dict[Kind[Any], _Common] = {}
+        for kind, count in Counter(each.kind for each in blocks).items():
+            memories = [kind.memory(size._replace(blocks=count))]
+            if isinstance(kind.block, _families.Attention):
+                memories.append(self._caches[kind.block.cache])
+            self._common[kind] = _Common(kind, memories)
+        self._memories = [*dict.fromkeys(memory for common in self._common.values() for memory in common.memories)]
+        self._own = []
+        table = []
+        before = Counter[Kind[Any]]()
+        for each, cached in zip(blocks, cache_words):
+            common = self._common[each.kind]
+            own = record(
+                common.compiled.own, {**each.words, **cached, **common.memories[0].of_block(before[each.kind])}
+            )
+            self._own.append(own)
+            table.append([_address(common.compiled.library.function("block")), address(own), address(common.record)])
+            before[each.kind] += 1
+        self._table = np.array(table, np.int64)
+        self._hidden = blocks[0].block.hidden
+        self._width = max(kind.width for kind in self._common)
+        floats = padded(scratch_bytes(max(each.deepest for each in blocks)) // 4)
+        self._scratch = aligned((size.threads, floats), np.float32)
+        self._allocate_rows(1)
+
+    def _allocate_rows(self, count: int) -> None:
+        self._x, self._normed = (aligned((count, padded(self._hidden)), np.float32) for _ in range(2))
+        self._wide = aligned((count, self._width), np.float32)
+        self._x.fill(0)  # Its padding columns take part in residual sums.
+        arrays = {"x": self._x, "normed": self._normed, "wide": self._wide, "scratch": self._scratch}
+        self._buffers = _addresses(arrays) | {"scratch floats": self._scratch.shape[1]}
+
+    @property
+    def pool(self) -> Pool | None:
+        """The KV cache, or None unless all attention blocks have the same `CacheShape`."""
+        return next(iter(self._caches.values())).pool if len(self._caches) == 1 else None
+
+    def __call__(self, team: Team, given: np.ndarray, rows: Rows, blocks: slice = slice(None)) -> np.ndarray:
+        """Run the blocks on the residual stream. Input and output are float32 [rows, hidden].
+
+        `blocks` limits the pass to that range of blocks.
+        """
+        count = len(given)
+        for array in (rows.positions, rows.slots, rows.paths):
+            assert array.dtype == np.int32 and array.flags.c_contiguous
+        if len(self._x) < count:
+            self._allocate_rows(count)
+        self._x[:count, : self._hidden] = given
+        arrays = {memory: memory.of_forward(rows) for memory in self._memories}  # They must outlive the pass.
+        addresses = {memory: _addresses(words) for memory, words in arrays.items()}
+        always = self._buffers | {"rows": count, "positions": address(rows.positions)}
+        for common in self._common.values():
+            words = always.copy()
+            for memory in common.memories:
+                words |= addresses[memory]
+            common.update(words)
+        table = self._table[blocks]
+        if len(table):
+            team.run(_block_runner(), address(table), len(table))
+        return self._x[:count, : self._hidden].copy()
+
+
+def _kv_caches(blocks: Sequence[Loaded], size: Size) -> tuple[dict[_families.CacheShape, KvCache], list[Words]]:
+    """Allocate a KV cache for each shape. Also return each block's words for its keys and values."""
+    attending = [(each, each.block) for each in blocks if isinstance(each.block, _families.Attention)]
+    writers: dict[_families.CacheShape, list[int]] = {}
+    for each, block in attending:
+        if not block.shares_kv:
+            writers.setdefault(block.cache, []).append(each.layer)
+    short = blocks[0].kind.short
+    caches = {shape: KvCache(shape, size._replace(blocks=len(layers)), short) for shape, layers in writers.items()}
+    words = {
+        each: caches[block.cache].of_block(
+            writers[block.cache].index(block.kv_layer if block.shares_kv else each.layer)
+        )
+        for each, block in attending
+    }
+    return caches, [words.get(each, {}) for each in blocks]
+
+
+def _addresses(words: Words) -> dict[str, int]:
+    return {name: address(word) if isinstance(word, np.ndarray) else word for name, word in words.items()}
+
+
+@cache
+def _block_runner() -> Callable[..., None]:
+    """Return `f(table, blocks, team)`, which calls each kernel. Worker threads would sleep between Python calls."""
+    e = Emitter(ir.Module("dsdp_blocks"), "in_turn", [i64p, i64, i64p], public=True)
+    (table, blocks, team), b = e.fn.args, e.b
+    with e.loop(i64(0), blocks) as block:
+        kernel, *records = (b.load(e.at(table, b.mul(block, i64(3)), word)) for word in range(3))
+        b.call(b.inttoptr(kernel, KERNEL.as_pointer()), [*(b.inttoptr(each, i64p) for each in records), team])
+    e.finish()
+    return Library(e.module).function("in_turn")
+
+
+@cache
+def _product(kernel: int | str) -> Callable[..., None]:
+    """Return the matmul function for a `Packing.kernel`. Cached forever, since records hold its address."""
+    return compile_product(kernel).function(f"team_gemm_i{kernel}")
+
+
+def _address(function: Callable[..., None]) -> int:
+    return ctypes.cast(function, ctypes.c_void_p).value or 0  # type: ignore[arg-type]  # it is a ctypes function

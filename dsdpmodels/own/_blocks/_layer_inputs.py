@@ -1,0 +1,62 @@
+"""Per-layer embeddings: the kernel of their block, and the computation of its inputs from the tokens."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from dsdpmodels.files._families import LayerInput
+from dsdpmodels.files.gguf_blocks import Matrix, floats
+from dsdpmodels.own._address import address
+from dsdpmodels.own._steps import gelu
+from dsdpmodels.own.jit import f32p, i64
+from dsdpmodels.own.llama import Head, Llama
+from dsdpmodels.own.norms import compile_norm
+from dsdpmodels.own.panels import padded
+
+from ._kind import Kernel, Kind, Memory, Rows, Size, Words
+
+
+class LayerInputKind(Kind[LayerInput]):
+    @property
+    def width(self) -> int:
+        return padded(self.block.inner)
+
+    def memory(self, size: Size) -> Memory:
+        return _Given()
+
+    def emit(self, e: Kernel) -> None:
+        inner = self.block.inner
+        wide = e.wide, self.width
+        e.product(e.matrix("gate"), (inner, self.block.hidden), e.x, wide)
+        given = e.at(e.common("layer inputs", f32p), e.b.mul(e.own("number", i64), e.b.mul(e.rows, i64(inner))))
+        e.elementwise(inner, lambda part, gate, value: part.b.fmul(gelu(part, gate), value), wide, (given, inner))
+        e.output("out", inner, wide)
+
+
+class _Given(Memory):
+    def of_block(self, number: int) -> Words:
+        return {"number": number}
+
+    def of_forward(self, rows: Rows) -> Words:
+        assert rows.layer_inputs is not None
+        return {"layer inputs": np.ascontiguousarray(rows.layer_inputs.swapaxes(0, 1))}
+
+
+class LayerInputs:
+    """Computes each token's input for every layer, from its row in a table and from its embedding."""
+
+    def __init__(self, model: Llama, table: Matrix, projection: Matrix, norm: np.ndarray) -> None:
+        self._table = table
+        self._projection = Head(model, projection)
+        self._weight = norm
+        self._norm = compile_norm(len(norm), model.config.eps).function("norm")
+
+    def __call__(self, tokens: np.ndarray, embedded: np.ndarray) -> np.ndarray:
+        """Map token ids [rows] and their scaled embeddings [rows, hidden] to float32 [rows, layers, inner]."""
+        inner = len(self._weight)
+        shape = len(tokens), -1, inner
+        mixed = (self._projection.logits(embedded) / np.sqrt(np.float32(embedded.shape[1]))).reshape(shape)
+        self._norm(address(mixed), inner, mixed.size // inner, address(self._weight), address(mixed), inner)
+        own = floats(self._table[tokens]).reshape(shape) * np.sqrt(np.float32(inner))
+        inputs: np.ndarray = (mixed + own) * np.sqrt(np.float32(0.5))
+        return inputs

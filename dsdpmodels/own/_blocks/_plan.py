@@ -1,0 +1,106 @@
+"""Plan how a model's weights are packed, and how much memory its state takes. No tensor data is read.
+
+A `Packing` is a weight format of the matmul kernels.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from dsdpmodels.files._families import Architecture, Block, DeltaNet
+from dsdpmodels.files._tensors import Parts, Tensors
+from dsdpmodels.files._weight_types import MXFP4
+from dsdpmodels.files.gguf_blocks import Blocks, Matrix
+from dsdpmodels.own._scale_search import row_norms
+from dsdpmodels.own._trail import session_bytes
+from dsdpmodels.own._windows import rows_per_session
+from dsdpmodels.own.layers import LAYER
+from dsdpmodels.own.packing import FOUR, MICROSCALED, Packing, check_widths, closest_packing, fitted
+
+from ._delta import GatedDelta
+
+Gains = Callable[[], np.ndarray]
+"""Reads the gain of each input channel of a matrix, from which `fitted` estimates its importance."""
+
+
+@dataclass(frozen=True)
+class Planned:
+    """The loading plan for a block whose weights have not been read yet."""
+
+    block: Block
+    tensors: Tensors
+    matrices: Mapping[str, tuple[Packing, Parts]]
+    """The matrices, in the order in which a forward pass reads them."""
+
+
+def packing_for(stack: Architecture, parts: Parts, q4: bool, version: int, gains: Gains | None = None) -> Packing:
+    """Return a matrix's packing. `q4` quantizes to four bits; otherwise precision is kept."""
+    if not stack.pinned and all(isinstance(part, Blocks) and part.kind == MXFP4 for part in parts):
+        return MICROSCALED
+    if not q4:
+        return closest_packing(parts)
+    return FOUR if version == 1 else fitted(gains if gains and _has_importance(stack) else None)
+
+
+def _has_importance(stack: Architecture) -> bool:
+    """Return whether channel importance is estimated. The estimate was tuned on Llama's layers."""
+    return stack.llama_like and not stack.pinned
+
+
+def _gains(blocks: Sequence[Block], t: Tensors) -> dict[str, Gains]:
+    """Return the gains for the matrices of a Llama-like layer, by name, as `layers.plan_layers` estimates them."""
+
+    def norm(number: int) -> np.ndarray:
+        return blocks[number].vectors(t)["norm"]
+
+    def neurons() -> np.ndarray:
+        gate, up = (row_norms(blocks[1].matrices(t)[name][0], norm(1)) for name in ("gate", "up"))
+        return np.multiply(gate, up)
+
+    return dict.fromkeys("qkv", lambda: np.divide(norm(0), norm(1))) | {"down": neurons}
+
+
+def plan_layer(stack: Architecture, blocks: Sequence[Block], t: Tensors, q4: bool, version: int = 1) -> list[Planned]:
+    """Plan a layer's blocks. Raises UnsupportedModel."""
+    gains = _gains(blocks, t)
+    found = []
+    for block in blocks:
+        matrices = {}
+        for name, parts in block.matrices(t).items():
+            packing = packing_for(stack, parts, q4 and name not in block.exact, version, gains.get(name))
+            check_widths(packing, {f"the width of {name} in {type(block).__name__}": parts[0].shape[1]})
+            matrices[name] = packing, parts
+        found.append(Planned(block, t, matrices))
+    return found
+
+
+def planned(stack: Architecture, weights: Mapping[str, Matrix], q4: bool, version: int = 1) -> list[list[Planned]]:
+    """Return `plan_layer` for each of a model's layers."""
+    return [
+        plan_layer(stack, blocks, Tensors(weights, f"{LAYER}{number}.", stack.centred), q4, version)
+        for number, blocks in enumerate(stack.layers)
+    ]
+
+
+def position_bytes(stack: Architecture, part: range, element: int) -> int:
+    """Return the cache bytes per position in these layers, if a key or value element takes `element` bytes.
+
+    A whole model's windows count per session instead. A pipeline stage keeps them for every position.
+    """
+    whole = len(part) == len(stack.layers)
+    return sum(block.cache_bytes(element) for block in stack.all_blocks(part) if not (whole and block.span))
+
+
+def state_bytes(stack: Architecture, part: range, element: int) -> int:
+    """Return the maximum bytes of one session's recurrent states and windows in these layers."""
+    total = 0
+    for block in stack.blocks(DeltaNet, part):
+        sizes = GatedDelta(block, False).sizes
+        total += 4 * session_bytes(sizes.strips * sizes.strip + (sizes.taps - 1) * sizes.taped, sizes.taped)
+    if len(part) == len(stack.layers):
+        windowed = sum(block.cache_bytes(element) for block in stack.all_blocks() if block.span)
+        total += windowed * rows_per_session(stack.window)
+    return total

@@ -1,0 +1,79 @@
+"""Packing and matmul kernel for MXFP4 weights: four-bit floats with one power-of-two scale per 32.
+
+Layout of 8 columns x 32 k, 144 bytes: each column's scale as bfloat16, then the codes as in `quantised`. The kernel
+looks up each code's doubled value, which is an integer, so that a block's sums are exact as for the K-quants.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+from llvmlite import ir
+
+from dsdpmodels.files.gguf_blocks import Blocks, Matrix
+
+from ._isa import InstructionSet
+from ._planes import EACH_BYTE, Planes
+from .jit import LANES, Allocate, Emitter, i32x8
+from .panels import padded
+from .quantised import BLOCK
+from .rounding import part_by_part
+
+KERNEL = "4mx"
+"""Stands for the bit width in the names of this kernel, since four bits alone mean `quantised`."""
+SCALE_WORDS = LANES // 2
+WORDS = SCALE_WORDS + 4 * LANES
+MAGNITUDES = (0, 1, 2, 3, 4, 6, 8, 12)
+ZERO = max(MAGNITUDES)
+VALUES = [ZERO + sign * magnitude for sign in (1, -1) for magnitude in MAGNITUDES]
+"""Each code's doubled value plus `ZERO`, because the products take unsigned weights."""
+
+
+def mxfp4_bytes(n: int, k: int) -> int:
+    """Return the size in bytes of a packed matrix [N, K]."""
+    return 4 * WORDS * padded(n) // LANES * k // BLOCK
+
+
+def pack_mxfp4(weights: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
+    """Pack vertically stacked MXFP4 matrices into uint32 [padded(N) / 8, K / 32, WORDS].
+
+    N must be a multiple of 8 for all but the last matrix. Raises UnsupportedModel for a scale that is NaN.
+    """
+    n = sum(weight.shape[0] for weight in weights)
+    blocks = weights[0].shape[1] // BLOCK
+    packed = allocate((padded(n) // LANES, blocks, WORDS), np.uint32)
+    packed[n // LANES :] = 0
+
+    def pack_rows(first: int, rows: Matrix) -> None:
+        assert isinstance(rows, Blocks)
+        codes, exponents = rows.mxfp4()
+        missing = (0, -len(codes) % LANES)
+        halves = np.pad(codes, (missing, (0, 0), (0, 0))).view(np.uint32).reshape(-1, LANES, blocks, 4, 2)
+        words = halves[..., 0] | halves[..., 1] << 4
+        panels = packed[first // LANES :][: len(words)]
+        panels[..., SCALE_WORDS:] = words.transpose(0, 2, 3, 1).reshape(len(words), blocks, -1)
+        # Halve the scales for the doubled values. Those below 2^-125 become 0.
+        scales = (np.pad(exponents, (missing, (0, 0))).clip(1).astype(np.uint16) - 1) << 7
+        panels[..., :SCALE_WORDS].view(np.uint16)[:] = scales.reshape(-1, LANES, blocks).swapaxes(1, 2)
+
+    part_by_part(weights, pack_rows)
+    return packed
+
+
+class Mxfp4(Planes):
+    """The kernel for MXFP4 weights and 8-bit activations."""
+
+    def __init__(self, isa: InstructionSet) -> None:
+        super().__init__(5, isa)  # `VALUES` have five bits.
+        self.name = f"i{KERNEL}"
+        self._zero = ZERO
+        self._words = WORDS
+
+    def _scales(self, e: Emitter, blocks: Sequence[ir.Value]) -> list[ir.Value]:
+        return [e.join([e.load8_bf16(block) for block in blocks])] * 2
+
+    def _weights(self, e: Emitter, blocks: Sequence[ir.Value], step: int) -> ir.Value:
+        word = e.join([e.load8(e.at(block, SCALE_WORDS + step // 2 * LANES), i32x8) for block in blocks])
+        codes = e.b.and_(e.b.lshr(word, word.type(step % 2 * 4)), word.type(15 * EACH_BYTE))
+        return self._isa.lookup(e, VALUES, codes)
