@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import argparse
 import json
-import re
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dsdpmodels.compute import LATEST_PACKING, PACKING_CLASS
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_compute, add_json, add_node, compute_of, home_of
 from reference_nodes.cli.output import Progress, say
@@ -54,6 +51,7 @@ def run(args: argparse.Namespace) -> int:
     from reference_nodes._display.fetching import ensure_model, read_vocabulary
     from reference_nodes.cli._receipt_report import content_lines, content_of, same_text
     from reference_nodes.receipts import BadReceipt, Receipt, check_profile, check_signatures, forced_tokens
+    from reference_nodes.receipts._compute import compute_for
     from reference_nodes.runtime.offers import load_verifier
 
     compute = compute_of(args)
@@ -66,10 +64,8 @@ def run(args: argparse.Namespace) -> int:
     if not args.json:
         _print_signers(receipt, signers, own)
     check_profile(receipt)
-    if compute.device == "auto" and not re.search(r"kernels=(llama\.cpp|torch) ", receipt.profile_text):
-        compute = replace(compute, device="cpu")  # A GPU would select a different engine than the receipt's.
-    compute = replace(compute, packing=LATEST_PACKING if PACKING_CLASS in receipt.profile_text.split() else 1)
     name = args.model or receipt.model
+    compute = compute_for(receipt, name, compute)
     ensure_model(name, compute=compute)
     target, vocabulary = load_verifier(name, say, compute=compute), read_vocabulary(name)
     difference = _replayed(receipt, target)

@@ -1,0 +1,42 @@
+"""Select the engine and settings that reproduce a receipt's numeric profile, whatever the model's defaults are now."""
+
+from __future__ import annotations
+
+import re
+import sys
+from dataclasses import replace
+
+from dsdpmodels.choice import EXTRAS, ON_WINDOWS, is_installed
+from dsdpmodels.compute import LATEST_PACKING, PACKING_CLASS, Compute
+from dsdpmodels.engines import LLAMA_CPP
+from dsdpmodels.files.hub_cache import Q4
+from dsdpsystem._install import install_command
+from reference_nodes.receipts.document import Receipt
+from reference_nodes.receipts.replay import CannotCheck
+
+_OPTIONAL_ENGINE = re.compile(r"^kernels=(llama\.cpp|torch) ", re.MULTILINE)
+
+
+def compute_for(receipt: Receipt, model: str, requested: Compute) -> Compute:
+    """Return the settings with which to load ``model``. An engine or device in ``requested`` takes precedence.
+
+    Raises :class:`CannotCheck` if the receipt's engine is not installed.
+    """
+    packing = LATEST_PACKING if PACKING_CLASS in receipt.profile_text.split() else 1
+    compute = replace(requested, packing=packing)
+    match = _OPTIONAL_ENGINE.search(receipt.profile_text)
+    if match is None:
+        # A GPU would select a different engine than the receipt's.
+        return replace(compute, device="cpu") if compute.device == "auto" else compute
+    if compute.engine != "auto":
+        return compute
+    engine = match[1]
+    if not is_installed(engine):
+        windows = engine == LLAMA_CPP and sys.platform == "win32"
+        how = ON_WINDOWS if windows else f"run {install_command(EXTRAS[engine][0])}"
+        raise CannotCheck(
+            f"cannot replay the response: it was computed by the engine {engine}, which is not installed.",
+            f"To install it, {how}",
+        )
+    # A :q4 model accepts no explicit engine. It gets llama.cpp on a GPU.
+    return compute if model.endswith(Q4) else replace(compute, engine=engine)
