@@ -51,8 +51,17 @@ class Cache:
         """Return the layer's pool, allocating it to match `key` and `value`, [1, heads, rows, size], if needed."""
         if layer not in self._pools:
             parts = [key] if value is None else [key, value]
-            self._pools[layer] = tuple(new.new_zeros(self.spare + 1, new.shape[1], new.shape[3]) for new in parts)
+            self._pools[layer] = tuple(_lazy_zeros(new, self.spare + 1, new.shape[1], new.shape[3]) for new in parts)
         return self._pools[layer]
+
+
+def _lazy_zeros(like: torch.Tensor, *shape: int) -> torch.Tensor:
+    """Return zeros with the type and device of `like`. On a CPU, a page takes memory only once it is written."""
+    if like.device.type != "cpu":
+        return like.new_zeros(shape)
+    # PyTorch would write every zero. NumPy gets pages that the operating system zeroes on first use.
+    data = np.zeros((*shape[:-1], shape[-1] * like.element_size()), np.uint8)
+    return torch.from_numpy(data).view(like.dtype)
 
 
 @dataclass(frozen=True)
