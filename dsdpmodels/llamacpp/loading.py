@@ -27,6 +27,7 @@ from ._draft_head import has_heads, use_head
 from ._footprint import CELLS_PER_POSITION, plan
 from ._offload import layers_fitting
 from ._probe import ProbeResult, probe
+from ._reference_kernels import has_reference_kernels
 from .devices import PROCESSOR, choose_device, free_bytes_of
 from .draft import LlamaCppDraft
 from .engine import Engine, Forward
@@ -44,7 +45,8 @@ BULK = 512
 LEAST_ROWS = 2
 """Minimum batch size on a CPU, even if the probe finds that a single row is bit-identical: see `LONE`."""
 LONE = 256
-"""Position up to which a single row stays bit-identical. Beyond it, several threads share that row's attention."""
+"""Position up to which a single row stays bit-identical. Beyond it, several threads share that row's attention,
+unless it uses the reference kernels."""
 MOST_PADDING = 4
 """Largest batch size worth padding to for batch invariance. A CPU takes about as long for four rows as for two."""
 DEVICE_SHARE = 2
@@ -99,15 +101,18 @@ def open_target(
     if on_processor and model.offloaded:
         hardware = f"{model.offloaded} of {model.layers} layers on {model.device.name}; {hardware}"
     library = f"llama.cpp in {about()}; {hardware}"
-    most, found = _probed(model, threads, f"{weights} {library}")
+    single_rows = not model.offloaded and not _has_float_matrices(gguf)
+    model.reference_kernels = single_rows and has_reference_kernels(model.library)
+    most, found = _probed(model, threads, f"{weights} {library} {model.reference_kernels}")
     floor, lone = found.floor, 0
     if floor is not None and on_processor:
-        if floor == 1 and not model.offloaded and not _has_float_matrices(gguf):
-            lone = LONE if threads > 1 else max_context
+        if floor == 1 and single_rows:
+            lone = max_context if model.reference_kernels or threads == 1 else LONE
         floor = max(floor, LEAST_ROWS)
     if floor is not None and floor > MOST_PADDING and (on_processor or model.recurrent):
         floor = None  # a recurrent state would have to roll back over the padding in every round
     model.batch_invariant = floor is not None
+    model.reference_kernels &= model.batch_invariant
     forward = Forward(floor or LEAST_ROWS, most, lone, BULK if model.offloaded and not floor else 0)
     engine = _engine(model, threads, forward, cache_tokens, max_context, vocab_size, found)
     attention = "flash attention" if model.batch_invariant else "flash attention not forced"

@@ -13,6 +13,7 @@ from dsdpmodels.base import BackendError, UnsupportedModel
 from dsdpmodels.files.gguf_config import other_purpose
 
 from ._footprint import WINDOW_SLACK_CELLS, Footprint
+from ._reference_kernels import reference_switch
 from .devices import Device
 from .library import complaint
 from .structs import FLASH_ATTENTION_AUTO, FLASH_ATTENTION_OFF, FLASH_ATTENTION_ON, INT, SPLIT_NONE, Batch
@@ -63,6 +64,8 @@ class Model:
         """The class that `open` instantiates."""
         self.batch_invariant = not fast
         """Whether new contexts must give a row bit-identical logits in every batch."""
+        self.reference_kernels = False
+        """Whether new contexts compute a single row with ggml's reference kernels."""
         complaint()
         self._handle = library.llama_model_load_from_file(str(path).encode(), params)
         if not self._handle:
@@ -186,6 +189,7 @@ class Context:
         if hasattr(library, "llama_get_causal_attn") and not library.llama_get_causal_attn(self._handle):
             raise UnsupportedModel(f"{model.description} does not generate text token by token")
         self._memory = library.llama_get_memory(self._handle)
+        self._use_reference = reference_switch(library, self._handle) if model.reference_kernels else None
         self.snapshots: int = library.llama_n_rs_seq(self._handle) if hasattr(library, "llama_n_rs_seq") else 0
         """Snapshots available: 0 if the architecture or build has none, regardless of the request."""
         self._opened(handle)
@@ -214,6 +218,8 @@ class Context:
             seq_id=(ctypes.POINTER(INT) * count)(*(ctypes.cast(ids, ctypes.POINTER(INT)) for ids in sequences)),
             logits=(ctypes.c_int8 * count)(*(row.wanted for row in rows)),
         )
+        if self._use_reference is not None:
+            self._use_reference(count == 1)
         complaint()
         code = self._library.llama_decode(self._handle, batch)
         if code:

@@ -25,7 +25,7 @@ from dsdpmodels.files.gguf_reader import read_gguf
 from dsdpmodels.llamacpp import _probe, library, loading, open_draft, open_target, state_bytes
 from dsdpmodels.llamacpp.devices import PROCESSOR
 from dsdpmodels.llamacpp.engine import Forward
-from dsdpmodels.llamacpp.model import Model
+from dsdpmodels.llamacpp.model import Context, Model
 from dsdpmodels.llamacpp.target import LlamaCppTarget
 from tests.test_backend_identity import campaign
 
@@ -184,6 +184,26 @@ def test_refusals_leave_everything_as_it_was(folder: Path) -> None:
         target.prefill("a", prompt[:700], -1)
     assert target.cached("a", prompt) == 600 and target.counters.rows == before and target.counters.evictions == 0
     assert target.cached("b", prompt) == 0
+
+
+@pytest.mark.parametrize(("reference_kernels", "rows"), [(True, 1), (False, 2)])
+def test_a_single_row_in_a_long_context_is_padded_only_without_reference_kernels(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, reference_kernels: bool, rows: int
+) -> None:
+    if not reference_kernels:
+        monkeypatch.setattr(loading, "has_reference_kernels", lambda library: False)
+    monkeypatch.setattr(loading, "thread_count", lambda compute: 2)
+    target = target_of(write(folder, "llama", "Q4_K"))
+    text = tokens(608)
+    (batched,) = target.score([TreeRequest("batched", text[:600], text[600:], range(8))])
+    target.prefill("single", text[:600], 600)
+    sizes = []
+    decode = Context.decode
+    monkeypatch.setattr(Context, "decode", lambda context, batch: sizes.append(len(batch)) or decode(context, batch))
+    for node in range(1, 9):
+        (single,) = target.score([TreeRequest("single", text[: 600 + node])])
+        assert single.row(0).tobytes() == batched.row(node).tobytes()
+    assert sizes == [rows] * 8
 
 
 def test_a_long_prefill_in_bulk(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
