@@ -23,6 +23,8 @@ PACKING = "DSDP_PACKING"
 LATEST_PACKING = 2
 PACKING_CLASS = "dsdp-packing-2"
 """Added to the kernels of a numeric profile if packing version 2 changes the logits."""
+NO_BATCH_INVARIANCE = "--no-batch-invariance"
+"""The command-line option that clears :attr:`Compute.batch_invariant`."""
 PINNED = "2026.10.11549"
 """The version of `xllamacpp` that the extra `gguf` installs. It ends with llama.cpp's own build number."""
 PINNED_BUILD = int(PINNED.rpartition(".")[2])
@@ -53,6 +55,9 @@ class Compute:
     packing: int | None = None
     """How the built-in engine stores quantized weights. 1: as in releases up to 0.4.0, with their numeric profiles.
     2: `:q4` uses fitted scales, and K-quants in a model with four-bit matrices keep their bit width."""
+    batch_invariant: bool = True
+    """False: llama.cpp uses its fastest settings, skips the probe and claims no numeric profile (clause S-16).
+    The built-in engine and PyTorch are unaffected."""
 
     def __post_init__(self) -> None:
         if self.engine not in ENGINES and self.engine not in (added := added_engines()):

@@ -9,7 +9,7 @@ import numpy as np
 
 from .base import DraftBackend, TargetBackend, UnsupportedModel
 from .choice import OWN, TORCH, choose
-from .compute import CONTEXT, Compute
+from .compute import CONTEXT, NO_BATCH_INVARIANCE, Compute
 from .engines import Engine, LoadRequest, SplitsModels, engine_for
 from .files._shipped_draft import read_shipped
 from .files.hf_files import LlamaConfig, from_bf16, read_config, read_json, read_weights
@@ -25,6 +25,7 @@ log = logging.getLogger("dsdp.models")
 _TARGETS = {"llama": OWN, "hf": TORCH, "tm-1": OWN, "gguf": None}
 """Kinds of models that can be targets, and the engine that knows their layers one by one."""
 NO_PARTS = "only the built-in engine and PyTorch can run part of a model"
+NO_EFFECT = f"note: {NO_BATCH_INVARIANCE} has no effect on this model, because llama.cpp does not run it"
 
 
 def load_target(
@@ -58,6 +59,8 @@ def load_target(
             "model; omit --engine and --device"
         )
     engine, request = _chosen(_request(files, compute, say, cache_tokens, max_context))
+    if not compute.batch_invariant and choose(files, compute).engine in (OWN, TORCH):
+        say(NO_EFFECT)
     with context_asked_for(request.compute.max_context is not None):
         return engine.load_target(replace(request, layers_times=layers_times))
 
@@ -127,6 +130,8 @@ def _for_layers(request: LoadRequest, part: range) -> tuple[SplitsModels, LoadRe
         raise ModelError(
             f"{files.name} cannot be split by layers: {NO_PARTS}, but {chosen} was chosen: omit --engine and --device"
         )
+    if not request.compute.batch_invariant and chosen in (OWN, TORCH):
+        request.say(NO_EFFECT)
     return engine, replace(request, compute=choice.compute(request.compute))
 
 

@@ -13,7 +13,7 @@ from . import memory
 from ._gpu_placement import llama_cpp_bytes
 from .base import ModelError
 from .choice import LLAMA_CPP, OWN, TORCH, Choice, choose
-from .compute import Compute
+from .compute import NO_BATCH_INVARIANCE, Compute
 from .engines import engine_for
 from .files._families import BLOCK_ARCHITECTURES
 from .files._weight_types import FLOATS, FOUR_BITS, bits_per_weight
@@ -75,14 +75,17 @@ class Wanted:
             # The embedding stays in the file, which offsets the remaining overhead.
             return state + int(sum(count * bits_per_weight(kind) for kind, count in self.weights.items())) // 8
         held = _torch_bytes(self) if engine == TORCH else 0
+        if engine == LLAMA_CPP and not self.compute.batch_invariant:
+            held = self._file_bytes()  # repacking copies the weights out of the mapped file
         if self.files.path is None or not (held or self.mapped()):  # a hub listing does not give the state size
             return held
         return held + engine_for(self.files, engine).state_bytes(self.files)[1]
 
     def mapped(self) -> int:
         """Return the bytes that llama.cpp memory-maps, and rereads for every token if they do not fit in memory."""
-        if self.engine() != LLAMA_CPP:
-            return 0
+        return self._file_bytes() if self.engine() == LLAMA_CPP and self.compute.batch_invariant else 0
+
+    def _file_bytes(self) -> int:
         return int((1 - self.choice().on_gpu) * llama_cpp_bytes(self.files, self.weights))
 
     def engine(self) -> str:
@@ -192,6 +195,8 @@ def _smaller(models: Sequence[Wanted], sizes: Sequence[int]) -> Iterator[tuple[s
     """Yield (suggestion, bytes needed) for options that use less memory, smallest change first."""
     total = sum(sizes)
     for model, size in sorted(zip(models, sizes), key=lambda each: -each[1]):
+        if model.engine() == LLAMA_CPP and not model.compute.batch_invariant:
+            yield f"without {NO_BATCH_INVARIANCE}, llama.cpp reads from disk what does not fit, slowly", total - size
         if model.files.gguf and not model.files.dense and model.engine() == OWN:
             yield "`--engine llama.cpp` reads from disk what does not fit in memory, which is slow", total - size
         if model.files.kind == "llama" and not model.files.options:

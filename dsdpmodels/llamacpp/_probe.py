@@ -9,18 +9,17 @@ and a digest of its logits is part of the cache key.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-import json
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 
 import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.disk import NoHome, home, replace_file
+from dsdpmodels.files.scratch import Say, silent
 
 from ._footprint import MAX_SAVED_STATES
+from ._probe_cache import cached
 from .model import MAX_SEQUENCES, Model, Row
 
 PREFIX = 16
@@ -33,6 +32,10 @@ REPEATED = 3
 """Every n-th row repeats the same token, so that mixture-of-experts models compute groups of unequal sizes."""
 MIN_CACHED_MODEL_BYTES = 1 << 28
 """Minimum bytes of weights for the result to be cached."""
+PROGRESS_STEP = 20
+"""Percent of the rows between progress messages."""
+ROLLBACK_ROWS = 16
+"""Batch size for testing only the rollback, which compares up to `MIN_COMPARED_ROWS` positions."""
 TOLERANCE = 0.1
 """Tolerance in standard deviations of the logits. Other kernels differ by less on average, a wrong state by more."""
 
@@ -49,7 +52,7 @@ class ProbeResult:
     """Hex digest of the first forward pass's logits. Machines with different digests compute different functions."""
 
 
-def probe(model: Model, threads: int, most: int, name: str = "") -> ProbeResult:
+def probe(model: Model, threads: int, most: int, name: str = "", say: Say = silent) -> ProbeResult:
     """Probe batches of up to `most` rows, comparing one thread with `threads`.
 
     `name` is the cache key, and must cover everything else that the logits depend on; "" disables caching. Computes
@@ -57,25 +60,46 @@ def probe(model: Model, threads: int, most: int, name: str = "") -> ProbeResult:
     """
     trial = _ChainProbe(model, most) if model.recurrent else _TreeProbe(model, most)
     answers = hashlib.sha256(trial.first.tobytes()).hexdigest()[:16]
-    file = None
-    if name and model.size >= MIN_CACHED_MODEL_BYTES:
-        with contextlib.suppress(NoHome, OSError, ValueError, TypeError):
-            file = home() / "probes" / hashlib.sha256(f"{name} {threads} {most} {answers}".encode()).hexdigest()[:32]
-            return ProbeResult(**json.loads(file.read_bytes()))
     trial.context.set_threads(threads)
+
+    def run(report: Say) -> ProbeResult:
+        floor = _find_floor(trial, most, report)
+        if floor and model.offloaded and isinstance(trial, _TreeProbe) and not trial.agrees_in_a_fuller_cache():
+            floor = None
+        return ProbeResult(floor, isinstance(trial, _ChainProbe) and trial.goes_back(floor), answers)
+
+    if not name or not is_large(model):
+        return run(silent)
+    return cached(f"{name} {threads} {most} {answers}", ProbeResult, lambda: run(say))
+
+
+def is_large(model: Model) -> bool:
+    """Return whether the model's probe is slow enough to be cached and to report its progress."""
+    return model.size >= MIN_CACHED_MODEL_BYTES
+
+
+def probe_rollback(model: Model, threads: int) -> ProbeResult:
+    """Test only the rollback of the recurrent state, if there is one. Raises UnsupportedModel if it fails."""
+    snapshots = model.recurrent and _ChainProbe(model, ROLLBACK_ROWS, threads).goes_back(None)
+    return ProbeResult(None, snapshots, "")
+
+
+def _find_floor(trial: _TreeProbe | _ChainProbe, most: int, say: Say) -> int | None:
+    rows = {size: size * -(-MIN_COMPARED_ROWS // size) for size in range(most, 0, -1)}
+    total = sum(rows.values())
+    done = 0
+    reported = -PROGRESS_STEP
     floor = None
-    for size in range(most, 0, -1):
+    for size, count in rows.items():
+        percent = 100 * done // total
+        if percent >= reported + PROGRESS_STEP:
+            reported += PROGRESS_STEP
+            say(f"testing llama.cpp for batch invariance (first start only): {reported} %")
         if not trial.agrees(size):
             break
         floor = size
-    if floor is not None and model.offloaded and isinstance(trial, _TreeProbe) and not trial.agrees_in_a_fuller_cache():
-        floor = None
-    found = ProbeResult(floor, isinstance(trial, _ChainProbe) and trial.goes_back(floor), answers)
-    if file is not None:
-        with contextlib.suppress(OSError):  # the next start tries again
-            file.parent.mkdir(parents=True, exist_ok=True)
-            replace_file(file, json.dumps(asdict(found)).encode(), 0o644)
-    return found
+        done += count
+    return floor
 
 
 def _prefix(model: Model) -> list[Row]:
@@ -127,8 +151,8 @@ class _TreeProbe:
 class _ChainProbe:
     """Probe batches for recurrent models: one sequence after a checkpoint, split into batches of each size."""
 
-    def __init__(self, model: Model, most: int) -> None:
-        self.context = model.open(512, 1, most, snapshots=MAX_SAVED_STATES[0])
+    def __init__(self, model: Model, most: int, threads: int = 1) -> None:
+        self.context = model.open(512, threads, most, snapshots=MAX_SAVED_STATES[0])
         self.context.decode(_prefix(model))
         self._mark = self.context.mark()
         self._text = np.random.default_rng(1).integers(0, model.vocab_size, most).tolist()

@@ -37,6 +37,8 @@ class Forward:
     """The position up to which a single row is bit-identical without padding."""
     bulk: int = 0
     """Maximum rows in a long prefill, if it may exceed `most`; otherwise 0."""
+    multiple: int = 1
+    """Prefill chunks are rounded down to a multiple of this many rows, except for the last."""
 
     def pieces(self, rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
         """Split rows into batches of about equal size, which avoids a small remainder."""
@@ -119,6 +121,8 @@ class Engine:
         if budget < 0:
             raise BadRequest(f"negative budget {budget}")
         self._check_length(len(prefix))
+        if self._forward.multiple < budget < len(prefix) - have:
+            budget -= budget % self._forward.multiple
         end = min(len(prefix), have + budget)
         if end > have:
             self._read(key, prefix, have, end)

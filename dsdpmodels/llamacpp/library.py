@@ -32,6 +32,7 @@ reads it once, at the first matmul in the process."""
 _PROCESSOR = 0  # GGML_BACKEND_DEVICE_TYPE_CPU
 _ERROR = 4  # GGML_LOG_LEVEL_ERROR
 _recent_errors: deque[str] = deque(maxlen=3)
+_tiled: bool | None = None
 
 
 class LibraryError(BackendError):
@@ -91,6 +92,15 @@ def load_library() -> ctypes.CDLL:
     if not library.ggml_backend_dev_by_type(_PROCESSOR):
         raise LibraryError(f"{what} has no backend for this CPU (libggml-cpu) in {file.parent}. {instead}")
     return library
+
+
+def select_tiled_matmul(wanted: bool) -> bool:
+    """Return whether this process uses the tiled matmul. The first call decides, and must precede any forward pass."""
+    global _tiled
+    if _tiled is None:
+        _tiled = wanted
+    os.environ[TILED] = str(int(_tiled))
+    return _tiled
 
 
 def _packaged_library() -> Path:

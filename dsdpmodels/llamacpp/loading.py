@@ -11,7 +11,7 @@ import struct
 from pathlib import Path
 
 from dsdpmodels import memory
-from dsdpmodels.base import Counters, DraftBackend, NumericProfile, TargetBackend, UnsupportedModel
+from dsdpmodels.base import BackendError, Counters, DraftBackend, NumericProfile, TargetBackend, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.cores import usable_processors, usual_threads
 from dsdpmodels.files._weight_types import FLOATS
@@ -25,14 +25,15 @@ from dsdpmodels.probe import Probed
 from ._chains import ChainEngine
 from ._draft_head import has_heads, use_head
 from ._footprint import CELLS_PER_POSITION, plan
+from ._invariance_cost import cost_note
 from ._offload import layers_fitting
-from ._probe import ProbeResult, probe
+from ._probe import ProbeResult, is_large, probe, probe_rollback
 from ._reference_kernels import has_reference_kernels
 from .devices import PROCESSOR, choose_device, free_bytes_of
 from .draft import LlamaCppDraft
 from .engine import Engine, Forward
 from .exported import gguf_of
-from .library import TILED, about, load_library, processor_features
+from .library import TILED, about, load_library, processor_features, select_tiled_matmul
 from .model import Context, Model
 from .sessions import Sessions
 from .target import ChainTarget, LlamaCppTarget
@@ -40,6 +41,9 @@ from .target import ChainTarget, LlamaCppTarget
 TARGET_ROWS = 32
 """Maximum batch size of a target. On a CPU it must be below 64, where flash attention changes its summation order."""
 DRAFT_ROWS = 64
+"""Maximum batch size without batch invariance. On a CPU, larger batches are no faster per row."""
+TILE_ROWS = 16
+"""A multiple of the rows that the fastest CPU kernels compute together. A leftover row takes over twice as long."""
 BULK = 512
 """Prefill batch size on a GPU, which smaller batches leave idle. Used only without batch invariance."""
 LEAST_ROWS = 2
@@ -62,7 +66,7 @@ def load_target(
     """
     gguf = gguf_of(files, say)
     read = mark_of(files.directory if gguf == files.gguf else gguf.parent).get("gguf_sha256")  # hashed earlier
-    return open_target(gguf, files.name, compute, cache_tokens, max_context, _vocab_size(files), read)
+    return open_target(gguf, files.name, compute, cache_tokens, max_context, _vocab_size(files), read, say)
 
 
 def load_draft(
@@ -85,15 +89,18 @@ def open_target(
     max_context: int,
     vocab_size: int | None = None,
     sha256: str | None = None,
+    say: Say = silent,
 ) -> LlamaCppTarget:
     """Open the file `gguf` as a target.
 
     `vocab_size`: the tokenizer's size, if the file's vocabulary is padded. `sha256`: the file's hex digest, if known.
+    `say`: receives the probe's progress and the cost of batch invariance.
 
     Raises LibraryError, UnsupportedModel, BackendError.
     """
     head = _has_head(gguf) and has_heads(load_library())
-    model, threads = _model(gguf, compute, head=head), thread_count(compute)
+    model = _model(gguf, compute, fast=not compute.batch_invariant, head=head)
+    threads = thread_count(compute)
     head = head and use_head(model, name)  # before the probe, so that it tests the final configuration
     on_processor = model.offloaded < model.layers  # at least one layer runs on the CPU
     weights = sha256 or sha256_of(gguf)
@@ -101,9 +108,32 @@ def open_target(
     if on_processor and model.offloaded:
         hardware = f"{model.offloaded} of {model.layers} layers on {model.device.name}; {hardware}"
     library = f"llama.cpp in {about()}; {hardware}"
+    if compute.batch_invariant:
+        forward, found = _invariant_forward(model, gguf, threads, max_context, f"{weights} {library}", say)
+        attention = "flash attention" if model.batch_invariant else "flash attention not forced"
+        settings = (
+            f"{attention}, not repacked, {TILED}=0, {forward.least} to {forward.most} rows; answers {found.answers}"
+        )
+    else:
+        forward = _fast_forward(model)
+        found = probe_rollback(model, threads)
+        settings = "fastest settings"
+    engine = _engine(model, threads, forward, cache_tokens, max_context, vocab_size, found)
+    profile = NumericProfile(
+        weights, f"{model.description}, F16 cache", f"{library}; {settings}", identical=model.batch_invariant
+    )
+    kind = ChainTarget if isinstance(engine, ChainEngine) else LlamaCppTarget
+    return kind(name, engine, engine.vocab_size, engine.max_context, forward.most, profile, head)
+
+
+def _invariant_forward(
+    model: Model, gguf: Path, threads: int, max_context: int, key: str, say: Say
+) -> tuple[Forward, ProbeResult]:
+    """Probe the model, configure it according to the result, and return its batch sizes. `key`: the cache key."""
+    on_processor = model.offloaded < model.layers
     single_rows = not model.offloaded and not _has_float_matrices(gguf)
     model.reference_kernels = single_rows and has_reference_kernels(model.library)
-    most, found = _probed(model, threads, f"{weights} {library} {model.reference_kernels}")
+    most, found = _probed(model, threads, f"{key} {model.reference_kernels}", say)
     floor, lone = found.floor, 0
     if floor is not None and on_processor:
         if floor == 1 and single_rows:
@@ -114,17 +144,14 @@ def open_target(
     model.batch_invariant = floor is not None
     model.reference_kernels &= model.batch_invariant
     forward = Forward(floor or LEAST_ROWS, most, lone, BULK if model.offloaded and not floor else 0)
-    engine = _engine(model, threads, forward, cache_tokens, max_context, vocab_size, found)
-    attention = "flash attention" if model.batch_invariant else "flash attention not forced"
-    switches = f"{attention}, not repacked, {TILED}=0, {forward.least} to {forward.most} rows"
-    profile = NumericProfile(
-        weights,
-        f"{model.description}, F16 cache",
-        f"{library}; {switches}; answers {found.answers}",
-        identical=floor is not None,
-    )
-    kind = ChainTarget if isinstance(engine, ChainEngine) else LlamaCppTarget
-    return kind(name, engine, engine.vocab_size, engine.max_context, forward.most, profile, head)
+    if not model.offloaded and is_large(model):
+        say(cost_note(model, gguf, threads, 1 if lone else forward.least, key))
+    return forward, found
+
+
+def _fast_forward(model: Model) -> Forward:
+    """Return the batch sizes of a model that need not be batch-invariant."""
+    return Forward(1, DRAFT_ROWS, bulk=BULK) if model.offloaded else Forward(1, DRAFT_ROWS, multiple=TILE_ROWS)
 
 
 def _has_head(gguf: Path) -> bool:
@@ -148,12 +175,12 @@ def _has_float_matrices(gguf: Path) -> bool:
     return any(kind in FLOATS and "conv" not in name and "norm" not in name for name, kind in kinds.items())
 
 
-def _probed(model: Model, threads: int, name: str) -> tuple[int, ProbeResult]:
+def _probed(model: Model, threads: int, name: str, say: Say) -> tuple[int, ProbeResult]:
     """Return the maximum batch size and the probe's result for it."""
-    found = probe(model, threads, TARGET_ROWS, name)
+    found = probe(model, threads, TARGET_ROWS, name, say)
     # From 32 rows on, matmuls of CPU layers go to BLAS or the GPU, if the build has either.
     if found.floor == TARGET_ROWS and model.offloaded < model.layers:
-        return TARGET_ROWS - 1, probe(model, threads, TARGET_ROWS - 1, name)
+        return TARGET_ROWS - 1, probe(model, threads, TARGET_ROWS - 1, name, say)
     return TARGET_ROWS, found
 
 
@@ -174,6 +201,11 @@ def thread_count(compute: Compute) -> int:
 
 def _model(gguf: Path, compute: Compute, fast: bool = False, head: bool = False) -> Model:
     library = load_library()
+    if select_tiled_matmul(not compute.batch_invariant) and not fast:
+        raise BackendError(
+            "llama.cpp already runs without batch invariance in this process, and cannot switch back; "
+            "load this model in another process"
+        )
     device, layers = choose_device(library, compute.device), None
     if device.handle is not None:
         layers = layers_fitting(gguf, free_bytes_of(library, device), compute)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from dsdpmodels.compute import EQUAL_BITS, Compute
+from dsdpmodels.compute import EQUAL_BITS, NO_BATCH_INVARIANCE, Compute
 from dsdproto.registry import Role
 
 if TYPE_CHECKING:
@@ -39,6 +39,8 @@ def determinism_warning(node: Node) -> str:
     texts = [offer.profile_text or "" for offer in node.hello.models if offer.role == Role.VERIFIER]
     if all(map(promises_bits, texts)):
         return ""
+    if not node.config.compute.batch_invariant and any("kernels=llama.cpp " in text for text in texts):
+        return f"{NOT_IDENTICAL_WARNING}. Omitting {NO_BATCH_INVARIANCE} restores the guarantee on a CPU"
     if node.config.layers is not None or node.config.compute.device == "cpu":
         return f"{NOT_IDENTICAL_WARNING}. `--engine own` restores the guarantee for Llama-type models"
     tried = f", and {EQUAL_BITS}=1 attempts it on the GPU" if any("kernels=torch " in text for text in texts) else ""

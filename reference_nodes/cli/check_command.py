@@ -7,8 +7,9 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dsdpmodels.compute import NO_BATCH_INVARIANCE
 from reference_nodes.cli.commands import COMMANDS
-from reference_nodes.cli.options import add_command, add_compute, add_json, add_node, compute_of, home_of
+from reference_nodes.cli.options import UsageError, add_command, add_compute, add_json, add_node, compute_of, home_of
 from reference_nodes.cli.output import Progress, say
 from reference_nodes.plain import plain
 from reference_nodes.textfiles import from_json, read
@@ -55,6 +56,8 @@ def run(args: argparse.Namespace) -> int:
     from reference_nodes.runtime.offers import load_verifier
 
     compute = compute_of(args)
+    if not compute.batch_invariant:
+        raise UsageError(f"checking a receipt needs bit-identical output; omit {NO_BATCH_INVARIANCE}")
     try:
         receipt = Receipt.parse(from_json(read(args.file)))
     except ValueError as error:

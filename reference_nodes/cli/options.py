@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dsdpmodels.compute import CONTEXT, ENGINES, Compute
+from dsdpmodels.compute import CONTEXT, ENGINES, NO_BATCH_INVARIANCE, Compute
 from dsdpmodels.disk import as_home
 from dsdpmodels.memory import ROOM
 from dsdproto.errors import LocalError
@@ -152,6 +152,13 @@ def add_compute(parser: argparse._ActionsContainer) -> None:
         metavar="N",
         help="number of CPU threads (default: $OMP_NUM_THREADS, or one per usable performance core)",
     )
+    parser.add_argument(
+        NO_BATCH_INVARIANCE,
+        action="store_false",
+        dest="batch_invariant",
+        help="run llama.cpp with its fastest settings; output may then depend on drafts, and receipts cannot be "
+        "checked (no effect on the built-in engine or PyTorch)",
+    )
 
 
 def add_room(parser: Any) -> None:
@@ -185,8 +192,9 @@ def compute_of(args: argparse.Namespace) -> Compute:
 def compute_options(args: argparse.Namespace) -> tuple[str, ...]:
     """The same options for another process. Raises :class:`UsageError`."""
     chosen = dataclasses.asdict(compute_of(args))
+    flags = () if chosen.pop("batch_invariant") else (NO_BATCH_INVARIANCE,)
     given = ((f"--{name.replace('_', '-')}", str(value)) for name, value in chosen.items() if value is not None)
-    return tuple(word for option in given for word in option)
+    return tuple(word for option in given for word in option) + flags
 
 
 def add_settings(parser: argparse.ArgumentParser, over: str) -> None:

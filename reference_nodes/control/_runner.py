@@ -175,7 +175,7 @@ class Runner:
     def _load(self, request: e.Load) -> Loaded:
         loaded: Loaded
         if request.span == e.ALL:
-            loaded = load_verifier(request.location, compute=self._compute)
+            loaded = load_verifier(request.location, self._say, compute=self._compute, announce=False)
         else:
             loaded = load_some(request.location, "{}:{}".format(*request.span), silent, self._compute)
         offer = loaded.plan if isinstance(loaded, LoadedHead) else loaded.offer

@@ -50,16 +50,18 @@ class LoadedDraft:
 
 
 def load_verifier(
-    name: str, say: Say = lambda text: None, layers_times: int = 1, compute: Compute = DEFAULT
+    name: str, say: Say = lambda text: None, layers_times: int = 1, compute: Compute = DEFAULT, announce: bool = True
 ) -> LoadedTarget:
     """The target behind ``name`` (see :func:`dsdpmodels.files.models_store.locate`).
 
     :param layers_times: as of :func:`dsdpmodels.loading.load_target`.
+    :param announce: False if the caller has already reported that the model is loading.
 
     Raises ModelError or BackendError, both saying what to do.
     """
     files = locate(name)
-    say(f"loading target {files.name}")
+    if announce:
+        say(f"loading target {files.name}")
     guard = WeightsGuard(files)
     backend = load_target(files, layers_times=layers_times, compute=compute, say=say)
     inline = files.kind in INLINE and not files.device

@@ -10,7 +10,7 @@ import pytest
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.compute import Compute
-from dsdpmodels.llamacpp import _probe, open_target
+from dsdpmodels.llamacpp import _probe, loading, open_target
 from dsdpmodels.llamacpp.devices import PROCESSOR
 from dsdpmodels.llamacpp.library import load_library
 from dsdpmodels.llamacpp.model import Context, Model, Row
@@ -51,6 +51,7 @@ def test_every_size_is_tried_and_a_large_model_only_once(
 ) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     monkeypatch.setattr(_probe, "MIN_CACHED_MODEL_BYTES", 0)
+    monkeypatch.setattr(loading, "cost_note", lambda *_: "")
     sizes = watched(monkeypatch)
     first = target_of(files[model]).profile
     assert first.identical and set(sizes) == set(range(1, 33)) and len(sizes) <= 72 and sum(sizes) <= 720

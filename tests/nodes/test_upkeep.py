@@ -255,7 +255,7 @@ async def test_a_model_that_cannot_be_had_changes_nothing(swarm: Swarm, monkeypa
         with pytest.raises(ModelError):
             await one.controller.wish(model)
     assert one.state.model == TARGET
-    monkeypatch.setattr(_runner, "load_verifier", lambda model, compute: 1 / 0)
+    monkeypatch.setattr(_runner, "load_verifier", lambda *_, **__: 1 / 0)
     await trio.sleep(1)
     with pytest.raises(RequestError, match="cannot be loaded: ZeroDivisionError"):
         await Catalogue(one.node).find(OTHER)
@@ -268,7 +268,7 @@ async def test_a_change_that_fails_to_load_is_undone_on_all_machines(
 ) -> None:
     one, two = await swarm.up(), await swarm.up(room=Room())
     await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
-    monkeypatch.setattr(_runner, "load_verifier", lambda model, compute: 1 / 0)
+    monkeypatch.setattr(_runner, "load_verifier", lambda *_, **__: 1 / 0)
     await two.controller.wish(OTHER)
     await swarm.until(lambda: one.state.model == OTHER, 5)
     await swarm.kill(two)

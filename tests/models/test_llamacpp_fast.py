@@ -1,0 +1,149 @@
+"""`--no-batch-invariance`, and the startup messages that lead to it."""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from dsdpmodels import memory
+from dsdpmodels.base import TreeRequest
+from dsdpmodels.compute import NO_BATCH_INVARIANCE, Compute
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.llamacpp import _invariance_cost, _probe, library, loading, open_target
+from dsdpmodels.llamacpp.model import Context, Row
+from dsdpmodels.loading import NO_EFFECT, load_target
+from reference_nodes.cli._engine_report import determinism_warning
+from reference_nodes.cli.main import main
+from reference_nodes.cli.options import add_compute, compute_of, compute_options
+from reference_nodes.runtime.offers import load_verifier
+from tests.models.popular_gguf import popular_gguf
+from tests.support.tiny_gguf import write_gguf
+
+pytest.importorskip("xllamacpp")
+EXACT = Compute("llama.cpp", "cpu", 1)
+FAST = Compute("llama.cpp", "cpu", 1, batch_invariant=False)
+TEXT = list(range(100))
+
+
+@pytest.fixture(autouse=True)
+def isolated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(library, "_tiled", False)  # Other tests in this process need batch invariance.
+
+
+@pytest.fixture
+def gguf(tmp_path: Path) -> Path:
+    return write_gguf(tmp_path / "m.gguf")
+
+
+def test_a_fast_target_repacks_skips_the_probe_and_claims_no_profile(gguf: Path, monkeypatch) -> None:
+    exact = load_verifier(str(gguf), compute=EXACT)
+    lib = library.load_library()
+    load = lib.llama_model_load_from_file
+    repacked = []
+
+    def recording_load(path: bytes, params: Any) -> int:
+        repacked.append(params.use_extra_bufts)
+        return load(path, params)
+
+    monkeypatch.setattr(lib, "llama_model_load_from_file", recording_load)
+    monkeypatch.delattr(loading, "probe")
+    fast = load_verifier(str(gguf), compute=FAST)
+    assert repacked == [True]
+    assert exact.offer.profile is not None
+    assert fast.offer.profile is None
+    request = TreeRequest("s", TEXT, [5, 6, 7], [0, 1, 0])
+    (expected,) = exact.backend.score([request])
+    (found,) = fast.backend.score([request])
+    for node in range(4):
+        assert np.abs(found.row(node) - expected.row(node)).mean() < 0.05 * expected.row(node).std()
+    node: Any = SimpleNamespace(hello=SimpleNamespace(models=[fast.offer]), config=SimpleNamespace(compute=FAST))
+    assert NO_BATCH_INVARIANCE in determinism_warning(node)
+
+
+def test_prefill_chunks_are_whole_tiles_except_the_last(gguf: Path) -> None:
+    target = open_target(gguf, "m", FAST, 1024, 512)
+    assert [target.prefill("s", TEXT, budget) for budget in (9, 39, 64)] == [9, 41, 100]
+    assert target.counters.forwards == 3
+
+
+def test_a_fast_hybrid_target_rolls_back_through_snapshots(tmp_path: Path) -> None:
+    target = open_target(popular_gguf(tmp_path, "lfm2-window", "Q8_0"), "m", FAST, 1024, 512)
+    target.score([TreeRequest("s", TEXT, [5, 6, 7], [0, 1, 2])])
+    rows = target.counters.rows
+    (found,) = target.score([TreeRequest("s", [*TEXT, 5, 9])])
+    assert target.counters.rows == rows + 1
+    (expected,) = target.score([TreeRequest("other", [*TEXT, 5, 9])])
+    assert np.abs(found.row(0) - expected.row(0)).mean() < 0.05 * expected.row(0).std()
+
+
+def test_the_first_model_selects_the_tiled_matmul_for_its_process(gguf: Path) -> None:
+    code = f"""
+import os, pathlib, pytest
+from dsdpmodels.base import BackendError
+from dsdpmodels.compute import Compute
+from dsdpmodels.llamacpp import open_target
+path = pathlib.Path({str(gguf)!r})
+open_target(path, "m", {FAST!r}, 512, 512)
+assert os.environ["GGML_CPU_TILED_MM"] == "1"
+with pytest.raises(BackendError, match="another process"):
+    open_target(path, "m", {EXACT!r}, 512, 512)
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_the_built_in_engine_keeps_its_profile_and_says_so(gguf: Path) -> None:
+    messages: list[str] = []
+    target = load_target(locate(str(gguf)), compute=Compute("own", batch_invariant=False), say=messages.append)
+    assert target.profile.identical
+    assert NO_EFFECT in messages
+
+
+@pytest.mark.parametrize("flags", [[], [NO_BATCH_INVARIANCE]])
+def test_the_option_reaches_child_processes(flags: list[str]) -> None:
+    parser = argparse.ArgumentParser()
+    add_compute(parser)
+    child = parser.parse_args(compute_options(parser.parse_args(flags)))
+    assert compute_of(child) == Compute(batch_invariant=not flags)
+
+
+def test_receipts_cannot_be_checked_with_the_option(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["check", "receipt.json", NO_BATCH_INVARIANCE]) == 2
+    assert f"omit {NO_BATCH_INVARIANCE}" in capsys.readouterr().err
+
+
+def startup_messages(gguf: Path) -> list[str]:
+    messages: list[str] = []
+    load_target(locate(str(gguf)), 1024, 512, compute=EXACT, say=messages.append)
+    return messages
+
+
+def test_progress_is_shown_once_and_the_cached_cost_at_every_start(gguf: Path, monkeypatch) -> None:
+    def seconds(context: Context, rows: list[Row]) -> float:
+        context.clear()
+        context.decode(rows)
+        return len(rows) * (1.5 if context.model.batch_invariant else 1.0)
+
+    monkeypatch.setattr(_probe, "MIN_CACHED_MODEL_BYTES", 0)
+    monkeypatch.setattr(_invariance_cost, "_seconds", seconds)
+    *progress, note = startup_messages(gguf)
+    assert [line.rpartition(": ")[2] for line in progress] == ["0 %", "20 %", "40 %", "60 %", "80 %"]
+    # The weights are floats, so each decoding step is padded to two rows.
+    assert f"{NO_BATCH_INVARIANCE}, llama.cpp prefills 1.5 and decodes 3.0 times as fast" in note
+    monkeypatch.delattr(_invariance_cost, "_measure")
+    assert startup_messages(gguf) == [note]
+
+
+def test_the_cost_is_measured_only_once_a_second_copy_fits(gguf: Path, monkeypatch) -> None:
+    monkeypatch.setattr(_probe, "MIN_CACHED_MODEL_BYTES", 0)
+    with monkeypatch.context() as scarce:
+        scarce.setattr(memory, "free_bytes", lambda: gguf.stat().st_size)
+        assert f"{NO_BATCH_INVARIANCE}, llama.cpp is usually faster" in startup_messages(gguf)[-1]
+    assert "times as fast" in startup_messages(gguf)[-1]
