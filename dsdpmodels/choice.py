@@ -73,7 +73,7 @@ def choose(
         windows = choice.engine == LLAMA_CPP and sys.platform == "win32"
         how = ON_WINDOWS if windows else f"run {install_command(EXTRAS[choice.engine][0])}"
         needs = f"{files.name} needs the engine {choice.engine}, since {choice.why}"
-        raise ModelError(f"{needs}; it is not installed: {how}")
+        raise ModelError(f"{needs}; it is not installed: {how}{_alternative(files, choice.engine)}")
     if compute.device == "cpu" or compute.engine == OWN:
         return choice
     if compute.device == "auto" and os.environ.get(NO_GPU, "0") not in ("", "0"):
@@ -104,6 +104,20 @@ def served_by(files: ModelFiles, compute: Compute) -> Engine:
     if why := engine.refusal(files):
         raise UnsupportedModel(f"{files.name}: {why}")
     return engine
+
+
+def gguf_form(files: ModelFiles) -> str:
+    """Describe where to find a GGUF version of a model. Its publisher is unknown, so this gives the usual name."""
+    name = files.name.rpartition("/")[2]
+    needs = "" if is_installed(LLAMA_CPP) else ", which may need the smaller `gguf` extra"
+    return f"a GGUF version from Hugging Face (usually ORG/{name}-GGUF{needs})"
+
+
+def _alternative(files: ModelFiles, missing: str) -> str:
+    """Return a sentence to append about a way to run the model without the engine `missing`, or ""."""
+    if files.kind == "llama" and not files.refusal:
+        return ". Or omit --engine and --device to use the built-in engine"
+    return f". Or use {gguf_form(files)}" if missing == TORCH else ""
 
 
 def _automatic_choice(files: ModelFiles, compute: Compute) -> Choice:

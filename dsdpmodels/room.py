@@ -12,7 +12,7 @@ from pathlib import Path
 from . import memory
 from ._gpu_placement import llama_cpp_bytes
 from .base import ModelError
-from .choice import LLAMA_CPP, OWN, TORCH, Choice, choose
+from .choice import LLAMA_CPP, OWN, TORCH, Choice, choose, gguf_form
 from .compute import NO_BATCH_INVARIANCE, Compute
 from .engines import engine_for
 from .files._families import BLOCK_ARCHITECTURES
@@ -30,6 +30,8 @@ FLOAT, SIXTEEN, EIGHT, FOUR = 4, 2, 34 / 32, 20 / 32
 """Bytes per weight in memory, for 32-, 16-, 8- and 4-bit formats."""
 BESIDE, BESIDE_FOUR = 1.15, 1.3
 """Peak memory relative to the weights' size. It is higher for four-bit weights, which are made from larger ones."""
+Q4_K_M = 5 / 8
+"""Approximate bytes per weight of a GGUF file in that quantization."""
 KNOWN = {"smollm2-1.7b": 1_711_376_384, "smollm2-360m": 361_821_120, "smollm2": 134_515_008}
 """Parameter counts of the models that have short names, best first."""
 
@@ -186,9 +188,28 @@ def check_room(models: Sequence[Wanted], say: Say = silent) -> None:
     if most is not None and total > most:
         smaller = next((text for text, size in _smaller(models, sizes) if size <= most), "close other programs")
         raise NoRoom(f"{needed(total)}, and {size_text(most)} are free: {smaller}")
-    total += sum(model.mapped() for model in models)
+    sizes = [size + model.mapped() for model, size in zip(models, sizes)]
+    total = sum(sizes)
     if total > free:
-        say(f"note: {needed(total)}, and {size_text(free)} are free: this machine will be slow")
+        forms = (form for model, size in zip(models, sizes) for form in _four_bit_forms(model, total - size))
+        smaller = next((f"; {text}" for text, size in forms if size <= free), "")
+        say(f"note: {needed(total)}, and {size_text(free)} are free: this machine will be slow{smaller}")
+
+
+def _four_bit_forms(model: Wanted, others: int) -> Iterator[tuple[str, int]]:
+    """Yield (suggestion, bytes needed) for four-bit forms of a model. `others`: the bytes that other models need."""
+    files = model.files
+    if files.options or not model.weights:
+        return
+    if files.kind == "llama":
+        compute = replace(model.compute, engine="auto", device="cpu")  # the estimate is for the built-in engine
+        less = others + replace(model, files=replace(files, options="q4"), compute=compute).bytes()
+        omit = "" if model.compute.engine in ("auto", OWN) else " without --engine"
+        yield f"`{model.option} {model.typed}{Q4}`{omit} needs {size_text(less)}", less
+    elif files.kind in ("hf", "gguf") and not model.in_part:  # llama.cpp cannot split a model
+        less = others + int(_unpacked(model.weights) * Q4_K_M)
+        form = gguf_form(files) if files.kind == "hf" else "its GGUF file"
+        yield f"{form} needs about {size_text(less)} in Q4_K_M", less
 
 
 def _smaller(models: Sequence[Wanted], sizes: Sequence[int]) -> Iterator[tuple[str, int]]:
@@ -199,9 +220,7 @@ def _smaller(models: Sequence[Wanted], sizes: Sequence[int]) -> Iterator[tuple[s
             yield f"without {NO_BATCH_INVARIANCE}, llama.cpp reads from disk what does not fit, slowly", total - size
         if model.files.gguf and not model.files.dense and model.engine() == OWN:
             yield "`--engine llama.cpp` reads from disk what does not fit in memory, which is slow", total - size
-        if model.files.kind == "llama" and not model.files.options:
-            less = total - size + replace(model, files=replace(model.files, options="q4")).bytes()
-            yield f"`{model.option} {model.typed}{Q4}` needs {size_text(less)}", less
+        yield from _four_bit_forms(model, total - size)
         if model.option != "--model" and size:
             yield f"`{model.option} ngram` needs {size_text(total - size) if total > size else 'none'}", total - size
     for name, count in KNOWN.items():

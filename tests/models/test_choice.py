@@ -96,6 +96,21 @@ def test_a_missing_engine_names_its_extra(monkeypatch: pytest.MonkeyPatch, model
     assert choose(FILES["folder"], Compute()).engine == OWN
 
 
+@pytest.mark.parametrize(
+    ("model", "asked", "alternative"),
+    [
+        ("qwen folder", Compute(), r"Or use a GGUF version .*-GGUF, which may need the smaller `gguf` extra"),
+        ("folder", Compute(TORCH), "Or omit --engine and --device"),
+    ],
+)
+def test_a_missing_engine_suggests_an_alternative(
+    monkeypatch: pytest.MonkeyPatch, model: str, asked: Compute, alternative: str
+) -> None:
+    monkeypatch.setattr(choice, "find_spec", lambda name: None)
+    with pytest.raises(ModelError, match=alternative):
+        choose(FILES[model], asked)
+
+
 def test_on_windows_no_extra_brings_llama_cpp(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(choice, "find_spec", lambda name: None)
     monkeypatch.setattr(choice, "sys", SimpleNamespace(platform="win32"))

@@ -97,7 +97,35 @@ def test_a_swap_makes_it_slow_and_not_impossible(monkeypatch: pytest.MonkeyPatch
     said: list[str] = []
     free(monkeypatch, 3 * GB, swap=2 * GB)
     check_room([model()], said.append)
-    assert said == ["note: acme/large needs 3.9 GB of memory, and 3.0 GB are free: this machine will be slow"]
+    assert said == [
+        "note: acme/large needs 3.9 GB of memory, and 3.0 GB are free: this machine will be slow; "
+        "`--model acme/large:q4` needs 1.4 GB"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("kind", "compute", "advice"),
+    [
+        ("hf", CPU, r"ORG/large-GGUF\) needs about 1\.1 GB in Q4_K_M"),
+        ("llama", Compute("torch", "cpu"), r"`--model acme/large:q4` without --engine needs 1\.4 GB"),
+        ("gguf", Compute(device="cpu", batch_invariant=False), "without --no-batch-invariance"),
+    ],
+)
+def test_other_engines_suggest_a_form_that_fits(
+    monkeypatch: pytest.MonkeyPatch, kind: str, compute: Compute, advice: str
+) -> None:
+    gguf = Path("large.gguf") if kind == "gguf" else None
+    files = ModelFiles(kind, "acme/large", gguf=gguf, refusal="" if kind == "llama" else "it is a mamba2")
+    free(monkeypatch, 2 * GB)
+    with pytest.raises(NoRoom, match=advice):
+        check_room([Wanted(files, LARGE, "acme/large", compute=compute)])
+
+
+def test_a_mapped_file_that_does_not_fit_suggests_fewer_bits(monkeypatch: pytest.MonkeyPatch) -> None:
+    said: list[str] = []
+    free(monkeypatch, 2 * GB)
+    check_room([model("gguf", gguf=Path("large.gguf"), refusal="it is a mamba2")], said.append)
+    assert said[0].endswith("slow; its GGUF file needs about 1.1 GB in Q4_K_M")
 
 
 def test_the_test_model_is_had_without_the_packages_for_models(monkeypatch: pytest.MonkeyPatch) -> None:
