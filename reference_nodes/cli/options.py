@@ -154,8 +154,7 @@ def add_compute(parser: argparse._ActionsContainer) -> None:
     )
     parser.add_argument(
         NO_BATCH_INVARIANCE,
-        action="store_false",
-        dest="batch_invariant",
+        action="store_true",
         help="run llama.cpp with its fastest settings; output may then depend on drafts, and receipts cannot be "
         "checked (no effect on the built-in engine or PyTorch)",
     )
@@ -184,7 +183,7 @@ def compute_of(args: argparse.Namespace) -> Compute:
     """What is not among the arguments is left open. Raises :class:`UsageError`."""
     given = {field.name: getattr(args, field.name) for field in dataclasses.fields(Compute) if field.name in args}
     try:
-        return Compute(**given)
+        return Compute(**given, batch_invariant=not getattr(args, "no_batch_invariance", False))
     except ValueError as error:
         raise UsageError(str(error)) from error
 

@@ -20,7 +20,8 @@ from dsdpmodels.llamacpp import _invariance_cost, _probe, library, loading, open
 from dsdpmodels.llamacpp.model import Context, Row
 from dsdpmodels.loading import NO_EFFECT, load_target
 from reference_nodes.cli._engine_report import determinism_warning
-from reference_nodes.cli.main import main
+from reference_nodes.cli._up_options import Options
+from reference_nodes.cli.main import main, make_parser
 from reference_nodes.cli.options import add_compute, compute_of, compute_options
 from reference_nodes.runtime.offers import load_verifier
 from tests.models.popular_gguf import popular_gguf
@@ -112,6 +113,18 @@ def test_the_option_reaches_child_processes(flags: list[str]) -> None:
     add_compute(parser)
     child = parser.parse_args(compute_options(parser.parse_args(flags)))
     assert compute_of(child) == Compute(batch_invariant=not flags)
+
+
+def test_up_saves_the_option_until_it_is_forgotten(tmp_path: Path) -> None:
+    def start(*words: str) -> Compute:
+        args = make_parser().parse_args(["up", *words])
+        Options(args, compute_of).took()
+        return compute_of(args)
+
+    (tmp_path / "home" / "nodes" / "default").mkdir(parents=True)
+    assert not start(NO_BATCH_INVARIANCE).batch_invariant
+    assert not start().batch_invariant
+    assert start("--forget", "no-batch-invariance").batch_invariant
 
 
 def test_receipts_cannot_be_checked_with_the_option(capsys: pytest.CaptureFixture[str]) -> None:
