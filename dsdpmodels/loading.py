@@ -164,7 +164,8 @@ def load_draft(
     engine, request = _chosen(replace(_request(files, compute, say, cache_tokens, max_context), target=target))
     if target is None or target.path is None or not speaks_otherwise(files, target):
         return engine.load_draft(request)
-    from .translate import LocalTranslatingDraft, ServerError, TranslatingDraft, connect
+    from .translate import ServerError, TranslatingDraft, connect
+    from .translate._mapped import MappedDraft
 
     spoken = Text(target.path)
     if files.kind == "server":
@@ -174,8 +175,8 @@ def load_draft(
             raise ModelError(str(error)) from error
     assert files.path is not None
     backend = engine.load_draft(request)
-    log.info("%s drafts for %s in another vocabulary; drafts are translated through text", files.name, target.name)
-    return LocalTranslatingDraft(backend, Text(files.path), spoken, vocabulary(target.path)[0])
+    log.info("%s drafts for %s in another vocabulary; its tokens are mapped to the target's", files.name, target.name)
+    return MappedDraft(backend, Text(files.path), spoken, vocabulary(target.path)[0])
 
 
 def read_draft(files: ModelFiles, target: ModelFiles) -> tuple[LlamaConfig, dict[str, np.ndarray]]:

@@ -1,6 +1,10 @@
-"""Draft through text, using a model with a different vocabulary or an external inference server.
+"""Draft with a model that has a different vocabulary, or with an external inference server.
 
-The committed tokens are decoded, the other model continues the text, and the result is encoded for the target::
+A local model's candidates are mapped to target tokens and keep their probabilities (`_mapped`)::
+
+    target tokens --> _context, _markup --> draft model --> _search --> logits of target tokens
+
+A server returns only text, so the committed tokens are decoded, and its continuation is encoded for the target::
 
     tokens --> text --> Writer --> more text --> tokens
 
