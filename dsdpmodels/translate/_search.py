@@ -1,6 +1,6 @@
 """Turn a draft model's predictions into a distribution over the target's next token.
 
-Each draft candidate is a byte string, and its probability goes to the longest target token that it starts with.
+Each draft candidate is a byte string, and its probability goes to the target token that it starts with.
 Token boundaries can disagree in two ways:
 
 - A draft token covers the end of the text and more. After ``:`` and a newline, SmolLM2 would have written the newline
@@ -76,6 +76,8 @@ class TokenMap:
             extended = [found.pop(index) for index in sorted(best, reverse=True) if gains[index] >= MIN_ROW_GAIN]
             predictions = yield [each.path for each in extended]
             for (probability, data, path), prediction in zip(extended, predictions):
+                if not prediction:
+                    found.append(_Continuation(probability, data, path))
                 for token, conditional in prediction.items():
                     if spelling := self._spellings[token]:
                         found.append(_Continuation(probability * conditional, data + spelling, (*path, token)))
@@ -105,7 +107,7 @@ class TokenMap:
         """Use what the target's token boundary reveals, and normalize. After the token ``12``, no digit follows."""
         target = self._target
         weights = [
-            probability * (SPLIT_PENALTY if previous + target.longest_prefix(data) in target.ids else 1.0)
+            probability * (SPLIT_PENALTY if previous + target.first_token(data) in target.ids else 1.0)
             for probability, data, _ in found
         ]
         total = sum(weights)
@@ -114,7 +116,7 @@ class TokenMap:
     def _candidates(self, found: list[_Continuation]) -> Candidates:
         totals: dict[int, float] = {}
         for probability, data, _ in found:
-            if start := self._target.longest_prefix(data):
+            if start := self._target.first_token(data):
                 token = self._target.ids[start]
                 totals[token] = totals.get(token, 0.0) + probability
         ids = sorted(totals)

@@ -22,11 +22,13 @@ class Vocabulary:
         self.ids = {spelling: token for token, spelling in enumerate(self.spellings) if spelling}
         self.encode = lru_cache(MAX_CACHED_WORDS)(self._encode)
 
-    def longest_prefix(self, data: bytes) -> bytes:
-        """Return the longest prefix of ``data`` that is a token. It is empty if there is none."""
-        while data and data not in self.ids:
-            data = data[:-1]
-        return data
+    def first_token(self, data: bytes) -> bytes:
+        """Return the bytes of the token that ``data`` most likely starts with, or nothing if no token fits."""
+        start = self._longest_prefix(data)
+        if len(start) > 1 and start.isspace():
+            # Tokenizers differ in how they split whitespace. Most leave the last space to the next word.
+            return self.spellings[self.encode(data[: len(start) + 1])[0]]
+        return start
 
     def extension_rates(self, other: Vocabulary) -> dict[bytes, float]:
         """Return the byte strings after which a token of ``other`` may end in the middle of one of this vocabulary.
@@ -36,13 +38,18 @@ class Vocabulary:
         longer: defaultdict[bytes, float] = defaultdict(float)
         for spelling, token in self.ids.items():
             if token not in self.text.specials:
-                for end in range(len(other.longest_prefix(spelling)), len(spelling)):
+                for end in range(len(other.first_token(spelling)), len(spelling)):
                     longer[spelling[:end]] += 1 / (token + RANK_OFFSET)
         rates = {}
         for start, frequency in longer.items():
             exact = 1 / (self.ids[start] + RANK_OFFSET) if start in self.ids else 0.0
             rates[start] = frequency / (frequency + exact)
         return rates
+
+    def _longest_prefix(self, data: bytes) -> bytes:
+        while data and data not in self.ids:
+            data = data[:-1]
+        return data
 
     def _encode(self, data: bytes) -> tuple[int, ...]:
         """Tokenize ``data`` from the middle of a text. It may begin or end inside a UTF-8 character."""
@@ -66,7 +73,7 @@ class Vocabulary:
         """Tokenize by longest match, and skip bytes that no token covers."""
         tokens = []
         while data:
-            if start := self.longest_prefix(data):
+            if start := self._longest_prefix(data):
                 tokens.append(self.ids[start])
             data = data[len(start) or 1 :]
         return tuple(tokens)
