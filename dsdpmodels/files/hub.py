@@ -76,16 +76,23 @@ def text_here(name: HubName) -> Path | None:
     return None if name.file else next(iter(snapshots_with(name, "tokenizer.json")), None)
 
 
+def described_here(name: HubName, models: Path) -> Path | None:
+    """Return the folder that `fetch_text` created in `models` for a GGUF model, or None."""
+    folder = _text_folder(name, models)
+    return folder if is_described(folder, str(name)) else None
+
+
+def _text_folder(name: HubName, models: Path) -> Path:
+    return models / f"text-{hashlib.sha256(str(name).encode()).hexdigest()[:16]}"
+
+
 def fetch_text(name: HubName, models: Path, progress: Progress, try_peers: Callable[[], None] = lambda: None) -> Path:
     """Return a folder with a model's tokenizer and configuration, but no weights. For GGUF, it is created in `models`.
 
     Only the first call runs `try_peers`, and then contacts the hub. Raises ModelError and UnsupportedModel.
     """
-    if (folder := text_here(name)) is not None:
+    if (folder := text_here(name) or described_here(name, models)) is not None:
         return folder
-    made = models / f"text-{hashlib.sha256(str(name).encode()).hexdigest()[:16]}"
-    if is_described(made, str(name)):
-        return made
     if find_part(str(name), TEXT_OF) is None:
         try_peers()
     if folder := find_part(str(name), TEXT_OF):
@@ -94,7 +101,8 @@ def fetch_text(name: HubName, models: Path, progress: Progress, try_peers: Calla
         listing, wanted = chosen(name, text_only=True)
         if wanted[0].endswith(".gguf"):
             with scratch(models) as work:
-                return describe_into(read_head(name, wanted[0], listing, work, progress), made, str(name))
+                head = read_head(name, wanted[0], listing, work, progress)
+                return describe_into(head, _text_folder(name, models), str(name))
         _download(name, listing.commit, {file: listing.sizes[file] for file in wanted}, progress)
     folder = snapshot(name)
     assert folder is not None

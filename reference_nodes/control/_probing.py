@@ -41,6 +41,7 @@ from reference_nodes.draft_models import (
     try_all,
     usual,
 )
+from reference_nodes.draft_models.candidates import fetch_tokenizers
 from reference_nodes.errors import UsageError
 from reference_nodes.network._known_addresses import known_here
 from reference_nodes.network._peer_reports import Peer
@@ -283,6 +284,7 @@ def first_draft(
     :param compute: the engine and device settings. Models that the chosen engine does not support are skipped.
     :param apart: the target runs on another machine rather than this one.
     """
+    fetch_tokenizers(target)
     found = {each.name: each for each in candidates(target)}
     known = {name: each.expected if apart else each.shared for name, each in found.items() if _fits(each.size, room)}
     whole = [wanted(locate(target), target, compute=compute)] if room is None else []

@@ -51,5 +51,5 @@ def speedups(
 
 
 def _work(candidate: Candidate) -> float:
-    """Return the relative cost of a draft token: weight bytes read, times ``WRITING`` if it must be retokenized."""
+    """Return the relative cost of a draft token: weight bytes read, times ``WRITING`` if its tokens are mapped."""
     return 0.0 if candidate.size is None else candidate.size.read * (1.0 if candidate.same_words else WRITING)

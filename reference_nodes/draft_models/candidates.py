@@ -10,13 +10,14 @@ import re
 from dataclasses import dataclass, replace
 
 from dsdpmodels.files.models_store import Q4, locate, meant
+from reference_nodes.draft_models._vocabularies import Match, compare, fetch_tokenizer
 from reference_nodes.draft_models.estimates import AGREEMENT, acceptance, estimate
 from reference_nodes.draft_models.families import family_of
 from reference_nodes.draft_models.here import is_here, is_of_the_hub, judged, published, relatives, rows_of, text_of
 from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, Size, size_of
 
 ANY = f"smollm2{Q4}"
-"""Fallback draft model for any target with a tokenizer. If the vocabularies differ, its drafts are retokenized."""
+"""Fallback draft model for any target with a tokenizer. If the vocabularies differ, its tokens are mapped."""
 REPEATS = ("ngram", "ngram:3-1")
 """N-gram lookup drafters, which have no weights and work with any vocabulary."""
 SMALL = 0.5
@@ -53,7 +54,7 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
     :param target: any value of ``--model``, downloaded or not.
     :param served: the real target's name, if ``target`` only supplies its vocabulary.
 
-    Models with the target's vocabulary come first, then those whose drafts are retokenized (including :data:`ANY`),
+    Models with the target's vocabulary come first, then those whose tokens are mapped (including :data:`ANY`),
     then :data:`REPEATS`. Each group is sorted by estimated speedup.
     """
     base, _, options = target.partition(":")
@@ -62,13 +63,18 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
     size, text = size_of(served or target), text_of(target)
     found: dict[str, Candidate] = {}
 
-    def add(name: str, its: Size | None, **more: bool) -> None:
-        """Add a model of size ``its``, unless it is already listed or too large to speed up the target."""
+    def add(name: str, its: Size | None, match: Match = Match.EQUAL, claimed: bool = True, **more: bool) -> None:
+        """Add a model of size ``its``, unless it is already listed or too large to speed up the target.
+
+        ``claimed``: whether the names suggest that it has the target's vocabulary.
+        """
         itself = published(name) == published(served or target)
         if its is None or published(name) in map(published, found) or not _small(its, size, itself):
             return
-        candidate = Candidate(name, its, **more)
-        right = acceptance(its, size, same_words=candidate.same_words, itself=itself)
+        same_words = match is Match.EQUAL or (claimed and match is Match.UNKNOWN)
+        related = same_words or (claimed and match is Match.SIMILAR)
+        candidate = Candidate(name, its, same_words=same_words, **more)
+        right = acceptance(its, size, same_words=related, itself=itself)
         found[name] = _with_estimates(candidate, size, AGREEMENT.get((published(served or target), name), right))
 
     # The target's own 4-bit copy can draft for it, if the built-in engine can quantize it.
@@ -84,12 +90,20 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
         its = Size(member.parameters, member.active or member.parameters, bits)
         if meant(name, found) is None:  # a local GGUF model is listed under its file name
             its = (size_of(name) if is_here(name) else None) or its
-            add(name, its, fetched=is_here(name), gated=member.gated, same_words=member.same_words)
+            add(name, its, compare(name, text), member.same_words, fetched=is_here(name), gated=member.gated)
     if text is not None or is_of_the_hub(target):
-        add(ANY, size_of(ANY), fetched=is_here(ANY), same_words=False)
+        add(ANY, size_of(ANY), compare(ANY, text), claimed=False, fetched=is_here(ANY))
     ranked = sorted(found.values(), key=lambda each: (not each.same_words, -each.expected))
     right = acceptance(None, size, same_words=True)
     return [*ranked, *(_with_estimates(Candidate(name), size, right) for name in REPEATS)]
+
+
+def fetch_tokenizers(target: str, served: str = "") -> None:
+    """Download the tokenizers that :func:`candidates` lacks to compare vocabularies, without any weights."""
+    if text_of(target) is not None:
+        for each in candidates(target, served):
+            if not each.fetched:
+                fetch_tokenizer(each.name)
 
 
 def _with_estimates(candidate: Candidate, target: Size | None, right: float) -> Candidate:

@@ -1,7 +1,7 @@
 """Small models of popular families, to download when a target has no suitable draft model on this machine.
 
-Sizes are taken from the published weights. A model's vocabulary is checked when it is benchmarked; if it differs from
-the target's, its drafts are retokenized. Names are the official repositories, or open mirrors where those are gated.
+Sizes are taken from the published weights. A model's vocabulary is compared with the target's before its weights are
+downloaded. Names are the official repositories, or open mirrors where those are gated.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ class Member:
     gguf: str = ""
     """name of the GGUF version, for models that the built-in engine may not support"""
     same_words: bool = True
-    """False if its vocabulary is known to differ from the family's"""
+    """False if its vocabulary is not known to be the family's"""
     active: int = 0
     """active parameters per token; 0 means all"""
 
     def form(self, gguf: bool) -> str:
         """Return the model's name in the target's format (GGUF or not), unless only the other format can run here.
 
-        Formats should match because their vocabularies can differ by a few tokens, which makes them incompatible.
+        Formats should match because their vocabularies can differ by a few tokens, which requires mapping them.
         """
         wanted = self.gguf and is_installed(LLAMA_CPP) and (gguf or not is_installed(TORCH))
         return self.gguf if wanted else self.name
@@ -42,7 +42,7 @@ class Family:
     names: re.Pattern[str]
     """pattern that matches the family's model names"""
     rows: frozenset[int]
-    """embedding row counts, which identify renamed models"""
+    """embedding row counts, which suggest that a renamed model belongs to it"""
     members: tuple[Member, ...]
     """draft models, largest first"""
 
@@ -51,15 +51,14 @@ def _family(names: str, rows: tuple[int, ...], *members: Member) -> Family:
     return Family(re.compile(names, re.IGNORECASE), frozenset(rows), members)
 
 
+_SMOLLM2 = Member("HuggingFaceTB/SmolLM2-360M-Instruct:q4", 361_821_120), Member("smollm2:q4", 134_515_008)
 _QWEN3 = Member("Qwen/Qwen3-0.6B:q4", 596_049_920)
 _GEMMA3 = Member("unsloth/gemma-3-270m-it", 268_098_176, gguf="unsloth/gemma-3-270m-it-GGUF:Q4_K_M")
 _LFM2 = Member("LiquidAI/LFM2.5-350M", 354_483_968, gguf="LiquidAI/LFM2.5-350M-GGUF:Q4_K_M")
 
 FAMILIES = (
-    _family(
-        r"smollm2", (49152,),
-        Member("HuggingFaceTB/SmolLM2-360M-Instruct:q4", 361_821_120), Member("smollm2:q4", 134_515_008),
-    ),
+    _family(r"smollm2", (49152,), *_SMOLLM2),
+    _family(r"smollm3", (), *(replace(member, same_words=False) for member in _SMOLLM2)),
     _family(r"deepseek-r1-distill-qwen", (), Member("deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B:q4", 1_777_088_000)),
     _family(r"llama-?3", (128256,), Member("unsloth/Llama-3.2-1B-Instruct:q4", 1_235_814_400)),
     _family(r"qwen-?2\.5-coder", (), Member("Qwen/Qwen2.5-Coder-0.5B-Instruct:q4", 494_032_768)),
@@ -94,8 +93,14 @@ FAMILIES = (
 
 
 def family_of(name: str, rows: int = 0) -> Family | None:
-    """Find a model's family by its name, or else by its number of embedding rows (0 if unknown)."""
+    """Find a model's family by its name, or else by its number of embedding rows (0 if unknown).
+
+    A row count says too little about the vocabulary, so no member of a family found that way has ``same_words``.
+    """
     for family in FAMILIES:
         if family.names.search(name):
             return family
-    return next((family for family in FAMILIES if rows in family.rows), None)
+    for family in FAMILIES:
+        if rows in family.rows:
+            return replace(family, members=tuple(replace(member, same_words=False) for member in family.members))
+    return None

@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Sequence
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
-from reference_nodes.draft_models.candidates import REPEATS, Candidate, as_drafter, candidates
+from reference_nodes.draft_models.candidates import REPEATS, Candidate, as_drafter, candidates, fetch_tokenizers
 from reference_nodes.draft_models.trial import Said, Tried, share, try_draft
 from reference_nodes.runtime.offers import Say
 
@@ -66,6 +66,7 @@ def survey(
     :param served: see :func:`~reference_nodes.draft_models.candidates`.
     :param besides: other machines' draft models. Local copies are benchmarked too, to find a model to complement them.
     """
+    fetch_tokenizers(target, served)
     found = candidates(target, served)
     known = {candidate.name for candidate in found if candidate.fetched}
     names = [*shortlist(found), *(name for name in besides if name in known)]

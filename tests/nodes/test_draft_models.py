@@ -28,6 +28,7 @@ from reference_nodes.control._probing import explore, first_draft
 from reference_nodes.draft_models import candidates, forecast, size_of, size_of_files, speedup, survey, usual
 from reference_nodes.draft_models import families as table
 from reference_nodes.draft_models import trial as trials
+from reference_nodes.draft_models.candidates import fetch_tokenizers
 from reference_nodes.draft_models.estimates import AGREEMENT
 from reference_nodes.draft_models.families import Family, Member, family_of
 from reference_nodes.draft_models.gains import MOST_DRAFTS, DraftCost
@@ -38,7 +39,7 @@ from reference_nodes.node import open_node
 from reference_nodes.runtime.offers import load_drafter
 from tests.live import TARGET, Brake, Town, drafter, in_trio
 from tests.support.hub_server import allow_only, serving
-from tests.support.tiny_hf import tokenizer_json, write_folder
+from tests.support.tiny_hf import config_json, tokenizer_json, write_folder
 
 ENDLESS = {"eos_token_id": None}
 """For random models, which would end their answers at any moment."""
@@ -102,8 +103,8 @@ def test_families_by_name_or_by_vocabulary() -> None:
         family = family_of(name)
         assert family is not None and family.members[-1].name == member
     assert family_of("google/gemma-3n-E4B-it") is None
-    assert family_of("my-finetune", 128256) == family_of("meta-llama/Llama-3.1-8B")
-    assert family_of("my-finetune", 248320) == family_of("Qwen/Qwen3.8-27B")
+    for rows, member in ((128256, "unsloth/Llama-3.2-1B-Instruct:q4"), (248320, "Qwen/Qwen3.5-0.8B:q4")):
+        assert [(each.name, each.same_words) for each in family_of("my-finetune", rows).members] == [(member, False)]
     assert family_of("NVIDIA-Nemotron-3-Nano-30B-A3B", 131072) != family_of("Devstral-Small-2"), "other special tokens"
 
 
@@ -138,7 +139,7 @@ def test_small_relatives_on_this_machine_come_first(machine: Path) -> None:
     assert all(each.fetched and each.same_words for each in found)
 
 
-def test_any_target_with_a_tokenizer_has_a_drafter_by_way_of_text(machine: Path) -> None:
+def test_any_target_with_a_tokenizer_has_a_mapped_drafter(machine: Path) -> None:
     names = {each.name: each for each in candidates("acme/Unknown-7B-chat")}
     assert list(names) == ["smollm2:q4", "ngram", "ngram:3-1"]
     assert not names["smollm2:q4"].fetched and not names["smollm2:q4"].same_words
@@ -307,6 +308,43 @@ def test_a_small_relative_is_fetched_where_it_promises_more(machine: Path, monke
         tried = survey(str(target), Said(contract, (7, 8, 9, 10)), ONE_THREAD, said.append, obtain)  # type: ignore[arg-type]
     assert "acme/free-tiny:q4" in [each.name for each in tried]
     assert any("skipping acme/gated-tiny" in line and "accept its terms" in line for line in said), said
+
+
+@pytest.mark.parametrize(
+    ("name", "renamed", "same_words", "chosen"),
+    [
+        ("finetune", 0, True, "acme/tiny"),
+        ("finetune", 1, False, "smollm2:q4"),
+        ("acme-family", 0, True, "acme/tiny"),
+        ("acme-family", 1, False, "acme/tiny"),
+        ("acme-family", 100, False, "smollm2:q4"),
+    ],
+)
+def test_vocabularies_are_compared_before_weights_are_downloaded(
+    machine: Path, monkeypatch: pytest.MonkeyPatch, name: str, renamed: int, same_words: bool, chosen: str
+) -> None:
+    """The target matches the family by its row count or by its name, and has some tokens ``renamed``."""
+    write_folder(machine / "hub" / "acme/tiny")
+    family = Family(re.compile("acme-family"), frozenset({config_json()["vocab_size"]}), (Member("acme/tiny", 10**8),))
+    monkeypatch.setattr(table, "FAMILIES", (family,))
+    target = write_folder(machine / name, hidden_size=4096, intermediate_size=14336, num_hidden_layers=8)
+    (target / "model.safetensors").unlink()
+    tokenizer = tokenizer_json()
+    entries = tokenizer["model"]["vocab"]
+    for byte in range(renamed):
+        entries[f"<reserved {byte}>"] = entries.pop(f"<0x{byte:02X}>")
+    (target / "tokenizer.json").write_text(json.dumps(tokenizer))
+    with serving(machine / "hub") as server:
+        allow_only(monkeypatch, server.url)
+        fetch_tokenizers(str(target))
+    member = next(each for each in candidates(str(target)) if each.name == "acme/tiny")
+    assert (member.same_words, member.fetched) == (same_words, False)
+    assert usual(str(target))[0] == chosen
+
+
+def test_smollm3_is_drafted_by_smollm2() -> None:
+    for target in ("HuggingFaceTB/SmolLM3-3B:q4", "ggml-org/SmolLM3-3B-GGUF:Q4_K_M", "HuggingFaceTB/SmolLM3-3B"):
+        assert usual(target)[0] == "smollm2:q4"
 
 
 # ---------------------------------------------------------------- a third machine

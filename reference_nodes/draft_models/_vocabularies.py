@@ -1,0 +1,63 @@
+"""Compare a draft model's vocabulary with the target's before its weights are downloaded.
+
+Neither a name nor a row count proves that two vocabularies are equal: SmolLM3 has Llama 3's rows, but other tokens.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from enum import Enum, auto
+from functools import cache
+from pathlib import Path
+
+from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.files.hub import described_here
+from dsdpmodels.files.hub_cache import parse_name
+from dsdpmodels.files.models_store import Q4, ModelFiles, home, locate_text
+from dsdpmodels.files.tokenizer_files import TokenizerFiles
+from reference_nodes.draft_models.here import text_of
+
+MIN_SIMILAR_OVERLAP = 0.95
+"""Fraction of the target's tokens that a similar vocabulary has."""
+
+
+class Match(Enum):
+    UNKNOWN = auto()
+    """a tokenizer is not on this machine"""
+    EQUAL = auto()
+    SIMILAR = auto()
+    """few tokens differ, as between a model's GGUF file and its original"""
+    DIFFERENT = auto()
+
+
+def compare(draft: str, target: ModelFiles | None) -> Match:
+    """Compare the vocabulary of the model named ``draft`` with the target's. Does not use the network."""
+    if target is None or target.path is None:
+        return Match.UNKNOWN
+    with suppress(ModelError, BackendError, OSError):
+        if (folder := _tokenizer_folder(draft)) is not None:
+            return _compare(folder, target.path)
+    return Match.UNKNOWN
+
+
+def fetch_tokenizer(name: str) -> None:
+    """Download a model's tokenizer without its weights. A failure is left for the download of the weights to report."""
+    with suppress(ModelError, BackendError, OSError):
+        locate_text(name.removesuffix(Q4))
+
+
+def _tokenizer_folder(name: str) -> Path | None:
+    if (text := text_of(name)) is not None:
+        return text.path
+    hub = parse_name(name.removesuffix(Q4))
+    return None if hub is None else described_here(hub, home() / "models")
+
+
+@cache
+def _compare(draft: Path, target: Path) -> Match:
+    own = TokenizerFiles(draft).entries()
+    wanted = TokenizerFiles(target).entries()
+    if own == wanted:
+        return Match.EQUAL
+    overlap = len(set(wanted).intersection(own)) / len(set(wanted))
+    return Match.SIMILAR if overlap >= MIN_SIMILAR_OVERLAP else Match.DIFFERENT
