@@ -18,6 +18,14 @@ from ._vocabulary import Vocabulary
 _CONTENT = "DSDPSAMPLE"
 _ROLES = ("system", "user", "assistant", "user")
 _ROLE_HEADER = re.compile(r"\w*\n*")
+_EXAMPLE_QUESTION = "Help me with this problem."
+_EXAMPLE_REASONING = (
+    "<think>\nOkay, so I need to figure out what the user is asking for. Let me start by recalling what I know. "
+    "Hmm, I remember that there are a few key points, right? First, I should break this down step by step. "
+    "Let me think about how to approach this. Wait, maybe I should check that again. But I also need to make sure "
+    "that it's clear. So, putting it all together, that makes sense.\n</think>"
+)
+"""A turn that shows the style of reasoning to a draft model that was not trained on it."""
 
 
 class Rule(NamedTuple):
@@ -35,9 +43,12 @@ class Markup:
         self._draft = draft
         self._openings: dict[int, list[Rule]] = {}
         self._separators: dict[int, list[Rule]] = {}
+        needs_example = b"<think>" in target.ids and b"<think>" not in draft.ids
         for roles in (_ROLES[1:], _ROLES):
-            own = _render(draft, roles, None)
             for thinking in (None, True, False):
+                own = _render(draft, roles, thinking)
+                if own and needs_example and thinking is not False and "system" not in roles:
+                    own[0] += _EXAMPLE_QUESTION + own[1] + _EXAMPLE_REASONING + own[2]
                 for index, (pattern, replacement) in enumerate(zip(_render(target, roles, thinking), own)):
                     self._add(pattern, replacement, opens=index == 0)
         self.end_of_turn = _end_of_turn(target)

@@ -29,7 +29,7 @@ Search = Generator[list[Path], list[Prediction], Candidates]
 MAX_HEALED_TOKENS = 3
 MAX_LOOKAHEAD_PASSES = 3
 MAX_LOOKAHEAD_ROWS = 3
-MIN_PASS_GAIN = 0.2
+MIN_PASS_GAIN = 0.5
 """Probability mass that a lookahead must be expected to move to longer tokens to be worth a forward pass."""
 MIN_ROW_GAIN = 0.05
 """The same for another row in that pass."""
@@ -37,6 +37,10 @@ SPLIT_PENALTY = 0.02
 """Factor for a token that would have been merged with the previous one, had the target meant it."""
 MIN_PROBABILITY = 1e-5
 """Assumed for a draft token that is missing from a prediction."""
+MIN_TOKENIZED_PROBABILITY = 0.02
+"""Less likely candidates are split by longest match, which is faster than the tokenizer and usually the same."""
+LOGIT_SCALE = 1.5
+"""A small, unrelated model is less certain than the target, so the shared noise would move it too often."""
 
 
 class _Continuation(NamedTuple):
@@ -114,11 +118,13 @@ class TokenMap:
         return [_Continuation(weight / total, each.data, each.path) for weight, each in zip(weights, found)]
 
     def _candidates(self, found: list[_Continuation]) -> Candidates:
+        target = self._target
         totals: dict[int, float] = {}
         for probability, data, _ in found:
-            if start := self._target.first_token(data):
-                token = self._target.ids[start]
+            if start := target.first_token(data):
+                exact = start != data and probability >= MIN_TOKENIZED_PROBABILITY
+                token = target.encode(data)[0] if exact else target.ids[start]
                 totals[token] = totals.get(token, 0.0) + probability
         ids = sorted(totals)
-        logits = np.log([totals[token] for token in ids])
+        logits = LOGIT_SCALE * np.log([totals[token] for token in ids])
         return Candidates(np.array(ids, np.int32), logits.astype(np.float32))

@@ -20,6 +20,7 @@ from dsdpmodels.files.tokens import Text, vocabulary
 from dsdpmodels.loading import load_draft
 from dsdpmodels.own._sampler import CompiledSampler
 from dsdpmodels.translate._mapped import MappedDraft
+from dsdpmodels.translate._search import LOGIT_SCALE
 from tests.support.tiny_hf import write_folder, write_tokenizer
 
 CODE = "def area(side):\n    if side > 125:\n        return 100250\n\n    return side * side\n\nIt is done.\n\nOr not."
@@ -97,7 +98,8 @@ shared_pair = cache(pair)
 
 def probabilities(drafter, text, prefix):
     ((found,),) = drafter.expand([ExpandRequest("s", prefix)])
-    return {text.bytes_of(token).decode(): p for token, p in zip(found.ids.tolist(), np.exp(found.logits).tolist())}
+    weights = np.exp(found.logits / LOGIT_SCALE)
+    return {text.bytes_of(token).decode(): p for token, p in zip(found.ids.tolist(), weights.tolist())}
 
 
 @pytest.mark.parametrize(("target", "draft"), [("merging", "smollm2"), ("smollm2", "merging")])
@@ -144,6 +146,21 @@ def test_the_draft_model_sees_its_own_chat_template(folders, roles, variables):
     messages = [{"role": role, "content": f"Message {index}."} for index, role in enumerate(roles.split())]
     drafter.expand([ExpandRequest("s", text.encode_chat(messages, variables=variables))])
     assert model.seen == [model.text.encode_chat(messages)]
+
+
+@pytest.mark.parametrize("thinking", [True, False])
+def test_a_draft_model_that_cannot_reason_sees_an_example(folders, tmp_path, thinking):
+    tokenizer = Tokenizer.from_file(str(folders["merging"] / "tokenizer.json"))
+    tokenizer.add_tokens(["<think>"])
+    tokenizer.save(str(tmp_path / "tokenizer.json"))
+    template = "<|begin|>{{ 'off' if enable_thinking is false }}" + TEMPLATE
+    (tmp_path / "tokenizer_config.json").write_text(json.dumps({"chat_template": template}))
+    drafter, model, text = pair(tmp_path, folders["smollm2"])
+    prompt = text.encode_chat([{"role": "user", "content": "Why?"}], variables={"enable_thinking": thinking})
+    drafter.expand([ExpandRequest("s", prompt)])
+    seen = model.text.whole(model.seen[0])
+    assert seen.count("<|im_start|>assistant\n<think>") == thinking
+    assert seen.endswith("<|im_end|>\n<|im_start|>user\nWhy?<|im_end|>\n<|im_start|>assistant\n")
 
 
 def test_the_end_of_turn_is_mapped(folders):
