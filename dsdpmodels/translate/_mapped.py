@@ -28,8 +28,8 @@ from ._markup import Markup
 from ._search import Path, Prediction, Search, TokenMap
 from ._vocabulary import Vocabulary
 
-TOP_K = 64
-"""Draft tokens that are mapped at each position."""
+TOP_K = 16
+"""Draft tokens that are mapped at each position. More take longer and add almost no accepted drafts."""
 MAX_LOGIT_GAP = 30.0
 """Tokens further below the best one are dropped, so that no product of probabilities underflows."""
 MAX_CACHED_PREDICTIONS = 64

@@ -46,6 +46,8 @@ class Candidate:
     """estimated speedup when it drafts on the target's machine"""
     acceptance: float = 0.0
     """expected acceptance rate of its first choice; 0 if unknown"""
+    related: bool = True
+    """whether it has the target's vocabulary, or is of its family and has nearly that vocabulary"""
 
 
 def candidates(target: str, served: str = "") -> list[Candidate]:
@@ -73,7 +75,7 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
             return
         same_words = match is Match.EQUAL or (claimed and match is Match.UNKNOWN)
         related = same_words or (claimed and match is Match.SIMILAR)
-        candidate = Candidate(name, its, same_words=same_words, **more)
+        candidate = Candidate(name, its, same_words=same_words, related=related, **more)
         right = acceptance(its, size, same_words=related, itself=itself)
         found[name] = _with_estimates(candidate, size, AGREEMENT.get((published(served or target), name), right))
 

@@ -20,15 +20,18 @@ AGREEMENT = {
     ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "smollm2:q4"): 0.74,
     ("HuggingFaceTB/SmolLM2-360M-Instruct", "smollm2:q4"): 0.78,
     ("HuggingFaceTB/SmolLM2-135M-Instruct", "smollm2:q4"): ITSELF,
+    # These pairs have different vocabularies, and were measured on eight short responses, half of them reasoning.
+    ("HuggingFaceTB/SmolLM3-3B", "HuggingFaceTB/SmolLM2-360M-Instruct:q4"): 0.69,
+    ("HuggingFaceTB/SmolLM3-3B", "smollm2:q4"): 0.61,
 }
 """Acceptance rate by (target, draft model). Unlike a speedup, it holds on any CPU, and roughly for a 4-bit target."""
 RELATED, AT, PER_E = 0.75, 0.08, 0.04
-"""Log-linear fit through the other pairs above, for models of one family. The acceptance rate is RELATED for a draft
+"""Log-linear fit through the SmolLM2 pairs above, for models of one family. The acceptance rate is RELATED for a draft
 model with AT times the target's parameters, and rises by PER_E for each factor of e in size."""
-BY_TEXT, WRITING = 0.45, 4.0
-"""Acceptance rate and slowdown factor for a draft model with a different vocabulary. distilgpt2 and smollm2:q4 scored
-0.5 in both directions on arithmetic and code, and related models score a tenth lower on the full mix. Such a drafter
-generates more text than is used, so each draft token takes WRITING times as long."""
+BY_TEXT, WRITING = 0.5, 1.2
+"""Acceptance rate and slowdown factor for a draft model with a different vocabulary. The rate is set below
+SmolLM3's, whose training data resembles SmolLM2's. Mapping and its extra forward passes make each draft token take
+WRITING times as long."""
 TEXT_AT = 135e6
 """Parameters of the drafter behind BY_TEXT. Larger drafters are assumed to improve at the rate PER_E."""
 REPEATS = 0.1

@@ -37,7 +37,7 @@ def usual(target: str, *, apart: bool = False, without: Container[str] = ()) -> 
         return one.expected if apart else one.shared
 
     found = [each for each in candidates(target) if each.name not in without]
-    heavy = [each for each in found if each.size is not None and gain(each) > 1.0]
+    heavy = _prefer_related([each for each in found if each.size is not None and gain(each) > 1.0], gain)
     here = [each for each in heavy if each.fetched]
     # Skip gated models: `survey` can fall back to another model if a download is refused, but this function cannot.
     away = [each for each in heavy if not each.fetched and not each.gated]
@@ -98,13 +98,25 @@ def shortlist(found: Sequence[Candidate]) -> list[str]:
 
 def worth_fetching(found: Sequence[Candidate]) -> list[Candidate]:
     """Return the models not yet downloaded that should clearly beat the local ones, in order of preference."""
-    best = max((candidate.expected for candidate in found if candidate.fetched and candidate.size), default=1.0)
+    best = max((each.expected for each in _prefer_related(found) if each.fetched and each.size), default=1.0)
     away = [each for each in found if not each.fetched and each.expected >= FETCHING * best]
     ranked = []
     while away:
-        ranked.append(_smallest(away))
+        ranked.append(_smallest(_prefer_related(away)))
         away.remove(ranked[-1])
     return ranked
+
+
+def _prefer_related(
+    some: Sequence[Candidate], gain: Callable[[Candidate], float] = lambda each: each.expected
+) -> list[Candidate]:
+    """Drop unrelated models that are estimated to be worse than a related one, however small or local they are.
+
+    Their estimates hold for English at best.
+    """
+    available = [each for each in some if each.related and each.size and (each.fetched or not each.gated)]
+    threshold = max(map(gain, available), default=0.0)
+    return [each for each in some if each.related or gain(each) > threshold]
 
 
 def _smallest(some: Sequence[Candidate]) -> Candidate:

@@ -213,7 +213,7 @@ def test_a_model_of_another_vocabulary_drafts(tmp_path: Path) -> None:
         (rows,) = target.score([TreeRequest("s", ids)])
         token = int(rows.row(0).argmax())
         (found,) = drafter.backend.expand([ExpandRequest("s", ids)])
-        hits += found[0].ids is not None and found[0].ids.tolist() == [token]
+        hits += found[0].ids is not None and found[0].ids[found[0].logits.argmax()] == token
         ids.append(token)
     assert hits >= 0.7 * steps
 

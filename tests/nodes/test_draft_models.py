@@ -34,6 +34,7 @@ from reference_nodes.draft_models.families import Family, Member, family_of
 from reference_nodes.draft_models.gains import MOST_DRAFTS, DraftCost
 from reference_nodes.draft_models.here import published
 from reference_nodes.draft_models.sizes import size_of_config
+from reference_nodes.draft_models.survey import worth_fetching
 from reference_nodes.draft_models.trial import Said, Tried
 from reference_nodes.node import open_node
 from reference_nodes.runtime.offers import load_drafter
@@ -340,6 +341,14 @@ def test_vocabularies_are_compared_before_weights_are_downloaded(
     member = next(each for each in candidates(str(target)) if each.name == "acme/tiny")
     assert (member.same_words, member.fetched) == (same_words, False)
     assert usual(str(target))[0] == chosen
+
+
+def test_the_fallback_does_not_displace_a_better_relative(monkeypatch: pytest.MonkeyPatch) -> None:
+    target, relative = "Qwen/Qwen3-8B:q4", "Qwen/Qwen3-0.6B:q4"
+    for local in ("", "smollm2:q4"):
+        monkeypatch.setattr(import_module("reference_nodes.draft_models.candidates"), "is_here", local.__eq__)
+        assert usual(target)[0] == worth_fetching(candidates(target))[0].name == relative
+        assert usual(target, without=[relative])[0] == "smollm2:q4"
 
 
 def test_smollm3_is_drafted_by_smollm2() -> None:
