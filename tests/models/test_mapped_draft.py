@@ -87,6 +87,12 @@ def folders(tmp_path_factory):
     }
 
 
+@pytest.fixture
+def always_look_ahead(monkeypatch):
+    """The ids of a tiny vocabulary say nothing about which tokens are frequent."""
+    monkeypatch.setattr("dsdpmodels.translate._search.MIN_PASS_GAIN", 0.1)
+
+
 def pair(target, draft, **options):
     model = Scripted(draft, **options)
     text = Text(target)
@@ -103,7 +109,7 @@ def probabilities(drafter, text, prefix):
 
 
 @pytest.mark.parametrize(("target", "draft"), [("merging", "smollm2"), ("smollm2", "merging")])
-def test_a_perfect_draft_model_predicts_every_target_token(folders, target, draft):
+def test_a_perfect_draft_model_predicts_every_target_token(folders, always_look_ahead, target, draft):
     drafter, model, text = pair(folders[target], folders[draft], scripts={CODE: 1.0})
     ids = text.encode(CODE)
     assert text.bytes_of(ids[0]) == b"def" and len(ids) != len(model.text.encode(CODE))
@@ -111,7 +117,7 @@ def test_a_perfect_draft_model_predicts_every_target_token(folders, target, draf
     assert [max(found, key=found.get) for found in predicted] == [text.whole([token]) for token in ids[1:]]
 
 
-def test_a_token_that_spans_draft_tokens_gets_the_product_of_their_probabilities(folders):
+def test_a_token_that_spans_draft_tokens_gets_the_product_of_their_probabilities(folders, always_look_ahead):
     scripts = {"side 125 is": 0.5, "side 126 is": 0.3, "side 12 is": 0.15, "side 7 is": 0.05}
     drafter, _, text = pair(folders["merging"], folders["smollm2"], scripts=scripts)
     expected = {"125": 0.5, "126": 0.3, "12": 0.15, "7": 0.05}
@@ -123,7 +129,7 @@ def test_a_token_boundary_rules_out_what_would_have_been_merged(folders):
     assert probabilities(drafter, text, text.encode("side 12"))[" is"] > 0.9
 
 
-def test_the_step_after_a_lookahead_needs_no_forward_pass(folders):
+def test_the_step_after_a_lookahead_needs_no_forward_pass(folders, always_look_ahead):
     drafter, model, text = pair(folders["merging"], folders["smollm2"], scripts={"It is done. Or": 1.0})
     assert probabilities(drafter, text, text.encode("It is done")) == {".": 1.0}
     assert model.counters.forwards == 2

@@ -28,7 +28,6 @@ from reference_nodes.control._probing import explore, first_draft
 from reference_nodes.draft_models import candidates, forecast, size_of, size_of_files, speedup, survey, usual
 from reference_nodes.draft_models import families as table
 from reference_nodes.draft_models import trial as trials
-from reference_nodes.draft_models.candidates import fetch_tokenizers
 from reference_nodes.draft_models.estimates import AGREEMENT
 from reference_nodes.draft_models.families import Family, Member, family_of
 from reference_nodes.draft_models.gains import MOST_DRAFTS, DraftCost
@@ -312,17 +311,17 @@ def test_a_small_relative_is_fetched_where_it_promises_more(machine: Path, monke
 
 
 @pytest.mark.parametrize(
-    ("name", "renamed", "same_words", "chosen"),
+    ("name", "renamed", "same_words", "related"),
     [
-        ("finetune", 0, True, "acme/tiny"),
-        ("finetune", 1, False, "smollm2:q4"),
-        ("acme-family", 0, True, "acme/tiny"),
-        ("acme-family", 1, False, "acme/tiny"),
-        ("acme-family", 100, False, "smollm2:q4"),
+        ("finetune", 0, True, True),
+        ("finetune", 1, False, False),
+        ("acme-family", 0, True, True),
+        ("acme-family", 1, False, True),
+        ("acme-family", 100, False, False),
     ],
 )
 def test_vocabularies_are_compared_before_weights_are_downloaded(
-    machine: Path, monkeypatch: pytest.MonkeyPatch, name: str, renamed: int, same_words: bool, chosen: str
+    machine: Path, monkeypatch: pytest.MonkeyPatch, name: str, renamed: int, same_words: bool, related: bool
 ) -> None:
     """The target matches the family by its row count or by its name, and has some tokens ``renamed``."""
     write_folder(machine / "hub" / "acme/tiny")
@@ -337,10 +336,10 @@ def test_vocabularies_are_compared_before_weights_are_downloaded(
     (target / "tokenizer.json").write_text(json.dumps(tokenizer))
     with serving(machine / "hub") as server:
         allow_only(monkeypatch, server.url)
-        fetch_tokenizers(str(target))
+        contract = SimpleNamespace(prompt=(5, 9), sampling=_contract(machine / "hub" / "acme/tiny", 5).sampling)
+        survey(str(target), Said(contract, (7, 8)), ONE_THREAD, print, fetch=lambda name: None)  # type: ignore[arg-type]
     member = next(each for each in candidates(str(target)) if each.name == "acme/tiny")
-    assert (member.same_words, member.fetched) == (same_words, False)
-    assert usual(str(target))[0] == chosen
+    assert (member.same_words, member.related, member.fetched) == (same_words, related, False)
 
 
 def test_the_fallback_does_not_displace_a_better_relative(monkeypatch: pytest.MonkeyPatch) -> None:
