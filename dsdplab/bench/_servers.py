@@ -70,6 +70,7 @@ class Runner:
 
     server: Server
     max_tokens: int
+    system: str | None = None
     seconds: dict[str, list[float]] = field(default_factory=dict)
     responses: dict[str, list[Heard]] = field(default_factory=dict)
 
@@ -77,10 +78,13 @@ class Runner:
         """Send a chat whose turns alternate between user and assistant. Raises NoAnswer."""
         name = self.server.name
         roles = ("user", "assistant")
+        messages = [{"role": roles[index % 2], "content": text} for index, text in enumerate(turns)]
+        if self.system is not None:
+            messages.insert(0, {"role": "system", "content": self.system})
         with trio.move_on_after(REQUEST_TIMEOUT_S):
             async with Line(self.server.url) as line:
                 response = await line.ask(
-                    messages=[{"role": roles[index % 2], "content": text} for index, text in enumerate(turns)],
+                    messages=messages,
                     max_tokens=self.max_tokens,
                     temperature=temperature,
                     top_p=0.95,
@@ -148,7 +152,12 @@ class Runner:
 
 
 async def compare_servers(
-    servers: Sequence[Server], workloads: Sequence[str], prompts: Sequence[str], max_tokens: int, repeat: int
+    servers: Sequence[Server],
+    workloads: Sequence[str],
+    prompts: Sequence[str],
+    max_tokens: int,
+    repeat: int,
+    system: str | None = None,
 ) -> dict[str, Any]:
     """Run the workloads ``repeat`` times, and return the ``--json`` report. Raises UsageError and NoAnswer."""
     if len({server.name for server in servers}) < len(servers):
@@ -162,7 +171,7 @@ async def compare_servers(
         "users": [partial(Runner.users, prompts=prompts)] * repeat,
     }
     load = await sample_load()
-    runners = [Runner(server, max_tokens) for server in servers]
+    runners = [Runner(server, max_tokens, system) for server in servers]
     for runner in runners:
         await runner.ask("Describe a walk on the beach.")  # The first request may load the model.
     for index, trial in enumerate(trial for workload in workloads for trial in trials[workload]):

@@ -37,6 +37,7 @@ def add(kinds: Any) -> None:
     parser.add_argument(
         "--workload", action="append", choices=WORKLOADS, help="with URLs: run only this; repeatable (default: all)"
     )
+    parser.add_argument("--system", metavar="TEXT", help="with URLs: a system message, such as /no_think")
     parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
     parser.add_argument(
         "--drafters",
@@ -81,8 +82,8 @@ def run(args: argparse.Namespace) -> int:
     prompts = read_prompts(args.prompts) if args.prompts else list(USUAL)
     if args.servers:
         return _compare(args, [prompt.text for prompt in prompts])
-    if args.workload:
-        raise UsageError("--workload requires the URLs of running servers")
+    if args.workload or args.system is not None:
+        raise UsageError("--workload and --system require the URLs of running servers")
     ensure_model(args.model)
     with log_directory(None) as logs:
         report = run_trio(bench_http, args, prompts, logs)
@@ -97,6 +98,7 @@ def _compare(args: argparse.Namespace, prompts: list[str]) -> int:
         if getattr(args, name) != args.parser.get_default(name):
             raise UsageError(f"--{name.replace('_', '-')} does not apply to running servers; omit it or the URLs")
     servers = [parse_server(text) for text in args.servers]
-    report = run_trio(compare_servers, servers, args.workload or WORKLOADS, prompts, args.max_tokens, args.repeat)
+    workloads = args.workload or WORKLOADS
+    report = run_trio(compare_servers, servers, workloads, prompts, args.max_tokens, args.repeat, args.system)
     print_report(args, report, servers_text)
     return 0

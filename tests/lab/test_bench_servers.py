@@ -38,7 +38,9 @@ def test_servers_take_turns_on_the_same_uncached_requests(urls, monkeypatch, cap
     monkeypatch.setattr(_machine_load, "_other_seconds", lambda: 1000.0 * len(sent))  # The servers' own work.
     monkeypatch.setattr(_servers, "DOCUMENT_CHARACTERS", 200)
     monkeypatch.setattr(_servers, "_random_tag", map("({}) ".format, range(100)).__next__)
-    assert main(["bench", "http", f"a={urls[0]}", f"b={urls[1]}/v1/#{TARGET}", "--max-tokens", "4", "--json"]) == 0
+    servers = f"a={urls[0]}", f"b={urls[1]}/v1/#{TARGET}"
+    assert main(["bench", "http", *servers, "--max-tokens", "4", "--system", "Be brief.", "--json"]) == 0
+    assert all(json.loads(text)[0] == {"role": "system", "content": "Be brief."} for _, text in sent)
     report = json.loads(capsys.readouterr().out)
     assert report["machine_load"]["fit_to_publish"]
     counts = {"chat": 6, "sampled": 6, "document": 2, "follow-up": 2, "users": 8}
@@ -66,6 +68,7 @@ def test_unreachable_server_and_unknown_model_are_explained(urls, capsys):
 def test_conflicting_arguments_are_rejected(urls):
     for words in ([urls[0]] * 2, [urls[0], "--chats", "2"], [urls[0], "--max-tokens", "1"], ["--workload", "chat"]):
         assert main(["bench", "http", *words]) == 2
+    assert main(["bench", "http", "--system", "Be brief."]) == 2
 
 
 def test_parse_server():
