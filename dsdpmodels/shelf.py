@@ -7,12 +7,13 @@ from pathlib import Path
 from typing import Any
 
 from .base import BackendError, ModelError
-from .choice import choose, served_by
+from .choice import OWN, choose, served_by
 from .compute import Compute
 from .files._context import max_context_of
 from .files._store import Stored, remove, stored
 from .files.converted import mark_of
 from .files.gguf_reader import parts_of
+from .files.hf_files import read_config
 from .files.hf_weights import contents
 from .files.hub_layers import holes
 from .files.models_store import ModelFiles
@@ -59,6 +60,17 @@ def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
     try:
         choice, (position, session) = choose(files, compute), served_by(files, compute).state_bytes(files)
         state = {"bytes_per_position": position, "bytes_per_session": session}
+        if choice.engine == OWN and files.kind == "llama":
+            found["lacks"] = _missing_features(files)
         return found | {"engine": choice.engine, "why": choice.why, "on_gpu": choice.on_gpu} | state
     except (BackendError, ModelError) as error:
         return found | {"engine": None, "why": str(error)}
+
+
+def _missing_features(files: ModelFiles) -> dict[str, str]:
+    """Return the cluster features that a model lacks in the built-in engine, each with the cause."""
+    stack = read_config(files.directory).stack
+    if stack is None:
+        return {}
+    causes = {"splitting": stack.why_no_split} | dict.fromkeys(("shared prefill", "KV transfer"), stack.why_no_transfer)
+    return {feature: cause for feature, cause in causes.items() if cause}

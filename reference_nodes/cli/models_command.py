@@ -214,6 +214,8 @@ def text_of(found: dict[str, Any]) -> str:
         rows["reasoning"] = "parsed, and returned separately" if found["thoughts"] else "none"
     if "engine" in found:
         rows["engine"] = f"{found['engine']}: {found['why']}" if found["engine"] else f"none: {found['why']}"
+    if lacks := found.get("lacks"):
+        rows["lacks"] = f"{', '.join(lacks)}: it has {' and '.join(dict.fromkeys(lacks.values()))}"
     if "gpu" in found:
         rows["GPU"] = found["gpu"]
     if not found.get("fetched", True):
