@@ -16,7 +16,7 @@ from .choice import LLAMA_CPP, OWN, TORCH, Choice, choose, gguf_form
 from .compute import NO_BATCH_INVARIANCE, Compute
 from .engines import engine_for
 from .files._families import BLOCK_ARCHITECTURES
-from .files._weight_types import FLOATS, FOUR_BITS, bits_per_weight
+from .files._weight_types import FLOATS, FOUR_BITS, MXFP4, bits_per_weight
 from .files.converted import mark_of
 from .files.dense import ARCHITECTURES
 from .files.hf_weights import contents
@@ -134,7 +134,9 @@ def own_bytes(weights: Mapping[str, int], four_bits: bool = False, beside: bool 
     """Return a model's bytes in the built-in engine, excluding the cache. `beside`: include the loading overhead."""
     total, mixed = 0.0, any(kind in FOUR_BITS for kind in weights)
     for kind, count in weights.items():
-        if four_bits or kind in FOUR_BITS:
+        if kind == "U8":  # two MXFP4 weights, or the scale of 32
+            each, more = bits_per_weight(MXFP4) / 4.25, 1.0
+        elif four_bits or kind in FOUR_BITS:
             each, more = FOUR, BESIDE_FOUR
         elif kind in FLOATS:
             each, more = SIXTEEN, BESIDE

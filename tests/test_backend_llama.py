@@ -322,10 +322,10 @@ def test_bad_requests(tmp_path: Path, request_: TreeRequest, error: type[Excepti
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"architectures": ["Phi3ForCausalLM"]}, "Phi3ForCausalLM.*Supported models: a Llama-family"),
+        ({"architectures": ["Olmo2ForCausalLM"]}, "Olmo2ForCausalLM.*Supported models: a Llama-family"),
         ({"attention_bias": True}, "attention_bias is set"),
         ({"hidden_act": "gelu"}, "hidden_act is 'gelu'"),
-        ({"rope_parameters": {"rope_type": "yarn"}}, "rope_type is 'yarn'"),
+        ({"rope_parameters": {"rope_type": "dynamic"}}, "rope_type is 'dynamic'"),
         ({"hidden_size": 100}, "multiples of 8"),
         ({"num_attention_heads": None}, "missing or malformed"),
     ],

@@ -29,7 +29,7 @@ WEIGHTS = "smollm2"
 NAMES = (WEIGHTS, *FAMILIES)
 SESSIONS = 4
 PROMPT = 40
-ROOM = {"cache_tokens": 4096, "max_context": 1024}
+ROOM: dict[str, Any] = {"cache_tokens": 4096, "max_context": 1024}
 
 LEGEND = (
     "First number: how often the top token matches transformers in float32. Second: at how many positions the logits "

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
@@ -25,7 +25,7 @@ from .mapped import give_back
 from .safetensors_files import Rounded, from_bf16
 
 if TYPE_CHECKING:
-    from .gguf_files import GgufFile
+    from .gguf_reader import Tensor
 
 WHOLE = {"Q5_0": 22, "IQ4_NL": 18}
 """Other types whose weights are d times an 8-bit integer, with their block size in bytes. A block starts with d."""
@@ -173,7 +173,19 @@ def floats(matrix: Matrix) -> np.ndarray:
     return from_bf16(bits) if bits.dtype == np.uint16 else bits
 
 
-def read_blocks(file: GgufFile, part: range | None = None) -> dict[str, Matrix] | None:
+class _File(Protocol):
+    """What :func:`read_blocks` needs of a ``GgufFile``, whose module imports this one."""
+
+    tensors: dict[str, Tensor]
+    config: dict[str, Any]
+
+    @property
+    def family(self) -> str: ...
+
+    def unpacked(self, tensor: Tensor) -> np.ndarray: ...
+
+
+def read_blocks(file: _File, part: range | None = None) -> dict[str, Matrix] | None:
     """Return a model's tensors by Hugging Face name: matrices as `Blocks`, vectors as float32.
 
     Vectors of layers outside `part` are omitted. Returns None if no layer has a quantized matrix; the file is then

@@ -82,12 +82,12 @@ class Windows:
         """Keep `needed` and as many whole groups of `wanted` as fit in `limit` rows, and free all other rows."""
         doomed = ~self.evicted
         for slots in needed:
-            limit -= np.count_nonzero(doomed[slots])
+            limit -= int(np.count_nonzero(doomed[slots]))
             doomed[slots] = False
         if limit < 0:
             raise CacheFull(f"this call needs {-limit} more rows of the sliding window cache; use a smaller draft tree")
         for slots in wanted:
-            if (count := np.count_nonzero(doomed[slots])) <= limit:
+            if (count := int(np.count_nonzero(doomed[slots]))) <= limit:
                 limit -= count
                 doomed[slots] = False
         self.forget(np.flatnonzero(doomed))

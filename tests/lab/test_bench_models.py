@@ -19,16 +19,16 @@ from reference_nodes.cli.main import main
 def test_one_family_through_its_engines(capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("transformers")
     pytest.importorskip("xllamacpp")
-    assert main(["bench", "models", "--only", "phi3", "--tokens", "6", "--json"]) == 0
+    assert main(["bench", "models", "--only", "gemma2", "--tokens", "6", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     own, llama_cpp, torch = found["models"]
-    assert "phi3" in own["refused"].lower()
+    assert "gemma2" in own["refused"].lower()
     for item in (llama_cpp, torch):
         assert item["promised"] and item["identical"] == item["positions"] == 24
         assert item["as_transformers"] >= 22  # llama.cpp keeps its cache in float16
     assert torch["as_transformers"] == 24
     lines = models_text(found).splitlines()
-    assert lines[0] == "| model | own | llama.cpp | torch |" and lines[2].startswith("| phi3 | - | ")
+    assert lines[0] == "| model | own | llama.cpp | torch |" and lines[2].startswith("| gemma2 | - | ")
     assert lines[2].endswith(" 100 % | 100 %, 100 % |")
 
 

@@ -12,6 +12,7 @@ from dsdpmodels.files.safetensors_files import bf16_bits
 from dsdpmodels.own import matrix8, matrix16, quantised
 from dsdpmodels.own._planes import PLANES, pack_planes
 from dsdpmodels.own.jit import aligned
+from dsdpmodels.own.packing import MICROSCALED
 
 HEIGHTS = (*range(1, 14), 17, 35)
 """Each height of a tile, several tiles, and more rows than a chunk."""
@@ -28,7 +29,15 @@ def k_quant(bits: int, rng: np.random.Generator, rows: int = COLUMNS) -> Blocks:
     return Blocks(name, data.reshape(rows, -1), K_DEPTH)
 
 
-def operands(bits: int, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
+def mxfp4_weights(rng: np.random.Generator, rows: int, depth: int) -> Blocks:
+    """Random codes with scales near 1. The first row has the largest code, and the second the least."""
+    data = rng.integers(0, 256, (rows, depth // 32, 17), np.uint8)
+    data[0], data[1] = 0x77, 0xFF
+    data[..., 0] = rng.integers(120, 130, data.shape[:2])
+    return Blocks("MXFP4", data.reshape(rows, -1), depth)
+
+
+def operands(bits: int | str, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
     """float32 [35, depth] and packed weights. The depth passes a strip, and in sixteen bits ends within a block."""
     rng, depth = np.random.default_rng(seed), 392 if bits == 16 else K_DEPTH if bits in PLANES else 2080
     x = rng.standard_normal((max(HEIGHTS), depth), np.float32)
@@ -39,6 +48,8 @@ def operands(bits: int, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
         weights = rng.standard_normal((COLUMNS, depth), np.float32)
         weights[0], weights[9] = 1.9921875, -1.9921875
         return x, matrix16.pack(bf16_bits(weights))
+    if bits == MICROSCALED.kernel:
+        return x, MICROSCALED.pack([mxfp4_weights(rng, COLUMNS, depth)], aligned)
     if bits in PLANES:
         return x, pack_planes(bits, [k_quant(bits, rng)], aligned)
     least, most = (0, 15) if bits == 4 else (-128, 127)

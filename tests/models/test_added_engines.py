@@ -61,10 +61,10 @@ def test_the_example_serves_and_drafts(site: Path, capsys: pytest.CaptureFixture
 
 def test_its_verdict_and_those_of_broken_ones(site: Path, capsys: pytest.CaptureFixture[str]) -> None:
     llama = write_folder(site / "tiny")
-    other = write_folder(site / "phi3", architectures=["Phi3ForCausalLM"], model_type="phi3")
+    other = write_folder(site / "ernie", architectures=["Ernie4_5ForCausalLM"], model_type="ernie4_5")
     for model, engine, code, says in (
         (llama, "bigram", 0, "bigram: you chose it"),
-        (other, "bigram", 1, "none: phi3: bigram reads Llama-type models only"),
+        (other, "bigram", 1, "none: ernie: bigram reads Llama-type models only"),
         (llama, "gone", 1, "the engine gone (no_such_module) failed to load: ModuleNotFoundError"),
         (llama, "half", 1, "lacks a function of dsdpmodels.engines.Engine"),
         (llama, "own", 0, "own: you chose it"),

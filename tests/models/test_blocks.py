@@ -172,11 +172,11 @@ def test_states_keep_within_what_memory_holds(tiny: Tinies, monkeypatch: pytest.
     ("changes", "why"),
     [
         ({"layer_types": ["sliding_attention"] * 4}, "layer_types has 'sliding_attention'"),
-        ({"layer_types": ["full_attention"]}, "malformed"),
-        ({"rope_parameters": {"rope_type": "yarn"}}, "rope_type is 'yarn'"),
+        ({"layer_types": ["full_attention"]}, "1 entries for 4 layers"),
+        ({"rope_parameters": {"rope_type": "dynamic"}}, "rope_type is 'dynamic'"),
         ({"head_dim": 32}, "RoPE rotates 8 of"),
         ({"linear_num_value_heads": 3}, "2 key heads"),
-        ({"linear_num_key_heads": 0}, "0 key heads"),
+        ({"linear_num_key_heads": 0}, "linear_num_key_heads is 0"),
         ({"num_experts_per_tok": 5}, "5 of 4 experts"),
         ({"moe_intermediate_size": 96}, "not multiples of 64"),
         ({"num_hidden_layers": 10**9}, "num_hidden_layers"),
@@ -192,7 +192,9 @@ def test_other_configurations_are_left_to_other_engines(tiny: Tinies, changes: d
 def test_so_are_other_tensors_and_types_that_would_grow(tiny: Tinies, tmp_path: Path) -> None:
     folder = shutil.copytree(tiny(DENSE).folder.directory, tmp_path / "folder")
     config = json.loads((folder / "config.json").read_text())
-    (folder / "config.json").write_text(json.dumps(config | {"layer_types": ["linear_attention"] * 4}))
+    (folder / "config.json").write_text(
+        json.dumps(config | {"layer_types": ["linear_attention"] * 3 + ["full_attention"]})
+    )
     assert "it has a tensor 'model.layers.1.self_attn" in locate(str(folder)).refusal
     assert "IQ4_XS weights it would take 1." in locate(str(popular_gguf(tmp_path, "qwen3.8-27b", "IQ4_XS"))).refusal
     file = GgufFile(popular_gguf(tmp_path, "qwen3.8-27b"))

@@ -172,7 +172,7 @@ def test_a_window_bounds_the_context(family: str, fields: dict[str, Any], positi
         ("qwen2", {"use_sliding_window": True, "max_window_layers": 0}, "sliding_window is 4096"),
         ("qwen2", {"use_sliding_window": True, "max_window_layers": 2}, "use_sliding_window is True, and layers have"),
         ("qwen2", {"layer_types": ["full_attention", "linear_attention"] * 2}, "use_.*full_attention and linear_att"),
-        ("qwen2", {"rope_scaling": {"type": "yarn", "factor": 4.0}}, "rope_type is 'yarn'"),
+        ("qwen2", {"rope_scaling": {"type": "dynamic", "factor": 4.0}}, "rope_type is 'dynamic'"),
         ("qwen3", {"attention_bias": True}, "attention_bias is set"),
         ("mistral", {"model_type": "llama"}, r"architectures is \['MistralForCausalLM'\], model_type is 'llama'"),
     ],

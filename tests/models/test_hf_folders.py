@@ -197,7 +197,9 @@ def test_the_index_says_which_files_count(tmp_path: Path) -> None:
     shards(path)
     shutil.copy(other / "model.safetensors", path / "model.safetensors")
     assert np.array_equal(ours(path), ours(plain))
-    (path / "config.json").write_text(json.dumps(config_json(architectures=["Phi3ForCausalLM"], model_type="phi3")))
+    (path / "config.json").write_text(
+        json.dumps(config_json(architectures=["Ernie4_5ForCausalLM"], model_type="ernie4_5"))
+    )
     with pytest.raises(UnsupportedModel, match=r"has both model\.safetensors and the parts"):
         locate(str(path))  # transformers would take the other file
 

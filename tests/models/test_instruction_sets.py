@@ -43,6 +43,8 @@ def spelled_out(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value)
         pytest.param(4, True, id="4-VNNI", marks=() if HERE.vnni else pytest.mark.slow),
         (6, False),
         *(pytest.param(*each, marks=pytest.mark.slow) for each in [(3, False), (5, False), (6, True)]),
+        ("4mx", False),
+        pytest.param("4mx", True, marks=pytest.mark.slow),
         (8, False),
         (16, False),
         pytest.param(16, True, id="16-one stream", marks=pytest.mark.slow),

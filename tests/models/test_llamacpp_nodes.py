@@ -38,7 +38,7 @@ def data_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_second_turn_reads_only_what_is_new(tmp_path: Path, name: str) -> None:
     path, rng = str(popular_gguf(tmp_path, name, "Q8_0")), np.random.default_rng(1)
     roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
-    config = NodeConfig(roles, target=path, plain_loopback=True, compute=Compute(threads=1))
+    config = NodeConfig(roles, target=path, plain_loopback=True, compute=Compute("llama.cpp", threads=1))
     async with open_node(config) as node:
         counters = node.host.executors[Role.VERIFIER].backend.counters
 

@@ -53,14 +53,14 @@ def test_weights_of_a_gguf_are_converted_when_they_are_read(tmp_path: Path) -> N
 
 
 def test_a_gguf_of_another_family_is_for_another_engine(tmp_path: Path) -> None:
-    files = locate(str(write_gguf(tmp_path / "m.gguf", family="smollm3")))
+    files = locate(str(write_gguf(tmp_path / "m.gguf", family="ernie4_5")))
     assert (files.kind, files.gguf) == ("gguf", tmp_path / "m.gguf")
     assert sorted(path.suffix for path in folder(files).iterdir()) == [".json"] * 4
     assert vocabulary_of(files)[0] == len(TOKENS) and Text(folder(files)).eos_ids == (257,)
     for load in (load_target, load_draft):
-        with pytest.raises(UnsupportedModel, match="architecture is 'smollm3'"):
+        with pytest.raises(UnsupportedModel, match="architecture is 'ernie4_5'"):
             load(files, compute=OWN)
-    with pytest.raises(ModelError, match="architecture is 'smollm3'"):
+    with pytest.raises(ModelError, match="architecture is 'ernie4_5'"):
         locate(f"{tmp_path}/m.gguf:q4")
 
 
@@ -75,9 +75,9 @@ def test_a_file_that_an_earlier_version_refused_is_judged_anew(tmp_path: Path) -
 
 
 def test_a_directory_of_another_family_is_for_another_engine(tmp_path: Path) -> None:
-    path = write_model(tmp_path / "phi", SMALL, architectures=["Phi3ForCausalLM"], model_type="phi3")
+    path = write_model(tmp_path / "ernie", SMALL, architectures=["Ernie4_5ForCausalLM"], model_type="ernie4_5")
     files = locate(str(path))
-    assert (files.kind, files.path, files.gguf) == ("hf", path, None) and "Phi3ForCausalLM" in files.refusal
+    assert (files.kind, files.path, files.gguf) == ("hf", path, None) and "Ernie4_5ForCausalLM" in files.refusal
     assert vocabulary_of(files)[0] == SMALL["vocab"]
 
 
@@ -172,7 +172,10 @@ def test_a_pulled_model_of_the_first_format_opens_as_before(
         ({"fields": {"llama.expert_count": 8, "llama.expert_used_count": 2}}, r"'blk\.0\.ffn_gate\.weight'"),
         ({"fields": {"llama.rope.dimension_count": 32}}, r"llama\.rope\.dimension_count is 32"),
         ({"fields": {"llama.something_new": "x"}}, r"llama\.something_new is 'x'"),
-        ({"fields": {"llama.rope.scaling.type": "yarn", "llama.rope.scaling.factor": 4.0}}, "rope_type is 'yarn'"),
+        (
+            {"fields": {"llama.rope.scaling.type": "longrope", "llama.rope.scaling.factor": 4.0}},
+            "rope_type is 'longrope'",
+        ),
         ({"tensors": {"rope_freqs.weight": np.linspace(1, 9, 32, dtype=np.float32)}}, "rope_type is 'unknown'"),
     ],
 )

@@ -31,7 +31,7 @@ def data_directory(tmp_path, monkeypatch):
 
 
 def qwen_config(**text):
-    inner = config_json(architectures=[], model_type="qwen3_5_text", **text)
+    inner = config_json(architectures=[], model_type="qwen3_5_text", full_attention_interval=1, **text)
     return {"architectures": ["Qwen3_5ForConditionalGeneration"], "model_type": "qwen3_5", "text_config": inner}
 
 

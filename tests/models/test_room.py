@@ -165,9 +165,9 @@ def test_the_hub_is_asked_before_anything_is_fetched(hub: Hub, monkeypatch: pyte
 
 
 def test_an_engine_that_is_missing_is_noticed_before_the_download(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    hub.about["config"] = {"architectures": ["Phi3ForCausalLM"]}
+    hub.about["config"] = {"architectures": ["Ernie4_5ForCausalLM"]}
     monkeypatch.setattr("dsdpmodels.choice.find_spec", lambda name: None)
-    with pytest.raises(ModelError, match=r"needs the engine torch, since .*Phi3ForCausalLM.*; it is not installed"):
+    with pytest.raises(ModelError, match=r"needs the engine torch, since .*Ernie4_5ForCausalLM.*; it is not installed"):
         obtain("acme/large")
     assert not hub.sent
 

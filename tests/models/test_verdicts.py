@@ -61,9 +61,9 @@ def llama3_divisors() -> np.ndarray:
     [
         ({}, "own"),
         ({"tensors": {"rope_freqs.weight": llama3_divisors()}}, "own"),
-        ({"family": "smollm3"}, "llama.cpp"),
+        ({"family": "ernie4_5"}, "llama.cpp"),
         ({"family": "tomorrow"}, None),
-        ({"family": "smollm3", "tensors": {"v.patch_embd.weight": np.ones((32, 32), np.float32)}}, None),
+        ({"family": "ernie4_5", "tensors": {"v.patch_embd.weight": np.ones((32, 32), np.float32)}}, None),
     ],
 )
 def test_the_header_gives_the_verdict_of_the_whole_file(
@@ -84,7 +84,7 @@ def test_the_header_gives_the_verdict_of_the_whole_file(
     [
         ("acme/m", {"family": "tomorrow"}, "does not know the architecture 'tomorrow'. Get a newer build"),
         ("acme/m", {"splitter": "unheard-of"}, "Use the model's Hugging Face repository"),
-        ("acme/m:q4", {"family": "smollm3"}, "omit :q4"),
+        ("acme/m:q4", {"family": "ernie4_5"}, "omit :q4"),
     ],
 )
 def test_what_will_not_be_served_is_not_fetched(
@@ -114,7 +114,7 @@ def test_what_is_here_is_judged_without_the_hub(hub: Hub, capsys: pytest.Capture
 def test_an_engine_that_is_missing_stops_no_pull(
     hub: Hub, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    publish(hub, family="smollm3")
+    publish(hub, family="ernie4_5")
     monkeypatch.setattr("dsdpmodels.choice.find_spec", lambda name: None)
     code, found = verdict(capsys, "acme/m")
     assert code == 1 and "[gguf]'" in found["why"]
@@ -148,7 +148,7 @@ def test_files_beside_a_model_are_not_taken_for_it(hub: Hub, capsys: pytest.Capt
 
 
 def test_the_recurrent_state_of_one_session_needs_room(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    model = wanted(locate(str(publish(hub, family="smollm3"))), "m")
+    model = wanted(locate(str(publish(hub, family="ernie4_5"))), "m")
     for name in ("free_bytes", "reachable_bytes"):
         monkeypatch.setattr(memory, name, lambda: 500_000)
     check_room([model])

@@ -20,26 +20,26 @@ HANG = 240.0
 
 
 @pytest.fixture
-def smollm3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A tiny SmolLM3 with a tokenizer."""
+def ernie(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A tiny ERNIE 4.5 with a tokenizer."""
     pytest.importorskip("xllamacpp")
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
-    return write_gguf(tmp_path / "tiny-smollm3.gguf", family="smollm3", layers=2, seed=4)
+    return write_gguf(tmp_path / "tiny-ernie.gguf", family="ernie4_5", layers=2, seed=4)
 
 
 @pytest.mark.slow
-def test_the_demo_serves_a_file_of_another_architecture(smollm3: Path) -> None:
-    found = demo(smollm3)
-    assert found["model"] == "tiny-smollm3" and "llama.cpp" in found["profile"]
-    assert load_target(locate(str(smollm3))).profile.text == found["profile"]
+def test_the_demo_serves_a_file_of_another_architecture(ernie: Path) -> None:
+    found = demo(ernie)
+    assert found["model"] == "tiny-ernie" and "llama.cpp" in found["profile"]
+    assert load_target(locate(str(ernie))).profile.text == found["profile"]
 
 
 @pytest.mark.slow
 def test_the_demo_serves_a_folder_of_another_architecture(tmp_path: Path) -> None:
     pytest.importorskip("transformers")
-    folder = write_random_model("phi3", tmp_path / "tiny-phi3")
+    folder = write_random_model("gemma2", tmp_path / "tiny-gemma2")
     found = demo(folder)
-    assert found["model"] == "tiny-phi3" and "torch" in found["profile"]
+    assert found["model"] == "tiny-gemma2" and "torch" in found["profile"]
     assert load_target(locate(str(folder))).profile.text == found["profile"]
 
 

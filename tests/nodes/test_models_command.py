@@ -43,12 +43,12 @@ def test_list_explain_remove(
     assert said(capsys, path, "--remove").startswith(f"unregistered {path} and kept its own files, ")
     assert said(capsys).startswith("no models yet")
     assert "tm-1" in said(capsys, "tm-1")
-    folder = write_folder(tmp_path / "phi3", architectures=["Phi3ForCausalLM"], model_type="phi3")
+    folder = write_folder(tmp_path / "olmo2", architectures=["Olmo2ForCausalLM"], model_type="olmo2")
     monkeypatch.setattr("dsdpmodels.choice.find_spec", lambda name: None)
     assert main(["models", str(folder), "--json"]) == 1, "its engine is not installed"
     found = json.loads(capsys.readouterr().out)
-    assert found["engine"] is None and "architectures is ['Phi3ForCausalLM']" in found["why"]
-    assert found["architecture"] == "Phi3ForCausalLM" and found["stop_tokens"] == [2]
+    assert found["engine"] is None and "architectures is ['Olmo2ForCausalLM']" in found["why"]
+    assert found["architecture"] == "Olmo2ForCausalLM" and found["stop_tokens"] == [2]
 
 
 @pytest.mark.usefixtures("empty")

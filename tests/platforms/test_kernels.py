@@ -21,7 +21,7 @@ from tests.models.products import HEIGHTS, multiplied, operands
 from tests.platforms.instructions import Product
 
 pytestmark = pytest.mark.platforms
-MOST = {3: 0.35, 4: 0.2, 5: 0.35, 6: 0.35, 8: 0.35, 16: 0.35}
+MOST = {3: 0.35, 4: 0.2, "4mx": 0.35, 5: 0.35, 6: 0.35, 8: 0.35, 16: 0.35}
 """Instructions for each multiply-add, with four rows."""
 
 

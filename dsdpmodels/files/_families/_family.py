@@ -141,13 +141,15 @@ def attention(s: Settings, rope: Rope, **changes: Any) -> Attention:
     """Return Llama's attention block with these changes."""
     heads = s.size("num_attention_heads")
     sizes = {"heads": heads, "kv_heads": s.size("num_key_value_heads", heads), "head_dim": head_dim(s)}
-    return Attention(**common(s) | sizes | {"norm": "input_layernorm", "rope": rope} | changes)
+    fields: dict[str, Any] = {**common(s), **sizes, "norm": "input_layernorm", "rope": rope, **changes}
+    return Attention(**fields)
 
 
 def mlp(s: Settings, **changes: Any) -> Mlp:
     """Return Llama's MLP block with these changes."""
     inner = changes.pop("inner", None) or s.size("intermediate_size")
-    return Mlp(**common(s) | {"norm": "post_attention_layernorm", "inner": inner} | changes)
+    fields: dict[str, Any] = {**common(s), "norm": "post_attention_layernorm", "inner": inner, **changes}
+    return Mlp(**fields)
 
 
 def activation(s: Settings, name: str) -> Activation:

@@ -13,7 +13,6 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._settings import Settings
 from dsdpmodels.files.dense import FULL, SLIDING
 
-from . import gemma3
 from ._architecture import Architecture
 from ._blocks import Attention, Block, LayerInput
 from ._experts import ExpertsBesideMlp
@@ -31,6 +30,7 @@ from ._family import (
     rope,
     window,
 )
+from .gemma3 import ATTENTION, DEFAULTS, FIELDS, MLP, TENSORS
 
 FREQUENCIES = "rope_freqs.weight"
 ROPES = {
@@ -73,15 +73,15 @@ def _attention(s: Settings, number: int, kind: str) -> Attention:
     kv_heads = own.size("num_key_value_heads", s.size("num_key_value_heads"))
     own.refuse_unread()
     positions = rope(s, s.get("rope_parameters", ROPES)[kind], dims, ("default", "proportional", "longrope"))
-    block = attention(s, positions, head_dim=dims, kv_heads=kv_heads, window=window(s, kind), **gemma3.ATTENTION)
+    block = attention(s, positions, head_dim=dims, kv_heads=kv_heads, window=window(s, kind), **ATTENTION)
     return replace(block, scale=1.0, value_norm=True, values_from_keys=from_keys)
 
 
 def _feed_forward(s: Settings, inner: int) -> Block:
-    fields: dict[str, Any] = {"activation": activation(s, "hidden_activation"), **gemma3.MLP}
+    fields: dict[str, Any] = {"activation": activation(s, "hidden_activation"), **MLP}
     if not s.get("enable_moe_block"):
         return mlp(s, inner=inner, **fields)
-    sizes = {
+    sizes: dict[str, Any] = {
         "count": s.size("num_experts"),
         "chosen": s.size("top_k_experts"),
         "inner": s.size("moe_intermediate_size"),
@@ -150,7 +150,7 @@ FAMILIES = [
     Family(
         {"gemma4_text": "Gemma4ForCausalLM", "gemma4": "Gemma4ForConditionalGeneration"},
         describe,
-        gemma3.DEFAULTS | {"vocab_size": 262144, "sliding_window": 512, "hidden_size_per_layer_input": 256},
+        DEFAULTS | {"vocab_size": 262144, "sliding_window": 512, "hidden_size_per_layer_input": 256},
         ignored="vocab_size_per_layer_input|num_global_key_value_heads",  # The variants that use them read them.
         renames={
             ".experts.": ".mlp.experts.",
@@ -158,6 +158,6 @@ FAMILIES = [
             ".router.scale": ".mlp.gate.scale",
             ".router.per_expert_scale": ".mlp.experts.scale",
         },
-        gguf=Gguf("gemma4", gemma3.FIELDS | _FIELDS, from_gguf, gemma3.TENSORS | _TENSORS, (FREQUENCIES,)),
+        gguf=Gguf("gemma4", FIELDS | _FIELDS, from_gguf, TENSORS | _TENSORS, (FREQUENCIES,)),
     )
 ]

@@ -27,11 +27,11 @@ def _describe(s: Settings, feed_forward: Callable[[int], Block]) -> Architecture
         return DeltaNet(
             **common(s),
             norm="input_layernorm",
-            key_heads=s.size("linear_num_key_heads", 16),
-            value_heads=s.size("linear_num_value_heads", 32),
-            key_dim=s.size("linear_key_head_dim", 128),
-            value_dim=s.size("linear_value_head_dim", 128),
-            taps=s.size("linear_conv_kernel_dim", 4),
+            key_heads=s.size("linear_num_key_heads"),
+            value_heads=s.size("linear_num_value_heads"),
+            key_dim=s.size("linear_key_head_dim"),
+            value_dim=s.size("linear_value_head_dim"),
+            taps=s.size("linear_conv_kernel_dim"),
             tiled=converted,
         )
 
@@ -54,7 +54,9 @@ def from_gguf(file: GgufContents, config: dict[str, Any]) -> dict[str, Any]:
 
 
 _DEFAULTS = {"head_dim": 256, "max_position_embeddings": 32768, "partial_rotary_factor": 0.25}
-_DEFAULTS |= {"full_attention_interval": 4, "num_key_value_heads": 4}
+_DEFAULTS |= {"full_attention_interval": 4, "num_key_value_heads": 4, "linear_conv_kernel_dim": 4}
+_DEFAULTS |= {"linear_num_key_heads": 16, "linear_num_value_heads": 32}
+_DEFAULTS |= {"linear_key_head_dim": 128, "linear_value_head_dim": 128}
 _FIELDS = {
     "ssm.conv_kernel": "linear_conv_kernel_dim",
     "ssm.state_size": "linear_key_head_dim",

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from dsdpmodels.files import dense
 from dsdpmodels.files._settings import Settings
+from dsdpmodels.files.dense import FAMILIES as LLAMA_TYPES
+from dsdpmodels.files.dense import visible
 
 from ._architecture import Architecture
 from ._blocks import Block
@@ -29,7 +30,7 @@ def experts_or_mlp(s: Settings, number: int, **changes: Any) -> Block:
 
 def describe_mixtral(s: Settings) -> Architecture:
     mixer = attention(s, rope(s, ignored=".*"))
-    limit = dense.visible(dense.FAMILIES["mistral"], {"sliding_window": s.get("sliding_window")}, s.size(POSITIONS))
+    limit = visible(LLAMA_TYPES["mistral"], {"sliding_window": s.get("sliding_window")}, s.size(POSITIONS))
     return Architecture(layers(s, lambda n: [mixer, experts_or_mlp(s, n)]), max_positions=limit, pinned=True)
 
 

@@ -1,0 +1,79 @@
+"""Sliding windows and convolutions keep a bounded cache, and eviction changes no result."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dsdpmodels import memory
+from dsdpmodels.base import TreeRequest
+from dsdpmodels.compute import Compute
+from dsdpmodels.engines import OWN, engine_for
+from dsdpmodels.loading import load_target
+from dsdpmodels.own import _windows
+from dsdpmodels.own._windows import Windows
+from tests.models.block_families import Tiny
+from tests.models.lives import live, read
+
+LONG = np.random.default_rng(2).integers(0, 512, 1500).tolist()
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    """A model with a window of 21 and convolutions."""
+    return Tiny("lfm3", tmp_path_factory.mktemp("lfm3")).folder
+
+
+def target_with(files, sessions):
+    """With 0 sessions, every position stays cached."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(memory, "cache_and_sessions", lambda *_: (8192, sessions))
+        return load_target(files, compute=Compute(OWN, "cpu", 1, max_context=2000))
+
+
+def bits(target, key, text):
+    return target.score([TreeRequest(key, text)])[0].row(0).tobytes()
+
+
+@given(st.lists(st.booleans(), max_size=30), st.integers(1, 6))
+def test_reach_is_the_longest_prefix_with_a_whole_window(evicted, window):
+    windows = Windows(window, 30, 1)
+    windows.evicted[: len(evicted)] = evicted
+    expected = max(n for n in range(len(evicted) + 1) if not any(evicted[max(0, n - window) : n]))
+    assert windows.reach(np.arange(len(evicted))) == expected
+
+
+def test_a_long_text_fits_in_a_cache_for_one_window(folder):
+    bounded, full = target_with(folder, 1), target_with(folder, 0)
+    assert bounded._model.windows.size < len(LONG) / 3 and bounded.max_sessions == 1
+    assert bits(bounded, "a", LONG) == bits(full, "a", LONG)
+    assert bounded.cached("a", LONG[:1450]) == 1450
+    assert bounded.cached("a", LONG[:700]) < 100
+    assert bits(bounded, "a", LONG[:700]) == bits(full, "a", LONG[:700])
+
+
+def test_the_end_of_the_prompt_stays_cached_during_a_long_response(folder):
+    target = target_with(folder, 1)
+    read(target, "a", LONG[:600], 64)
+    for length in range(600, 1500, 50):
+        bits(target, "a", LONG[:length])
+    assert target.cached("a", [*LONG[:590], 7, 7]) == 590
+
+
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.slow), pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("sessions", [1, 2])
+def test_eviction_changes_no_bits(folder, monkeypatch, sessions, seed):
+    monkeypatch.setattr(_windows, "MARGIN", 4)
+    bounded = target_with(folder, sessions)
+    live([bounded], target_with(folder, 0), 250, seed, longest=900, sessions="abcd")
+    assert bounded._model.windows.size < 700
+
+
+def test_the_memory_estimate_counts_windows_per_session(folder):
+    per_position, per_session = engine_for(folder, OWN).state_bytes(folder)
+    attention = 2 * 2 * 64 * 4
+    convolution = hidden_state = 256 * 4
+    assert per_position == attention + hidden_state
+    assert per_session == (attention + 2 * convolution) * (target_with(folder, 1)._model.windows.size - 1)
