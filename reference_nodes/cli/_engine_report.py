@@ -42,7 +42,7 @@ def determinism_warning(node: Node) -> str:
     if not node.config.compute.batch_invariant and any("kernels=llama.cpp " in text for text in texts):
         return f"{NOT_IDENTICAL_WARNING}. Omitting {NO_BATCH_INVARIANCE} restores the guarantee on a CPU"
     if node.config.layers is not None or node.config.compute.device == "cpu":
-        return f"{NOT_IDENTICAL_WARNING}. `--engine own` restores the guarantee for Llama-type models"
+        return f"{NOT_IDENTICAL_WARNING}. `--engine own` restores the guarantee for the models that it runs"
     tried = f", and {EQUAL_BITS}=1 attempts it on the GPU" if any("kernels=torch " in text for text in texts) else ""
     return f"{NOT_IDENTICAL_WARNING}. `--device cpu` restores the guarantee{tried}"
 
