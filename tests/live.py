@@ -284,12 +284,6 @@ class Brake:
         effects = self._handle(event, now)
         if isinstance(event, Received):
             self.seen.append(event)
-        if trio.lowlevel.in_trio_run():
-            self._notify()
-        else:
-            self._token.run_sync_soon(self._notify)
-        return effects
-
-    def _notify(self) -> None:
         self._changed.set()
         self._changed = trio.Event()
+        return effects

@@ -12,7 +12,7 @@ FRAMES, CODEC, SCHEMA, KINDS, CHECKS, TOKENS = (f"dsdproto.wire.{name}" for name
 FIXED, COUPLED, PHILOX, WALK = (f"dsdproto.sampling.{name}" for name in ("fixed", "coupled", "philox", "walk"))
 IDENTITY, CONNECTION, GREASE, VERSIONS, PREFIX, TM1 = (f"dsdproto.{name}" for name in ("identity", "connection", "grease", "versions", "prefix", "testmodel"))
 VERIFY_CHECKS, RESULTS, ROUNDS = "dsdproto.roles.verifier.checks", "dsdproto.roles.verifier.results", "dsdproto.roles.leader.rounds"
-EXECUTORS, OFFERS, NUMBERS = "reference_nodes.runtime.executors", "reference_nodes.runtime.offers", "conformance.examples.python.numbers"
+EXECUTORS, OFFERS, NUMBERS = "reference_nodes.runtime._execution", "reference_nodes.runtime.offers", "conformance.examples.python.numbers"
 
 LIVE = ("verifier", "drafter", "leader", "voter", "client")
 SKIPPED = ('plain = re.sub(r"[-\\s]", "", text).lower()', 'plain = re.sub(r"[-\\s]", "", text)\n')

@@ -13,7 +13,7 @@ MEMORY, CACHE, TURNS = (f"dsdproto.roles.verifier.{name}" for name in ("memory",
 LEADER, ROUNDS, WORKERS = (f"dsdproto.roles.leader.{name}" for name in ("machine", "rounds", "workers"))
 CHOOSING, DOMAINS = "dsdproto.roles.leader.choosing", "dsdproto.roles.leader.shared_prefixes"
 VERDICT, SESSION, WALK = "dsdproto.roles.verdict_check", "dsdproto.session", "dsdproto.sampling.walk"
-CHANNELS, EXECUTORS = "dsdproto.channels", "reference_nodes.runtime.executors"
+CHANNELS, EXECUTORS = "dsdproto.channels", "reference_nodes.runtime._verify_executor"
 
 BASE = "(verify.position, verify.base) != (session.chain.position, session.chain.short)"
 DEPTH = "tree_depth(verify.tokens, verify.parents)"
@@ -39,7 +39,7 @@ def _keeps_the_first(bound: str) -> str:
 FIRST = Patch(ROUNDS, "HELP_GAIN = 0.1\n", "HELP_GAIN = 0.1\n_FIRST = {}\n")
 QUEUES = (
     Patch(EXECUTORS, "self.inline = inline\n        self.grammars", "self.inline = False\n        self.grammars"),
-    Patch(EXECUTORS, "        scored = _each(work.score, self._score)\n", "        time.sleep(0.02)\n        scored = _each(work.score, self._score)\n"),
+    Patch(EXECUTORS, "        scored = run_batch(work.score, self._score)\n", "        time.sleep(0.02)\n        scored = run_batch(work.score, self._score)\n"),
 )
 """Slows the model down, so that requests queue up."""
 
@@ -132,7 +132,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # V-10.1
     broken("noise-from-the-assign", "draws the noise of a session that it took over as if nothing were committed", "V-10", "verifier/ends-every-way", "dsdproto.roles.judging",
            "sampler, len(item.prefix),", "sampler, len(item.prefix) - _LATE.setdefault(item.session, len(item.prefix) - item.prompt),", Patch("dsdproto.roles.judging", "def judged(", "_LATE = {}\ndef judged(")),
-    broken("walks-without-top-k", "leaves top_k of the session out", "V-10", "verifier/one-prompt-twice", EXECUTORS, "sampling.temperature, sampling.top_k,", "sampling.temperature, 0,"),
+    broken("walks-without-top-k", "leaves top_k of the session out", "V-10", "verifier/one-prompt-twice", "reference_nodes.runtime._execution", "sampling.temperature, sampling.top_k,", "sampling.temperature, 0,"),
     broken("walks-a-chain", "walks a tree as if it were a chain", "V-10", "verifier/tree", ITEM, "parents_of(request.tokens, request.parents)", "parents_of(request.tokens, None)"),
     # V-10.2
     broken("length-from-the-base", "lets each walk have max_tokens tokens", "V-10", "verifier/ends-every-way", ITEM, LIMIT, "limit=min(contract.max_tokens, max_context - position)"),

@@ -82,7 +82,7 @@ class Actor(Generic[T]):
         self._soon: deque[T] = deque()
         self._nap: trio.CancelScope | None = None
         """what the task sleeps in while there is nothing to do"""
-        self._fault: Exception | None = None
+        self._fault: BaseException | None = None
         """of a handler that was called in a putter's task"""
         self.timers = Timers()
 
@@ -90,11 +90,6 @@ class Actor(Generic[T]):
     def waiting(self) -> int:
         """Items in the mailbox."""
         return self._receive.statistics().current_buffer_used
-
-    @property
-    def wakes_late(self) -> bool:
-        """Whether a timer is due before the task wakes up. :meth:`catch_up` corrects that."""
-        return self._nap is not None and self.timers.next() < self._nap.deadline
 
     async def put(self, item: T) -> None:
         """Hand over ``item``; waits while the mailbox is full. Not always a checkpoint.
@@ -115,8 +110,9 @@ class Actor(Generic[T]):
             return False
         try:
             self._handle(item)
-        except Exception as fault:
-            self.fail(fault)
+        except BaseException as fault:  # Also SystemExit from a signal handler: the caller may be outside any task.
+            self._fault = fault
+            nap.cancel()
             return True
         if not more:
             self.catch_up()
@@ -130,20 +126,15 @@ class Actor(Generic[T]):
             return  # the task is awake, or about to be, and does it
         try:
             self._fire_due()
-        except Exception as fault:
-            self.fail(fault)
+        except BaseException as fault:
+            self._fault = fault
+            nap.cancel()
             return
         if self._soon:
             nap.cancel()
         elif self.timers.next() < nap.deadline:
             # The other way round the task only wakes up early, and sleeps again.
             nap.deadline = self.timers.next()
-
-    def fail(self, fault: Exception) -> None:
-        """End the sleeping task with the exception of a handler that ran elsewhere."""
-        assert self._nap is not None
-        self._fault = fault
-        self._nap.cancel()
 
     def put_own(self, item: T) -> None:
         """For the handlers themselves: take ``item`` after other tasks had a turn. The caller bounds how many."""

@@ -10,23 +10,19 @@
 The core task waits for nobody but its mailbox. What a peer does wrong was turned into effects before it got here, so an
 exception in a machine is a bug of ours: it is logged with what led to it and ends the node, loudly.
 
-While the event loop sleeps, a worker thread hands its result to the machine itself and starts the next job. So draft
-steps and the verification that follows them need no thread switch. To tasks, an event and its effects stay atomic.
+State machines, and the policies that they call, run only on the event loop.
 """
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Protocol
 
 import trio
 
-from dsdpmodels.base import ModelError
 from dsdproto.effects import (
     AfterSent,
     CancelTimer,
@@ -50,7 +46,8 @@ from dsdproto.effects import (
 from dsdproto.errors import DsdpError, PeerError
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
-from reference_nodes.runtime._idle_lock import Continuation, IdleLock
+from reference_nodes.runtime._job_runner import JobRunner, run_job
+from reference_nodes.runtime._journal_writer import JournalWriter
 from reference_nodes.runtime.actor import BURST, MAILBOX, Actor
 from reference_nodes.runtime.executors import Executor
 from reference_nodes.votes.journal import Journal, MemoryJournal
@@ -60,10 +57,6 @@ log = logging.getLogger("dsdp.host")
 
 MAX_UNSTORED = 4096
 """Records that may wait for a journal: 16 blocks each of 256 sessions."""
-
-
-_Lane = tuple[Role, bool]
-"""Jobs of one role run one after the other, but for those that may run beside the others."""
 
 
 class HostFailed(DsdpError):
@@ -133,13 +126,8 @@ class Host:
         self._actor = Actor[Event | _Call | _Stored](self._take, self._fire, mailbox)
         self._gathered: list[Port] | None = None
         """ports with something to send, while a burst is handled outside the core task"""
-        self._jobs: dict[_Lane, deque[Compute]] = {}
-        """what runs in a thread (the first one) and what waits for that"""
-        self._idle = IdleLock()
-        self._unstored: list[Persist] = []
-        """what waits until the journal has written the rest"""
-        self._written = trio.Event()
-        self._written.set()
+        self._jobs = JobRunner(self._job_ended)
+        self._writer = JournalWriter(self._journal_of, self._store_ended, self._journal_failed)
         self._supervised: dict[Role, trio.Event] = {}
         """roles whose journal may fail without ending the host; the event is set when it does"""
         self._journal_errors: dict[Role, Exception] = {}
@@ -153,7 +141,7 @@ class Host:
 
     def computes(self, role: Role) -> bool:
         """Whether a job of this role runs in a thread, or waits for that."""
-        return any(jobs for lane, jobs in self._jobs.items() if lane[0] == role)
+        return self._jobs.is_busy(role)
 
     # ------------------------------------------------------------ from other tasks
 
@@ -223,7 +211,7 @@ class Host:
 
     async def wait_for_writes(self) -> None:
         """Wait until the write in progress, if any, has ended."""
-        await self._written.wait()
+        await self._writer.wait()
 
     async def until_message(self, seen: int) -> None:
         """Return when more than ``seen`` messages were taken, and the machines have handled them."""
@@ -235,21 +223,18 @@ class Host:
         """The core task with its helpers. Ends only by cancellation or with :class:`HostFailed`."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self._token = trio.lowlevel.current_trio_token()
-            self._clock = trio.lowlevel.current_clock()
             try:
                 self._perform(self.machine.start(trio.current_time()))
                 task_status.started()
-                with self._idle:
-                    await self._actor.run()
+                await self._actor.run()
             except Exception as error:
                 self._fail(error)
             finally:
-                self._jobs.clear()
-                self._unstored.clear()
+                self._jobs.abandon()
+                self._writer.discard()
                 # Whoever closes the journal after us must not do so under the writer's hands.
                 with trio.CancelScope(shield=True):
-                    await self._written.wait()
+                    await self._writer.wait()
         if self._failure is not None:
             raise self._failure
 
@@ -336,65 +321,31 @@ class Host:
     def _persist(self, effect: Persist) -> None:
         if effect.record[0] in self._journal_errors:
             return
-        journal = self._journal_of(effect)
+        journal = self._journal_of(effect.record[0])
         if journal.immediate:
             journal.append([effect.record])
             self._perform(self.machine.persisted(effect, trio.current_time()))
             return
-        if len(self._unstored) >= MAX_UNSTORED:
-            waiting = len(self._unstored)
+        if (waiting := self._writer.queued) >= MAX_UNSTORED:
             error = HostFailed(f"the vote journal's write queue is full ({waiting} records): storage is too slow")
             self._journal_failed([effect], error)
             return
-        self._unstored.append(effect)
-        if self._written.is_set():
-            self._store()
+        self._writer.submit(effect)
 
     def _journal_failed(self, effects: list[Persist], error: Exception) -> None:
         roles = {effect.record[0] for effect in effects}
         if not roles <= self._supervised.keys():
             self._fail(error)
             return
-        self._unstored = [effect for effect in self._unstored if effect.record[0] not in roles]
+        self._writer.discard(roles)
         for role in roles:
             self._journal_errors.setdefault(role, error)
             self._supervised[role].set()
 
-    def _journal_of(self, effect: Persist) -> Journal:
-        role, _ = effect.record
+    def _journal_of(self, role: Role) -> Journal:
         return self.journals.get(role, self.journal)
 
-    def _store(self) -> None:
-        """Write what waits, in a thread; whatever comes meanwhile is stored together after it: one sync for many."""
-        effects, self._unstored = self._unstored, []
-        parts: dict[Role, list[Any]] = {}
-        for effect in effects:
-            parts.setdefault(effect.record[0], []).append(effect.record)
-        self._written = trio.Event()
-        token = trio.lowlevel.current_trio_token()
-
-        def write() -> Exception | None:
-            try:
-                for role, records in parts.items():
-                    self.journals.get(role, self.journal).append(records)
-            except Exception as error:
-                return error
-            return None
-
-        def hand_back(done: Any) -> None:
-            with contextlib.suppress(trio.RunFinishedError):
-                token.run_sync_soon(self._store_ended, effects, done.unwrap())
-
-        # As for jobs: Trio's own way into threads costs twice as much, and each block of a stream waits for this.
-        trio.lowlevel.start_thread_soon(write, hand_back)
-
-    def _store_ended(self, effects: list[Persist], error: Exception | None) -> None:
-        self._written.set()
-        if error is not None:
-            self._journal_failed(effects, error)
-            return
-        if self._unstored:
-            self._store()
+    def _store_ended(self, effects: list[Persist]) -> None:
         self._gathered = []
         try:
             for effect in effects:
@@ -411,99 +362,17 @@ class Host:
         if executor is None:
             self._actor.put_own(Computed(effect.job, error=f"this node has no executor for {role.name.lower()} work"))
         elif executor.inline:
-            self._actor.put_own(_run(executor, effect))
+            self._actor.put_own(run_job(executor, effect))
         else:
-            lane = (role, effect.beside)
-            jobs = self._jobs.setdefault(lane, deque())
-            jobs.append(effect)
-            if len(jobs) == 1:
-                self._start_job(lane)
+            self._jobs.submit(executor, effect)
 
-    def _start_job(self, lane: _Lane) -> None:
-        """Trio's own way into threads takes two tasks more, a limiter and a cancel scope: 70 us, on every round's path.
-        Jobs need none of these: those of a lane run one at a time, and one that is under way when the host ends is
-        abandoned.
-        """
-        executor, effect = self.executors[lane[0]], self._jobs[lane][0]
-
-        def job() -> Computed:
-            try:
-                return _run(executor, effect)
-            except BaseException as error:
-                return Computed(effect.job, error=f"the thread was ended by {type(error).__name__}: {error}")
-
-        def hand_back(done: Any) -> None:
-            computed = done.unwrap()
-            if not self._idle.try_run(lambda: self._job_ended_in_thread(lane, computed)):
-                with contextlib.suppress(trio.RunFinishedError):
-                    self._token.run_sync_soon(self._job_ended, lane, computed)
-
-        trio.lowlevel.start_thread_soon(job, hand_back)
-
-    def _job_ended(self, lane: _Lane, computed: Computed) -> None:
-        if lane not in self._jobs:
-            return  # the host has ended
-        self._next_job(lane)
+    def _job_ended(self, computed: Computed) -> None:
         if not self.take(deque((computed,))):
             self._actor.put_own(computed)
-
-    def _next_job(self, lane: _Lane) -> None:
-        self._jobs[lane].popleft()
-        if self._jobs[lane]:
-            self._start_job(lane)
-
-    def _job_ended_in_thread(self, lane: _Lane, computed: Computed) -> Continuation | None:
-        """Handle a result under the idle lock, and return what is left for the event loop to do."""
-        try:
-            self._next_job(lane)
-            effects = self._handle(computed, self._clock.current_time())
-            if Send not in map(type, effects):  # Peers must not wait while the loop competes with a job for a core.
-                effects = [effect for effect in effects if not self._perform_in_thread(effect)]
-        except Exception as error:
-            return partial(self._actor.fail, error)
-        return partial(self._finish, effects) if effects or self._actor.wakes_late else None
-
-    def _perform_in_thread(self, effect: Effect) -> bool:
-        """Perform an effect that needs no event loop; return False for any other.
-
-        It may overtake the others, because neither a timer nor a job causes an event before they are performed.
-        """
-        if isinstance(effect, SetTimer):
-            self._actor.timers.set(effect.key, effect.at)
-        elif isinstance(effect, CancelTimer):
-            self._actor.timers.cancel(effect.key)
-        elif isinstance(effect, Compute) and (executor := self.executors.get(effect.job[0])) and not executor.inline:
-            self._compute(effect)
-        else:
-            return False
-        return True
-
-    def _finish(self, effects: Sequence[Effect]) -> None:
-        self._gathered = []
-        try:
-            try:
-                self._perform(effects)
-                self._actor.catch_up()
-            finally:
-                self._send_gathered()
-        except Exception as error:
-            self._actor.fail(error)
 
 
 def _of_sessions(event: Event) -> bool:
     return isinstance(event, Computed) or (isinstance(event, Received) and event.channel != 0)
-
-
-def _run(executor: Executor, effect: Compute) -> Computed:
-    """A backend may fail in any way at all: that ends the sessions of this job, not the node."""
-    try:
-        return Computed(effect.job, executor.run(effect.work))
-    except ModelError as error:
-        log.error("%s", error)
-        return Computed(effect.job, error=str(error))
-    except Exception as error:
-        log.exception("job %s failed", effect.job)
-        return Computed(effect.job, error=f"{type(error).__name__}: {error}")
 
 
 def _bug(event: Event, error: Exception) -> HostFailed:

@@ -8,6 +8,7 @@ import trio
 
 from dsdplab.simulator.parts import one_by_one
 from dsdplab.simulator.world import ALL_FEATURES, SimNode
+from dsdpmodels import memory
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.own.kernels import compile_forward
 from dsdpmodels.tm1 import tm1_draft
@@ -21,7 +22,6 @@ from dsdproto.roles.verifier._assistant import IDLE_TIMEOUT_S
 from dsdproto.roles.work import LayersWork, SeatWork, VerifyWork
 from dsdproto.wire.messages import Assign
 from reference_nodes.node import open_node
-from reference_nodes.runtime import executors
 from reference_nodes.runtime.executors import DraftExecutor
 from reference_nodes.runtime.holding import assistant_of, pipeline_of
 from reference_nodes.runtime.offers import load_verifier
@@ -266,7 +266,7 @@ def test_the_verifier_does_not_wait_for_a_silent_helper(model, expected):
 
 def test_a_seat_is_refused_without_memory_for_it(model, expected, monkeypatch):
     machines = Machines(model).add("second")
-    monkeypatch.setattr(executors.memory, "free_bytes", lambda: 1000)
+    monkeypatch.setattr(memory, "free_bytes", lambda: 1000)
     assert machines.answer()[0] == expected and machines.stage_of().counters.refused == 1
 
 

@@ -170,7 +170,8 @@ class Swarm:
         while True:
             await wait_all_tasks_blocked()
             hosts = [each.node.host for each in self.living]
-            if limiter.borrowed_tokens or any(any(host._jobs.values()) or not host._written.is_set() for host in hosts):
+            computing = any(host.computes(role) for host in hosts for role in Role)
+            if limiter.borrowed_tokens or computing or any(host._writer.is_writing for host in hosts):
                 await wait_all_tasks_blocked(0.001)
             else:
                 clock.jump(STEP)

@@ -1,0 +1,126 @@
+"""Run a drafter's work on a draft model."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Hashable, Sequence
+
+from dsdpmodels.base import (
+    BackendError,
+    Candidates,
+    DraftBackend,
+    ExpandRequest,
+)
+from dsdpmodels.ngram import NgramDraft
+from dsdproto.errors import LocalError
+from dsdproto.roles.work import (
+    Child,
+    DraftDone,
+    DraftWork,
+    ExpandItem,
+)
+from dsdproto.sampling.grammar import GrammarEngine
+from dsdproto.wire.messages import Contract
+from reference_nodes.runtime._execution import Samplers, run_batch, update_cache
+from reference_nodes.runtime._recalling import MAX_MATCH_TOKENS, ContextLookup, Recall
+from reference_nodes.runtime.following import Followers
+
+
+class DraftExecutor:
+    """:class:`DraftWork` on a draft model: one forward for all, then the session's noise ranks the candidates.
+
+    :param grammars: an engine for the vocabulary that it drafts in, if there is one.
+    :param skips_context: leave ``ExpandItem.skipped`` out of the model's input, and look up n-grams there instead.
+    """
+
+    def __init__(
+        self,
+        backend: DraftBackend,
+        *,
+        inline: bool = False,
+        grammars: GrammarEngine | None = None,
+        skips_context: bool = False,
+    ) -> None:
+        self.backend = backend
+        self.inline = inline
+        self._samplers = Samplers(backend)
+        self._followers = Followers(backend.vocab_size, grammars)
+        self._recalls: dict[Hashable, Recall] = {}
+        self._skips_context = skips_context
+        self._lookups: dict[Hashable, ContextLookup] = {}
+
+    def run(self, work: DraftWork) -> DraftDone:
+        """Never raises for what one item asks for; see :class:`DraftDone`."""
+        update_cache(self.backend, work)
+        for key in (*work.release, *work.ended):
+            self._samplers.forget(key)
+            self._followers.forget(key)
+            self._recalls.pop(key, None)
+            self._lookups.pop(key, None)
+        if work.catch_up and self._skips_context:  # After an error, the next turn prefills what is missing.
+            requests = [ExpandRequest(key, context, (), (), (0,)) for key, context in work.catch_up]
+            run_batch(requests, self.backend.expand)
+        begin = time.perf_counter()
+        expanded = run_batch(work.expand, self._expand)
+        children = tuple(
+            answer if isinstance(answer, str) else self._rank(item, answer)
+            for item, answer in zip(work.expand, expanded)
+        )
+        return DraftDone(children, time.perf_counter() - begin)
+
+    def _expand(self, items: Sequence[ExpandItem]) -> list[list[Candidates]]:
+        return self.backend.expand([self._request(item) for item in items])
+
+    def _request(self, item: ExpandItem) -> ExpandRequest:
+        context = item.prefix
+        if self._skips_context and item.skipped:
+            context = context[: item.skipped.start] + context[item.skipped.stop :]
+        return ExpandRequest(item.session, context, item.tokens, item.parents, item.nodes)
+
+    def _rank(self, item: ExpandItem, candidates: Sequence[Candidates]) -> tuple[tuple[Child, ...], ...] | str:
+        sampler = self._samplers.get(item.session, item.sampling, item.parameters.min_p if item.parameters else None)
+        paths: list[tuple[int, ...]] = [()]
+        for parent, token in zip(item.parents, item.tokens):
+            paths.append((*paths[parent], token))
+        answer = []
+        for node, found in zip(item.nodes, candidates, strict=True):
+            position = len(item.prefix) + len(paths[node])
+            if self._skips_context and item.skipped:
+                found = self._lookup(item).mixed(item.prefix[-MAX_MATCH_TOKENS:] + paths[node], found)
+            if item.remembered:
+                recall = self._recall(item)
+                mix = recall.looked_up if isinstance(self.backend, NgramDraft) else recall.mixed
+                found = mix(item.prefix[item.prompt :] + paths[node], found)
+            found = self._followers.choosable(item, paths[node], found)
+            if not len(found.logits):
+                answer.append(())
+                continue
+            try:
+                ranked = sampler.ranked(found.logits, position, item.width, found.ids)
+            except LocalError as error:
+                return f"ranking at position {position}: {error}"
+            answer.append(tuple(Child(choice.token, choice.cost) for choice in ranked))
+        return tuple(answer)
+
+    def _lookup(self, item: ExpandItem) -> ContextLookup:
+        lookup = self._lookups.get(item.session)
+        if lookup is None or lookup.skipped != item.skipped:
+            lookup = ContextLookup(item.prefix, item.skipped, self.backend.vocab_size)
+            self._lookups[item.session] = lookup
+        return lookup
+
+    def _recall(self, item: ExpandItem) -> Recall:
+        if item.session not in self._recalls:
+            self._recalls[item.session] = Recall(item.remembered, self.backend.vocab_size)
+        return self._recalls[item.session]
+
+
+def choices_at(
+    drafter: DraftExecutor, prefix: tuple[int, ...], contract: Contract, width: int, key: Hashable = "choices"
+) -> tuple[Child, ...]:
+    """What the drafter would propose after ``prefix``, best first, for the session ``key``. Raises BackendError."""
+    item = ExpandItem(key, prefix, (), (), (0,), contract.sampling, width)
+    (children,) = drafter.run(DraftWork((item,), ())).children
+    if isinstance(children, str):
+        raise BackendError(children)
+    return children[0]

@@ -1,0 +1,68 @@
+"""What the executors of targets and drafters share: samplers, cache updates and batches that isolate errors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from typing import TypeVar
+
+from dsdpmodels.base import (
+    BackendError,
+    DraftBackend,
+    KeepsPrefixes,
+    SharesPrefixes,
+    TargetBackend,
+)
+from dsdproto.roles.work import (
+    DraftWork,
+    VerifyWork,
+)
+from dsdproto.sampling import CoupledSampler, SamplingParameters
+from dsdproto.wire.messages import Sampling
+
+Item = TypeVar("Item")
+Answer = TypeVar("Answer")
+
+
+class Samplers:
+    """The coupled sampler of each session, made once. A ``backend`` may supply a faster ``sampler_class``."""
+
+    def __init__(self, backend: object = None) -> None:
+        self._class: type[CoupledSampler] = getattr(backend, "sampler_class", CoupledSampler)
+        self._samplers: dict[Hashable, tuple[Sampling, int, CoupledSampler]] = {}
+
+    def get(self, session: Hashable, sampling: Sampling, min_p: int | None = None) -> CoupledSampler:
+        known = self._samplers.get(session)
+        if known is None or known[:2] != (sampling, min_p or 0):
+            parameters = SamplingParameters(sampling.temperature, sampling.top_k, sampling.top_p, min_p or 0)
+            known = self._samplers[session] = (sampling, min_p or 0, self._class(parameters, sampling.seed))
+        return known[2]
+
+    def forget(self, session: Hashable) -> None:
+        self._samplers.pop(session, None)
+
+    def __len__(self) -> int:
+        return len(self._samplers)
+
+
+def update_cache(backend: TargetBackend | DraftBackend, work: VerifyWork | DraftWork) -> None:
+    """Release, rename and fork KV caches, in that order."""
+    for key in work.release:
+        backend.release(key)
+    for old, new in work.adopt:
+        assert isinstance(backend, KeepsPrefixes)
+        backend.rename(old, new)
+    for source, new, length in work.share:
+        assert isinstance(backend, SharesPrefixes)
+        backend.share(new, source, length)
+
+
+def run_batch(items: Sequence[Item], together: Callable[[Sequence[Item]], list[Answer]]) -> list[Answer | str]:
+    """Answers in order. Where a backend refuses all for one item's fault, each item is asked for alone."""
+    if not items:
+        return []
+    try:
+        return list(together(items))
+    except BackendError as error:
+        if len(items) == 1:
+            return [str(error)]
+    return [run_batch([item], together)[0] for item in items]

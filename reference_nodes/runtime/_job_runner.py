@@ -1,0 +1,84 @@
+"""Run Compute effects in worker threads, and hand their results to the event loop."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+import trio
+
+from dsdpmodels.base import ModelError
+from dsdproto.effects import Compute, Computed
+from dsdproto.registry import Role
+from reference_nodes.runtime.executors import Executor
+
+log = logging.getLogger("dsdp.host")
+
+_Lane = tuple[Role, bool]
+"""A role and `Compute.beside`. The jobs of one lane run in order."""
+
+
+class JobRunner:
+    """A queue of jobs for each lane. Worker threads run only executors; everything else runs on the event loop."""
+
+    def __init__(self, done: Callable[[Computed], None]) -> None:
+        """`done` receives each result on the event loop, outside of any task."""
+        self._done = done
+        self._queues: dict[_Lane, deque[tuple[Executor, Compute]]] = {}
+        """The first job of each queue is running."""
+
+    def is_busy(self, role: Role) -> bool:
+        """Return whether a job of this role is running or queued."""
+        return any(jobs for lane, jobs in self._queues.items() if lane[0] == role)
+
+    def submit(self, executor: Executor, effect: Compute) -> None:
+        lane = effect.job[0], effect.beside
+        jobs = self._queues.setdefault(lane, deque())
+        jobs.append((executor, effect))
+        if len(jobs) == 1:
+            self._start(lane)
+
+    def abandon(self) -> None:
+        """Drop the queued jobs, and the results of running ones."""
+        self._queues.clear()
+
+    def _start(self, lane: _Lane) -> None:
+        executor, effect = self._queues[lane][0]
+        token = trio.lowlevel.current_trio_token()
+
+        def job() -> Computed:
+            try:
+                return run_job(executor, effect)
+            except BaseException as error:
+                return Computed(effect.job, error=f"the thread was ended by {type(error).__name__}: {error}")
+
+        def deliver(outcome: Any) -> None:
+            with contextlib.suppress(trio.RunFinishedError):
+                token.run_sync_soon(self._ended, lane, outcome.unwrap())
+
+        # `trio.to_thread` adds two tasks, a limiter and a cancel scope to every round, and jobs need none of them.
+        trio.lowlevel.start_thread_soon(job, deliver)
+
+    def _ended(self, lane: _Lane, computed: Computed) -> None:
+        jobs = self._queues.get(lane)
+        if jobs is None:
+            return
+        jobs.popleft()
+        if jobs:
+            self._start(lane)
+        self._done(computed)
+
+
+def run_job(executor: Executor, effect: Compute) -> Computed:
+    """Run a job in this thread. Any error of the backend ends the job's sessions, not the node."""
+    try:
+        return Computed(effect.job, executor.run(effect.work))
+    except ModelError as error:
+        log.error("%s", error)
+        return Computed(effect.job, error=str(error))
+    except Exception as error:
+        log.exception("job %s failed", effect.job)
+        return Computed(effect.job, error=f"{type(error).__name__}: {error}")

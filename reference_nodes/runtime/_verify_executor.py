@@ -1,0 +1,282 @@
+"""Run a verifier's work on a target model."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import replace
+from hashlib import sha256
+from typing import overload
+
+import numpy as np
+
+from dsdpmodels import memory
+from dsdpmodels.base import (
+    BackendError,
+    BatchesPrefill,
+    Guesses,
+    MaskedRows,
+    Rows,
+    StateBackend,
+    StateDiffers,
+    TargetBackend,
+    TreeRequest,
+)
+from dsdpmodels.parts import Assists, TakesHelp
+from dsdproto.errors import LocalError
+from dsdproto.registry import STATE_BLOCK
+from dsdproto.roles.judging import judged
+from dsdproto.roles.work import (
+    Child,
+    ExportItem,
+    GrammarDone,
+    GrammarWork,
+    LayersDone,
+    LayersWork,
+    PipelineItem,
+    PrefillItem,
+    ScoreItem,
+    SeatWork,
+    Stuck,
+    VacateWork,
+    VerifyDone,
+    VerifyWork,
+    Walked,
+)
+from dsdproto.sampling.adjust import Adjuster
+from dsdproto.sampling.grammar import GrammarEngine, GrammarError, GrammarStuck, TableEngine
+from dsdproto.wire.parameters import Parameters
+from reference_nodes.runtime._execution import Samplers, run_batch, update_cache
+from reference_nodes.runtime._stage_executor import StageExecutor
+
+log = logging.getLogger("dsdp.executors")
+
+
+class VerifyExecutor:
+    """:class:`VerifyWork` on a target model: release, prefill, one forward for all items, a walk for each. GrammarWork
+    may run beside it, in another thread.
+
+    :param grammars: engines for the target's vocabulary; ``table/1`` is always there.
+    """
+
+    def __init__(
+        self, backend: TargetBackend, *, inline: bool = False, grammars: Sequence[GrammarEngine] = ()
+    ) -> None:
+        self.backend = backend
+        self.inline = inline
+        self.grammars = {engine.name: engine for engine in (*grammars, TableEngine(backend.vocab_size))}
+        self._samplers = Samplers(backend)
+        self._adjusters: dict[Hashable, Adjuster] = {}
+        stage = backend.as_stage() if isinstance(backend, Assists) else None
+        self.stage = None if stage is None else StageExecutor(stage)
+        """computes some of the target's layers for another verifier's prefill (clause PF-6)"""
+
+    @overload
+    def run(self, work: VerifyWork) -> VerifyDone: ...
+    @overload
+    def run(self, work: GrammarWork) -> GrammarDone: ...
+    @overload
+    def run(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | str | None: ...
+    def run(
+        self, work: VerifyWork | GrammarWork | SeatWork | LayersWork | VacateWork
+    ) -> VerifyDone | GrammarDone | LayersDone | str | None:
+        """Never raises for what one item asks for; see :class:`VerifyDone`."""
+        if isinstance(work, GrammarWork):
+            return self._open(work)
+        if isinstance(work, SeatWork | LayersWork | VacateWork):
+            return self._assist(work)
+        update_cache(self.backend, work)
+        for key in (*work.release, *(old for old, _ in work.adopt)):
+            self._forget(key)
+        had: dict[Hashable, int] = {}
+        prefilled, differs, begun = None, False, b""
+        if (done := self._run_batched(work)) is not None:
+            return done
+        if (read := work.prefill) is not None:
+            had[read.session] = self.backend.cached(read.session, read.prefix)
+            if read.pipeline is None:
+                prefilled, differs = self._prefill(read)
+            else:
+                begun, differs = self._pipe(read.session, read.pipeline, had[read.session])
+                prefilled = self.backend.cached(read.session, read.prefix)
+        had |= {item.session: self.backend.cached(item.session, item.prefix) for item in work.score}
+        rows = _rows(work.score, had)
+        begin = time.perf_counter()
+        scored = run_batch(work.score, self._score)
+        walks = tuple(
+            answer if isinstance(answer, str) else self._walk(item, answer) for item, answer in zip(work.score, scored)
+        )
+        took = time.perf_counter() - begin
+        walks = tuple(map(self._with_guesses, work.score, walks))
+        exported = None if work.export is None else self._export(work.export)
+        return VerifyDone(walks, prefilled, rows, took, differs, exported, had, begun)
+
+    def _run_batched(self, work: VerifyWork) -> VerifyDone | None:
+        """Compute the prefill chunk and the trees in one forward pass, which streams the weights once, not twice.
+
+        Return None if they have to run separately. That also finds the item at fault if the backend refuses the batch.
+        """
+        read, backend = work.prefill, self.backend
+        if read is None or not work.score or read.blocks or read.pipeline is not None or work.export is not None:
+            return None
+        if not isinstance(backend, BatchesPrefill) or not backend.batches_prefill:
+            return None
+        had = {item.session: backend.cached(item.session, item.prefix) for item in (read, *work.score)}
+        chunk = min(read.budget, len(read.prefix) - had[read.session])
+        if chunk <= 0:
+            return None
+        end, begin = had[read.session] + chunk, time.perf_counter()
+        try:
+            *scored, _ = backend.score([*map(_tree, work.score), TreeRequest(read.session, read.prefix[:end])])
+        except BackendError:
+            return None
+        walks = tuple(map(self._walk, work.score, scored))
+        took = time.perf_counter() - begin
+        return VerifyDone(walks, end, chunk + _rows(work.score, had), took, had=had, batched_prefill=chunk)
+
+    def _assist(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | str | None:
+        assert self.stage is not None, "a verifier without a stage accepts no seat"
+        if isinstance(work, SeatWork) and isinstance(self.backend, TakesHelp) and (sizes := self.backend.all_layers()):
+            # This KV cache comes on top of the target's, for which memory was set aside.
+            needed, free = work.slots * (work.last - work.first) * sizes[2], memory.free_bytes()
+            if needed > free // 2:
+                return f"the KV cache of this prompt takes {needed} bytes, more than half of the {free} that are free"
+        return self.stage.run(work)
+
+    def _forget(self, key: Hashable) -> None:
+        self._samplers.forget(key)
+        self._adjusters.pop(key, None)
+
+    def _open(self, work: GrammarWork) -> GrammarDone:
+        begin = time.perf_counter()
+        try:
+            matcher = self.grammars[work.engine].open(work.kind, work.grammar, work.stop_tokens)
+        except GrammarError as error:
+            return GrammarDone(None, str(error))
+        begins: tuple[int, ...] = ()
+        with contextlib.suppress(GrammarError):  # whoever gets there is told
+            begins = tuple(matcher.forced(()))
+        return GrammarDone(matcher, seconds=time.perf_counter() - begin, begins=begins)
+
+    def _prefill(self, item: PrefillItem) -> tuple[int | str, bool]:
+        """Positions that are computed then, or what went wrong; and whether blocks from elsewhere were wrong."""
+        try:
+            if item.blocks:
+                return self._adopt(item)
+            return self.backend.prefill(item.session, item.prefix, item.budget), False
+        except BackendError as error:
+            return f"prefill of {len(item.prefix)} positions: {error}", False
+
+    def _pipe(self, session: Hashable, item: PipelineItem, had: int) -> tuple[bytes, bool]:
+        """The rows that were begun, and whether what came from stages was wrong. No failure is the session's."""
+        backend = self.backend
+        assert isinstance(backend, TakesHelp)
+        try:
+            for each in item.arrived:
+                backend.complete(item.key, each.start, each.state, each.rows)
+            if item.handed is None:
+                return _pipeline_step(backend, session, item), False
+            if item.handed > had:
+                tail = item.tokens[item.handed : item.handed + item.count]
+                backend.hand_over(item.key, session, item.handed, item.seam, tail)
+        except BackendError as error:
+            log.warning("distributed prefill failed, so this machine prefills alone: %s", error)
+            self.backend.release(item.key)
+            return b"", isinstance(error, StateDiffers)
+        self.backend.release(item.key)
+        return b"", False
+
+    def _adopt(self, item: PrefillItem) -> tuple[int, bool]:
+        """Whatever speaks against the blocks: they are left out, and computed later (clause ST-1)."""
+        assert isinstance(self.backend, StateBackend)
+        try:
+            return self.backend.adopt(item.session, item.prefix, item.start, item.blocks), False
+        except BackendError as error:
+            log.warning("discarding %d received KV cache blocks, which cannot be imported: %s", len(item.blocks), error)
+            return self.backend.cached(item.session, item.prefix), isinstance(error, StateDiffers)
+
+    def _export(self, item: ExportItem) -> tuple[bytes, bytes] | None:
+        assert isinstance(self.backend, StateBackend)
+        try:
+            block = self.backend.export(item.session, item.prefix, len(item.prefix) - STATE_BLOCK)
+        except BackendError:
+            return None
+        return block, sha256(block).digest() if item.digest else b""
+
+    def _score(self, items: Sequence[ScoreItem]) -> list[Rows]:
+        return self.backend.score([_tree(item) for item in items])
+
+    def _walk(self, item: ScoreItem, rows: Rows) -> Walked | str:
+        parameters = item.parameters
+        sampler = self._samplers.get(item.session, item.sampling, None if parameters is None else parameters.min_p)
+        adjuster = None if parameters is None else self._adjuster(item, parameters)
+        masked = rows.masked if item.matcher is not None and isinstance(rows, MaskedRows) else None
+        try:
+            return judged(item, rows.row, sampler, adjuster, masked)
+        except GrammarStuck as error:
+            return Stuck(error)
+        except (LocalError, GrammarError, BackendError) as error:
+            return f"walk from position {len(item.prefix)}: {error}"
+        finally:
+            if adjuster is not None:
+                adjuster.matcher = None  # It has a worker, which is to be free as soon as the session ends.
+
+    def _with_guesses(self, item: ScoreItem, walked: Walked | str) -> Walked | str:
+        """What the target's own draft head expects behind a walk. It chooses as the target will: by the session's
+        noise, grammar and penalties.
+        """
+        if not item.guesses or isinstance(walked, str) or walked.forced or walked.tokens[-1] in item.stop_tokens:
+            return walked
+        count = min(item.guesses, item.limit - len(walked.tokens))
+        if count < 1 or not isinstance(self.backend, Guesses):
+            return walked
+        begin, parameters, prefix, found = time.perf_counter(), item.parameters, item.prefix + walked.tokens, []
+        sampler = self._samplers.get(item.session, item.sampling, None if parameters is None else parameters.min_p)
+        adjuster = None if parameters is None else self._adjuster(item, parameters)
+
+        def choose(row: np.ndarray, before: Sequence[int]) -> int | None:
+            if adjuster is not None:
+                adjuster.begin((*prefix, *before))
+                row = adjuster.row(row)
+            (best,) = sampler.ranked(row, len(prefix) + len(before), 1)
+            found.append(Child(best.token, best.cost))
+            return None if best.token in item.stop_tokens else best.token
+
+        try:
+            self.backend.guess(item.session, prefix, count, choose)
+        except (LocalError, GrammarError, BackendError) as error:  # The verdict stands, whatever a head does.
+            log.debug("no more drafts after position %d: %s", len(prefix), error)
+        finally:
+            if adjuster is not None:
+                adjuster.matcher = None
+        return replace(walked, guesses=tuple(found), guessing=time.perf_counter() - begin)
+
+    def _adjuster(self, item: ScoreItem, parameters: Parameters) -> Adjuster:
+        known = self._adjusters.get(item.session)
+        if known is None or known.parameters is not parameters:
+            known = Adjuster(parameters, item.prompt, self.backend.vocab_size)
+            self._adjusters[item.session] = known
+        known.matcher = item.matcher
+        return known
+
+
+def _pipeline_step(backend: TakesHelp, session: Hashable, item: PipelineItem) -> bytes:
+    if item.fork and item.start:
+        backend.fork(item.key, session, item.tokens[: item.start])
+    end = item.start + item.count
+    if item.rows:
+        return backend.finish(item.key, item.tokens[:end], item.start, item.rows, item.layers)
+    if item.export:
+        blocks = [(at, min(at + item.export, end)) for at in range(item.start, end, item.export)]
+        return b"".join([backend.later_state(item.key, item.tokens[:to], at, item.layers) for at, to in blocks])
+    return backend.begin(item.key, item.tokens, item.start, item.count, item.layers) if item.count else b""
+
+
+def _tree(item: ScoreItem) -> TreeRequest:
+    return TreeRequest(item.session, item.prefix, item.tokens, item.parents)
+
+
+def _rows(items: Sequence[ScoreItem], cached: Mapping[Hashable, int]) -> int:
+    return sum(len(item.prefix) - cached[item.session] + len(item.tokens) for item in items)
