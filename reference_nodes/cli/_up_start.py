@@ -172,7 +172,8 @@ async def _up(
         config = with_part(network, part)
         with still("checking the models", say_in_silence):
             advice = await trio.to_thread.run_sync(advise, config.target) if config.target and not part.layers else None
-            computed = config.target or config.draft, config.compute, part.layers is not None
+            compute = config.compute if config.target else config.compute.for_drafter(config.draft or "")
+            computed = config.target or config.draft, compute, part.layers is not None
             rows = await trio.to_thread.run_sync(engine_rows, *computed, abandon_on_cancel=True)
         return await serve(
             config,

@@ -156,17 +156,25 @@ def test_what_is_gated_is_no_default(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_next_one_drafts_where_the_best_cannot(
     machine: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It cannot be fetched, the user's engine does not take it, or it fits alone and not beside the target."""
+    """It cannot be fetched, or it fits alone and not beside the target."""
     monkeypatch.setattr(import_module("reference_nodes.draft_models.estimates"), "LEAST_SECONDS", 0.0)
     target = str(write_folder(machine / "big"))
     family = Family(re.compile("big"), frozenset(), (Member("acme/away", 1000),))
     monkeypatch.setattr(table, "FAMILIES", (family,))
     assert usual(target)[0] == "acme/away" and first_draft(target)[0] == f"{target}:q4"
     assert "note: no drafts from acme/away: " in capsys.readouterr().err
-    assert first_draft(target, compute=Compute("llama.cpp"))[0] == "ngram"
     for name in ("free_bytes", "reachable_bytes"):
         monkeypatch.setattr(memory, name, lambda: wanted(locate(target), target).bytes() + 1)
     assert first_draft(target)[0] == "ngram" and "of memory" in capsys.readouterr().err
+
+
+def test_a_q4_drafter_runs_beside_a_target_in_another_engine(machine, monkeypatch):
+    monkeypatch.setattr(import_module("reference_nodes.draft_models.estimates"), "LEAST_SECONDS", 0.0)
+    target = str(write_folder(machine / "big"))
+    compute = Compute("llama.cpp", threads=1)
+    draft = first_draft(target, compute=compute)[0]
+    assert draft == f"{target}:q4"
+    assert type(load_drafter(draft, target, compute=compute).backend) is type(load_drafter(draft, target).backend)
 
 
 def test_a_machine_of_its_own_drafts_with_a_larger_model(monkeypatch: pytest.MonkeyPatch) -> None:
