@@ -10,7 +10,6 @@ from llvmlite import ir
 
 from dsdpmodels.files.gguf_blocks import Matrix, floats
 
-from ._address import address
 from ._selection import SCRATCH_WORDS, emit_top_k
 from .jit import LANES, Emitter, Library, f32p, i16p, i16x8, i32p, i64
 
@@ -34,7 +33,7 @@ class CandidateSelector:
         self._shapes = shortlist.shape, weight.shape[1:]
         sizes = len(shortlist), len(self._ids), len(self._best), weight.shape[1]
         arrays = self._shortlist, self._ids, self._logits, scratch
-        self._arguments = *sizes, self._bf16, *map(address, arrays)
+        self._arguments = *sizes, self._bf16, *(array.ctypes.data for array in arrays)
         self._kernel = _compile()
 
     def select(self, row: np.ndarray, state: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
@@ -42,7 +41,7 @@ class CandidateSelector:
         row = np.ascontiguousarray(row, np.float32)
         state = np.ascontiguousarray(state, np.float32)
         assert (row.shape, state.shape) == self._shapes
-        self._kernel(address(row), address(state), *self._arguments)
+        self._kernel(row.ctypes.data, state.ctypes.data, *self._arguments)
         if not self._bf16:
             self._logits[self._best] = floats(self._weight[self._ids.take(self._best)]) @ state
         return self._ids.copy(), self._logits.copy()
@@ -52,7 +51,7 @@ def _bf16_address(weight: Matrix) -> int:
     """Return the address of the weights, or 0 if the kernel cannot read their format."""
     if not isinstance(weight, np.ndarray) or weight.dtype != np.uint16:
         return 0
-    return address(weight) if weight.flags.c_contiguous and weight.shape[1] % LANES == 0 else 0
+    return weight.ctypes.data if weight.flags.c_contiguous and weight.shape[1] % LANES == 0 else 0
 
 
 @cache

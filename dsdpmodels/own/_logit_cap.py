@@ -11,7 +11,6 @@ from llvmlite import ir
 from dsdpmodels.base import Candidates
 from dsdpmodels.files.gguf_blocks import Matrix
 
-from ._address import address
 from ._steps import sigmoid
 from .heads import CandidatesOf
 from .jit import LANES, Emitter, Library, f32p, i64
@@ -39,7 +38,7 @@ class _CappedHead(Head):
     def _compute(self, hidden: np.ndarray, first: int, count: int, out: np.ndarray) -> None:
         super()._compute(hidden, first, count, out)
         for row in out:
-            self._cap(address(row[first * GROUP :]), count * GROUP)
+            self._cap(row[first * GROUP :].ctypes.data, count * GROUP)
 
 
 def _cap_of(model: Llama) -> float:

@@ -16,7 +16,6 @@ from llvmlite import ir
 from dsdproto.sampling import CoupledSampler, fixed, philox
 from dsdproto.sampling.parameters import Q16
 
-from ._address import address
 from ._selection import SCRATCH_WORDS, Expression, first_key, logit_of, select, sort_key
 from .jit import LANES, Emitter, Library, f32, f32p, i32, i32p, i64, i64p
 
@@ -43,10 +42,10 @@ class CompiledSampler(CoupledSampler):
         logits = np.ascontiguousarray(logits, np.float32)
         ids = None if ids is None else np.ascontiguousarray(ids, np.int64)
         best = np.empty((min(width, len(logits)), 2), np.int64)
-        row = address(logits), 0 if ids is None else address(ids), len(logits)
+        row = logits.ctypes.data, 0 if ids is None else ids.ctypes.data, len(logits)
         scratch = np.empty(SCRATCH_WORDS * len(logits), np.int32)
         parameters = fixed.logit_q24(peak), self._factor, self.parameters.top_p_q16, self.seed, position
-        compile_sampler()(*row, *parameters, address(best), len(best), address(scratch))
+        compile_sampler()(*row, *parameters, best.ctypes.data, len(best), scratch.ctypes.data)
         return [(score, token) for score, token in best.tolist() if score != NO_SCORE]
 
 

@@ -19,8 +19,6 @@ from llvmlite import ir
 
 from dsdpsystem._native import arm_extensions
 
-from ._address import address
-
 LANES = 8  # width of the basic vector; part of the kernel class, since it orders the reductions
 
 i16, i32, i64, f32 = ir.IntType(16), ir.IntType(32), ir.IntType(64), ir.FloatType()
@@ -44,7 +42,7 @@ def aligned(shape: tuple[int, ...], dtype: type) -> np.ndarray:
     """An uninitialised array that starts on a cache line: a vector load across two lines costs two."""
     size = math.prod(shape) * np.dtype(dtype).itemsize
     raw = np.empty(size + 64, np.uint8)
-    start = -address(raw) % 64
+    start = -raw.ctypes.data % 64
     return raw[start : start + size].view(dtype).reshape(shape)
 
 

@@ -8,8 +8,9 @@ alone.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import cached_property
 
 import numpy as np
 
@@ -19,7 +20,6 @@ from dsdpmodels.files.gguf_blocks import Matrix, floats
 from dsdpmodels.files.hf_files import LlamaConfig, rope_tables
 from dsdproto.state.names import kv_layout
 
-from ._address import address
 from .jit import Library, aligned
 from .kernels import compile_forward, compile_product
 from .layers import EMBEDDING, FINAL, Layers, head_of, head_packing, tensor, version_in_effect
@@ -42,7 +42,8 @@ class Head:
         self.size, self._columns = weight.shape[0], padded(weight.shape[0])
         self.packing = model.packing_of(weight)
         self._packed = self.packing.pack([weight], aligned) if panels is None else panels
-        self._product, self._hidden, self._scratch = model.product, weight.shape[1], address(model.scratch)
+        self._product, self._hidden, self._scratch = model.product, weight.shape[1], model.scratch.ctypes.data
+        self._packed_address = self._packed.ctypes.data
 
     def logits(self, hidden: np.ndarray) -> np.ndarray:
         """float32 [rows, hidden] -> float32 [rows, size]; a row's bits don't depend on the others."""
@@ -64,10 +65,10 @@ class Head:
 
     def _compute(self, hidden: np.ndarray, first: int, count: int, out: np.ndarray) -> None:
         """So many groups of ids, from the `first` one on, to their places in `out`."""
-        packed = address(self._packed) + first * self.packing.size(GROUP, self._hidden)
+        packed = self._packed_address + first * self.packing.size(GROUP, self._hidden)
         self._product(
-            self.packing, address(hidden), self._hidden, len(hidden), packed, self._hidden, count,
-            address(out) + first * GROUP * out.itemsize, self._columns, 0, self._scratch,
+            self.packing, hidden.ctypes.data, self._hidden, len(hidden), packed, self._hidden, count,
+            out.ctypes.data + first * GROUP * out.itemsize, self._columns, 0, self._scratch,
         )  # fmt: skip
 
 
@@ -143,7 +144,9 @@ class Llama:
         self._buffers = [aligned((rows, columns), np.float32) for columns in (width, width, widest)]
         self._buffers[0].fill(0)  # its padding columns take part in residual sums
         arrays = self._final, self._cos, self._sin, *self._buffers, self._scores
-        self._addresses = [address(array) for array in arrays]
+        self._addresses = [array.ctypes.data for array in arrays]
+        self._table_address = self._table.ctypes.data
+        self._scratch_address = self.scratch.ctypes.data
 
     def _library(self) -> Library:
         # One compilation serves every layer range, so that a shared prefill starts without one.
@@ -251,9 +254,14 @@ class Llama:
         """What `forward` returns, from the residual stream behind the last layer."""
         given, out = np.ascontiguousarray(given, np.float32), np.empty(given.shape, np.float32)
         width = self.config.hidden
-        norm = compile_norm(width, self.config.eps).function("norm")
-        norm(address(given), width, len(given), address(self._final), address(out), width)
+        norm, weight = self._final_norm
+        norm(given.ctypes.data, width, len(given), weight, out.ctypes.data, width)
         return out
+
+    @cached_property
+    def _final_norm(self) -> tuple[Callable[..., None], int]:
+        """The last norm's kernel, and the address of its weight."""
+        return compile_norm(self.config.hidden, self.config.eps).function("norm"), self._final.ctypes.data
 
     def _compute(
         self,
@@ -274,9 +282,9 @@ class Llama:
             assert array.dtype == np.int32 and array.flags.c_contiguous
         slots, paths = self.pool.places.take(slots), self.pool.places.take(paths)
         self._team.run(
-            self._forward, rows, address(positions), address(slots), address(paths), paths.shape[1],
-            address(self._table[skipped:]), self.pool.block, *self._addresses,
-            self._scores.shape[1], address(out), address(self.scratch),
+            self._forward, rows, positions.ctypes.data, slots.ctypes.data, paths.ctypes.data, paths.shape[1],
+            self._table_address + skipped * self._table.strides[0], self.pool.block, *self._addresses,
+            self._scores.shape[1], out.ctypes.data, self._scratch_address,
             (len(self.part) if layers is None else layers) - skipped, kv_only,
         )  # fmt: skip
         return out

@@ -18,7 +18,6 @@ from llvmlite import ir
 
 from dsdpsystem._native import yield_address
 
-from ._address import address
 from ._semaphore import Semaphore, emit_wait
 from .jit import Emitter, Library, aligned, i32, i64, i64p
 
@@ -202,7 +201,7 @@ class Team:
         self._state = aligned((8 * 8,), np.int64)
         self._state[:] = 0
         self._state[TICKET], self._state[THREADS] = CLOSED, threads
-        self._address = address(self._state)
+        self._address = self._state.ctypes.data
         for number, wakeup in enumerate(self._wakeups, 1):
             threading.Thread(
                 target=_run_worker, args=(self._state, number, wakeup), name=f"dsdp-product-{number}", daemon=True
@@ -225,7 +224,7 @@ class Team:
 
 
 def _run_worker(state: np.ndarray, number: int, wakeup: Semaphore) -> None:
-    _helper().function("help")(address(state), number, wakeup.handle)
+    _helper().function("help")(state.ctypes.data, number, wakeup.handle)
 
 
 def _stop_workers(state: np.ndarray, wakeups: Sequence[Semaphore]) -> None:

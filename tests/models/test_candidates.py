@@ -5,7 +5,6 @@ import pytest
 
 from dsdpmodels.files.gguf_blocks import floats
 from dsdpmodels.files.hf_files import bf16_bits
-from dsdpmodels.own._address import address
 from dsdpmodels.own._candidates import CandidateSelector
 
 LAYOUTS = {
@@ -47,10 +46,3 @@ def test_candidates_are_valid_for_any_bits():
         bits = rng.choice([0x7FFF_FFFF, 0xFFFF_FFFF, 0x8000_0000, *rng.integers(1 << 32, size=seed)], 300)
         ids, _ = selector.select(bits.astype(np.uint32).view(np.float32), np.ones(8))
         assert len(set(ids) & set(range(300))) == 256, f"seed {seed}"
-
-
-@pytest.mark.parametrize("layout", LAYOUTS)
-def test_addresses_are_those_that_numpy_reports(layout, tmp_path):
-    array = LAYOUTS[layout](np.memmap(tmp_path / "weights", np.uint16, "w+", shape=(4, 8)))
-    for view in (array, array[1:], array[:, 3], array[4:]):
-        assert address(view) == view.ctypes.data

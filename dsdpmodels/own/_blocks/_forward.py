@@ -16,12 +16,11 @@ import numpy as np
 from llvmlite import ir
 
 from dsdpmodels.files import _families
-from dsdpmodels.own._address import address
 from dsdpmodels.own.jit import Emitter, Library, aligned, i64, i64p
 from dsdpmodels.own.kernels import compile_product
 from dsdpmodels.own.matrix16 import scratch_bytes
 from dsdpmodels.own.packing import Place
-from dsdpmodels.own.panels import padded
+from dsdpmodels.own.panels import GROUP, padded
 from dsdpmodels.own.pool import Pool
 from dsdpmodels.own.team import Team
 
@@ -29,7 +28,7 @@ from ._attention import AttentionKind, KvCache
 from ._conv import ConvKind
 from ._delta import GatedDelta
 from ._experts import Mixture, MixtureBesideMlp
-from ._kind import KERNEL, MATRIX, Kind, Memory, Rows, Size, Words, compile_kind, record
+from ._kind import KERNEL, MATRIX, Kind, Memory, Projection, Rows, Size, Words, compile_kind, record
 from ._layer_inputs import LayerInputKind
 from ._mlp import MlpKind
 from ._plan import Planned
@@ -59,7 +58,26 @@ class Loaded:
         for name, (packing, parts) in plan.matrices.items():
             found = _address(_product(packing.kernel)), place.matrix(packing, parts), packing.size_of(parts)
             words |= zip((f"{name} {word}" for word in MATRIX), found)
-        self.words: Words = words
+        self.words: Words = words | _fused_groups(self.kind.projections, _addresses(words))
+
+
+def _fused_groups(projections: Sequence[Projection], words: Mapping[str, int]) -> dict[str, int]:
+    """Return the column groups of each projection's product, which includes the following ones where it can.
+
+    Matrices of one packing that follow each other in memory, without padding, are one matrix. A product for all of
+    them quantizes the input once, and makes the threads wait for each other once.
+    """
+    groups = {}
+    first = ""
+    end = None
+    for name, offset, columns in projections:
+        product, weights, size = (words[f"{name} {word}"] for word in MATRIX)
+        groups[f"{name} groups"] = 0
+        if (product, weights, offset) != end:
+            first = name
+        groups[f"{first} groups"] += padded(columns) // GROUP
+        end = product, weights + size, offset + padded(columns)
+    return groups
 
 
 class _Common:
@@ -71,11 +89,14 @@ class _Common:
         names = self.compiled.common
         constants = {name: word for memory in memories for name, word in memory.constants.items()}
         self.record = record(names, dict.fromkeys(names, 0) | constants)
-        self._varying = [name for name in names if name not in constants]
-        self._places = np.array([names.index(name) for name in self._varying], np.intp)
+        self._words = memoryview(self.record)  # Faster to index than an array.
+        self._places = {name: place for place, name in enumerate(names)}
 
     def update(self, words: Mapping[str, int]) -> None:
-        self.record[self._places] = [words[name] for name in self._varying]
+        """Write those of the words that the kernel reads."""
+        for name, word in words.items():
+            if name in self._places:
+                self._words[self._places[name]] = word
 
 
 class Forward:
@@ -91,7 +112,10 @@ class Forward:
             if isinstance(kind.block, _families.Attention):
                 memories.append(self._caches[kind.block.cache])
             self._common[kind] = _Common(kind, memories)
-        self._memories = [*dict.fromkeys(memory for common in self._common.values() for memory in common.memories)]
+        self._readers: dict[Memory, list[_Common]] = {}
+        for common in self._common.values():
+            for memory in common.memories:
+                self._readers.setdefault(memory, []).append(common)
         self._own = []
         table = []
         before = Counter[Kind[Any]]()
@@ -101,9 +125,11 @@ class Forward:
                 common.compiled.own, {**each.words, **cached, **common.memories[0].of_block(before[each.kind])}
             )
             self._own.append(own)
-            table.append([_address(common.compiled.library.function("block")), address(own), address(common.record)])
+            kernel = _address(common.compiled.library.function("block"))
+            table.append([kernel, own.ctypes.data, common.record.ctypes.data])
             before[each.kind] += 1
         self._table = np.array(table, np.int64)
+        self._table_address = self._table.ctypes.data
         self._hidden = blocks[0].block.hidden
         self._width = max(kind.width for kind in self._common)
         floats = padded(scratch_bytes(max(each.deepest for each in blocks)) // 4)
@@ -115,7 +141,8 @@ class Forward:
         self._wide = aligned((count, self._width), np.float32)
         self._x.fill(0)  # Its padding columns take part in residual sums.
         arrays = {"x": self._x, "normed": self._normed, "wide": self._wide, "scratch": self._scratch}
-        self._buffers = _addresses(arrays) | {"scratch floats": self._scratch.shape[1]}
+        for common in self._common.values():
+            common.update(_addresses(arrays) | {"scratch floats": self._scratch.shape[1]})
 
     @property
     def pool(self) -> Pool | None:
@@ -133,17 +160,18 @@ class Forward:
         if len(self._x) < count:
             self._allocate_rows(count)
         self._x[:count, : self._hidden] = given
-        arrays = {memory: memory.of_forward(rows) for memory in self._memories}  # They must outlive the pass.
-        addresses = {memory: _addresses(words) for memory, words in arrays.items()}
-        always = self._buffers | {"rows": count, "positions": address(rows.positions)}
+        always = {"rows": count, "positions": rows.positions.ctypes.data}
         for common in self._common.values():
-            words = always.copy()
-            for memory in common.memories:
-                words |= addresses[memory]
-            common.update(words)
-        table = self._table[blocks]
-        if len(table):
-            team.run(_block_runner(), address(table), len(table))
+            common.update(always)
+        arrays = []  # They must outlive the pass.
+        for memory, readers in self._readers.items():
+            if words := memory.of_forward(rows):
+                arrays.append(words)
+                addresses = _addresses(words)
+                for common in readers:
+                    common.update(addresses)
+        if chosen := range(len(self._blocks))[blocks]:
+            team.run(_block_runner(), self._table_address + chosen.start * self._table.strides[0], len(chosen))
         return self._x[:count, : self._hidden].copy()
 
 
@@ -166,7 +194,7 @@ def _kv_caches(blocks: Sequence[Loaded], size: Size) -> tuple[dict[_families.Cac
 
 
 def _addresses(words: Words) -> dict[str, int]:
-    return {name: address(word) if isinstance(word, np.ndarray) else word for name, word in words.items()}
+    return {name: word.ctypes.data if isinstance(word, np.ndarray) else word for name, word in words.items()}
 
 
 @cache

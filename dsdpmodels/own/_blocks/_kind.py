@@ -81,6 +81,14 @@ class Memory:
         return {}
 
 
+class Projection(NamedTuple):
+    """A matrix that multiplies `normed`, and where its output lies in a row of `wide`."""
+
+    name: str
+    offset: int
+    columns: int
+
+
 @dataclass(frozen=True)
 class Kind(ABC, Generic[B]):
     """A block's kernel, with everything that it is specialized for."""
@@ -93,6 +101,11 @@ class Kind(ABC, Generic[B]):
     @abstractmethod
     def width(self) -> int:
         """Floats per row needed in the work buffer `Kernel.wide`; a multiple of 16."""
+
+    @property
+    def projections(self) -> Sequence[Projection]:
+        """The input projections, from left to right. `Kernel.project` computes neighbors in one product."""
+        return ()
 
     def memory(self, size: Size) -> Memory:
         """Allocate this kind's state. Raises ModelError if it does not fit."""
@@ -119,10 +132,11 @@ class Product(NamedTuple):
         out: Array,
         add: bool = False,
         expert: tuple[ir.Value, int] | None = None,
+        groups: ir.Value | None = None,
     ) -> None:
         """Emit one multiplication. `matrix` points to its record words, and `shape` is [N, K].
 
-        `expert` is (index, number of experts in the matrix).
+        `expert` is (index, number of experts in the matrix). `groups` of 64 columns replace N at run time.
         The N output columns are zero-padded to a multiple of 64, so adjacent results must be computed left to right.
         """
         e, b = self.e, self.e.b
@@ -130,7 +144,8 @@ class Product(NamedTuple):
         if expert is not None:
             weights = b.add(weights, b.mul(expert[0], b.sdiv(size, i64(expert[1]))))
         given = [source[0], i64(source[1]), self.rows, b.inttoptr(weights, i32p), i64(shape[1])]
-        given += [i64(padded(shape[0]) // GROUP), out[0], i64(out[1]), i64(int(add)), self.scratch, self.team]
+        groups = i64(padded(shape[0]) // GROUP) if groups is None else groups
+        given += [groups, out[0], i64(out[1]), i64(int(add)), self.scratch, self.team]
         b.call(b.inttoptr(gemm, _GEMM.as_pointer()), given)
 
 
@@ -153,6 +168,14 @@ class Kernel(Emitter):
     def norm(self, source: Array, weight: str, out: Array) -> None:
         """Emit an RMSNorm of rows as wide as the residual stream, with the own word `weight`."""
         self.for_rows(self._norm, [source[0], i64(source[1]), self.own(weight), out[0], i64(out[1])], MANY)
+
+    def project(self, kind: Kind[B]) -> None:
+        """Emit a kind's input projections. One that its left neighbor's product includes has 0 groups."""
+        for name, offset, columns in kind.projections:
+            groups = self.own(f"{name} groups", i64)
+            with self.b.if_then(self.b.icmp_signed("!=", groups, i64(0))):
+                out = self.at(self.wide, offset), kind.width
+                self.product(self.matrix(name), (columns, self._block.hidden), self.normed, out, groups=groups)
 
     def elementwise(self, columns: int, function: Callable[..., ir.Value], out: Array, *more: Array) -> None:
         """Emit `out = function(emitter, out, *more)` on the vectors of all rows. A stride of 0 repeats one row."""

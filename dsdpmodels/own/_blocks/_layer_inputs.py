@@ -6,7 +6,6 @@ import numpy as np
 
 from dsdpmodels.files._families import LayerInput
 from dsdpmodels.files.gguf_blocks import Matrix, floats
-from dsdpmodels.own._address import address
 from dsdpmodels.own._steps import gelu
 from dsdpmodels.own.jit import f32p, i64
 from dsdpmodels.own.llama import Head, Llama
@@ -56,7 +55,7 @@ class LayerInputs:
         inner = len(self._weight)
         shape = len(tokens), -1, inner
         mixed = (self._projection.logits(embedded) / np.sqrt(np.float32(embedded.shape[1]))).reshape(shape)
-        self._norm(address(mixed), inner, mixed.size // inner, address(self._weight), address(mixed), inner)
+        self._norm(mixed.ctypes.data, inner, mixed.size // inner, self._weight.ctypes.data, mixed.ctypes.data, inner)
         own = floats(self._table[tokens]).reshape(shape) * np.sqrt(np.float32(inner))
         inputs: np.ndarray = (mixed + own) * np.sqrt(np.float32(0.5))
         return inputs

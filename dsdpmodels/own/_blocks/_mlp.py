@@ -12,7 +12,7 @@ from dsdpmodels.own.jit import LANES, Emitter, f32p, i64
 from dsdpmodels.own.panels import GROUP, padded
 from dsdpmodels.own.team import Part, share
 
-from ._kind import Array, Kernel, Kind, Product
+from ._kind import Array, Kernel, Kind, Product, Projection
 
 Gated = Callable[[Emitter, ir.Value, ir.Value], ir.Value]
 """Emits the activation of a vector of gates, multiplied by the up projection."""
@@ -58,6 +58,14 @@ def emit_hidden_layer(
     stride = intermediate_stride(inner)
     for matrix, first in zip(matrices, (0, inner)):
         product(matrix, shape, source, (product.e.at(between, first), stride), expert=expert)
+    return _emit_activation(product, inner, activation, between, bias)
+
+
+def _emit_activation(
+    product: Product, inner: int, activation: Gated, between: ir.Value, bias: ir.Value | None = None
+) -> Array:
+    """Emit the activation of rows [gate | up], which replaces their gates."""
+    stride = intermediate_stride(inner)
     e = Part(product.e.module, product.e.module.get_unique_name("activate"), [f32p, f32p])
     with e.loop(e.first, e.last) as r, e.loop(i64(0), i64(inner), LANES) as i:
         place = e.at(e.given[0], e.b.mul(r, i64(stride)), i)
@@ -74,9 +82,12 @@ class MlpKind(Kind[Mlp]):
     def width(self) -> int:
         return intermediate_stride(self.block.inner)
 
+    @property
+    def projections(self) -> Sequence[Projection]:
+        inner = self.block.inner
+        return Projection("gate", 0, inner), Projection("up", inner, inner)
+
     def emit(self, e: Kernel) -> None:
         m = self.block
-        matrices = e.matrix("gate"), e.matrix("up")
-        e.output(
-            "down", m.inner, emit_hidden_layer(e.product, matrices, (m.inner, m.hidden), gated(m), e.normed, e.wide)
-        )
+        e.project(self)
+        e.output("down", m.inner, _emit_activation(e.product, m.inner, gated(m), e.wide))
