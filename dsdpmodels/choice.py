@@ -15,7 +15,7 @@ from .base import UnsupportedModel
 from .compute import NO_GPU, OWN_BUILD, PINNED_BUILD, Compute
 from .engines import LLAMA_CPP, OWN, TORCH, Engine, engine_for
 from .files.dense import FAMILIES
-from .files.models_store import ModelError, ModelFiles
+from .files.models_store import Q4, ModelError, ModelFiles
 from .gpus import Card, llama_cpp_finds_gpu, torch_finds_gpu
 
 EXTRAS = {LLAMA_CPP: ("gguf", ("xllamacpp",)), TORCH: ("torch", ("torch", "transformers"))}
@@ -68,7 +68,9 @@ def choose(
     """
     if files.kind not in ("llama", "gguf", "hf"):
         return Choice(OWN, "the model is of a kind that only the built-in engine runs")
-    choice = _automatic_choice(files, compute) if compute.engine == "auto" else _requested_choice(files, compute)
+    # A `:q4` drafter must work beside a target in any engine. `check_target_engine` refuses such a target.
+    automatic = compute.engine == "auto" or (files.options and compute.engine != OWN)
+    choice = _automatic_choice(files, compute) if automatic else _requested_choice(files, compute)
     if not is_installed(choice.engine):
         windows = choice.engine == LLAMA_CPP and sys.platform == "win32"
         how = ON_WINDOWS if windows else f"run {install_command(EXTRAS[choice.engine][0])}"
@@ -79,6 +81,12 @@ def choose(
     if compute.device == "auto" and os.environ.get(NO_GPU, "0") not in ("", "0"):
         return replace(choice, gpu_left=True)
     return _for_stage(choice, files) if in_part else _with_gpu(choice, files, compute, weights or {})
+
+
+def check_target_engine(name: str, compute: Compute) -> None:
+    """Raise UnsupportedModel if the user requested an engine that :func:`choose` would not use for this target."""
+    if name.endswith(Q4) and compute.engine not in ("auto", OWN):
+        raise UnsupportedModel(f"{name}: the engine for a four-bit model is chosen automatically; omit --engine")
 
 
 def gpu_engines(files: ModelFiles) -> tuple[str, ...]:
@@ -168,8 +176,6 @@ def _requested_choice(files: ModelFiles, compute: Compute) -> Choice:
         if files.refusal:
             raise UnsupportedModel(f"{files.name}: the built-in engine can't run it: {files.refusal}")
         _refuse_device(files, compute)
-    elif files.options:
-        raise UnsupportedModel(f"{files.name}: the engine for a four-bit model is chosen automatically; omit --engine")
     elif why := _WRONG_FORMAT_MESSAGES.get((compute.engine, files.kind)):
         raise UnsupportedModel(f"{files.name}: {why}")
     return Choice(compute.engine, "you chose it")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -73,10 +73,6 @@ class Compute:
             raise ValueError(
                 f"no packing version {self.packing} (storage format of quantized weights); use 1 or {LATEST_PACKING}"
             )
-
-    def for_drafter(self, name: str) -> Compute:
-        """Return the settings for a draft model. ``NAME:q4`` chooses its own engine, whichever the target was given."""
-        return replace(self, engine="auto") if name.endswith(":q4") and self.engine != "own" else self
 
 
 ONE_THREAD = Compute(threads=1)

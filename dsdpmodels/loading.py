@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 
 from .base import DraftBackend, TargetBackend, UnsupportedModel
-from .choice import OWN, TORCH, choose
+from .choice import OWN, TORCH, check_target_engine, choose
 from .compute import CONTEXT, NO_BATCH_INVARIANCE, Compute
 from .engines import Engine, LoadRequest, SplitsModels, engine_for
 from .files._shipped_draft import read_shipped
@@ -46,6 +46,7 @@ def load_target(
             f"{files.name} is a draft model only; as the target model, give smollm2, tm-1 (the "
             "test model), a model directory or a .gguf file"
         )
+    check_target_engine(files.name, compute)
     if layers_times != 1 and files.kind != "llama":
         raise ModelError(
             f"{files.name} has no layers that could be multiplied by {layers_times} to emulate a larger "
@@ -122,6 +123,7 @@ def _splitting(files: ModelFiles) -> SplitsModels:
 def _for_layers(request: LoadRequest, part: range) -> tuple[SplitsModels, LoadRequest]:
     """As `_chosen`, for these layers. Raises ModelError also where a machine has fetched other layers alone."""
     _splitting(files := request.files)
+    check_target_engine(files.name, request.compute)
     if files.path is not None and missing(files.path, part):
         fetch = "`dsdp up` and `dsdp serve --layers` download them at startup"
         raise ModelError(f"{files.name}: some tensors of these layers are not downloaded; {fetch}")

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from .base import ModelError, UnsupportedModel
-from .choice import served_by
+from .choice import check_target_engine, served_by
 from .compute import Compute
 from .files import _peers, hub_layers
 from .files._preview import previewed
@@ -65,6 +65,8 @@ def obtain(
     """
     if text_only:
         return locate_text(name, progress)
+    if option == "--model":
+        check_target_engine(name, compute)
     try:
         files = locate(name)
     except (ModelError, UnsupportedModel):

@@ -146,7 +146,7 @@ def _check_room(config: NodeConfig, seated: bool, say: Say) -> None:
         share = 1.0 if config.layers is None else len(part_of(files, config.layers)) / layers_of(files)
         models.append(wanted(files, config.target, "--model", compute, share))
     if config.draft and Role.DRAFTER in config.roles:
-        models.append(wanted(locate(config.draft), config.draft, "--draft-model", compute.for_drafter(config.draft)))
+        models.append(wanted(locate(config.draft), config.draft, "--draft-model", compute))
     check_room(models, say)
 
 

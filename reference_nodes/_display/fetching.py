@@ -11,7 +11,6 @@ from reference_nodes._display.progress import Progress, say
 if TYPE_CHECKING:
     from dsdpmodels.compute import Compute
     from dsdpmodels.files.models_store import ModelFiles
-    from dsdpmodels.room import Wanted
     from reference_nodes.text.vocabulary import Vocabulary
 
 
@@ -36,14 +35,6 @@ def ensure_model(
         return obtain(name, progress, say, text_only=text_only, compute=asked, option=option, in_part=in_part)
     finally:
         progress.finish()
-
-
-def ensure_drafter(name: str, compute: Compute) -> Wanted:
-    """Like :func:`ensure_model`, for a draft model. Returns its memory estimate, for ``check_room``."""
-    from dsdpmodels.room import wanted
-
-    compute = compute.for_drafter(name)
-    return wanted(ensure_model(name, compute=compute, option="--draft-model"), name, "--draft-model", compute)
 
 
 def ensure_layers(name: str, layers: str | None = None, compute: Compute | None = None) -> ModelFiles:
@@ -96,8 +87,9 @@ def ensure_models(
 
     loaded, shared, whole = [], False, Role.VERIFIER in roles or Role.STAGE in roles
     if Role.DRAFTER in roles and draft_model is not None:
-        loaded.append(ensure_drafter(draft_model, compute))
-        shared = loaded[0].files.kind == "draft"  # This kind shares tensors with its target.
+        files = ensure_model(draft_model, compute=compute, option="--draft-model")
+        loaded.append(wanted(files, draft_model, "--draft-model", compute))
+        shared = files.kind == "draft"  # This kind shares tensors with its target.
         whole = whole or shared
     if model is not None and layers is not None and not shared:
         ensure_layers(model, layers, compute)

@@ -21,7 +21,7 @@ from dsdpmodels.obtaining import is_from_peers
 from dsdpmodels.room import BESIDE_FOUR, DEFAULT, check_room, wanted
 from dsdproto.registry import Role
 from dsdproto.wire.messages import ModelOffer, PeerReport
-from reference_nodes._display.fetching import ensure_drafter, ensure_model, read_vocabulary
+from reference_nodes._display.fetching import ensure_model, read_vocabulary
 from reference_nodes._display.progress import Progress, say
 from reference_nodes.client import make_contract
 from reference_nodes.control._assignment import AS_ASKED, Costs, Part, decide, gains_of
@@ -295,7 +295,8 @@ def first_draft(
             say(f"note: no drafts from {name}: it does not fit in memory next to the target model's layers")
             continue
         try:
-            check_room([*whole, ensure_drafter(name, compute)])
+            files = ensure_model(name, compute=compute, option="--draft-model")
+            check_room([*whole, wanted(files, name, "--draft-model", compute)])
         except (ModelError, BackendError) as error:
             say(f"note: no drafts from {name}: {error}")
             continue

@@ -103,7 +103,6 @@ def load_drafter(
     Raises ModelError or BackendError, both saying what to do.
     """
     files = locate(name)
-    compute = compute.for_drafter(name)
     target_files = None
     if target is not None:
         target_files = locate(target) if files.kind == "draft" else locate_text(target)

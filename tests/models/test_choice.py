@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,6 +13,8 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.choice import LLAMA_CPP, OWN, TORCH, choose
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelError, ModelFiles
+from dsdpmodels.loading import load_target
+from dsdpmodels.obtaining import obtain
 
 HERE = Path()
 FILES = {
@@ -78,7 +81,6 @@ def test_by_what_the_user_says(engine: str) -> None:
     [
         ("qwen file", Compute(OWN), "built-in engine can't run it: it is a qwen3"),
         ("folder", Compute(OWN, "cuda"), "on the CPU only, not on cuda"),
-        ("q4", Compute(LLAMA_CPP), "omit --engine"),
         ("qwen folder", Compute(LLAMA_CPP), "reads .gguf files"),
         ("qwen file", Compute(TORCH), "choose --engine llama.cpp"),
     ],
@@ -86,6 +88,16 @@ def test_by_what_the_user_says(engine: str) -> None:
 def test_what_cannot_be_is_refused(model: str, asked: Compute, says: str) -> None:
     with pytest.raises(UnsupportedModel, match=says):
         choose(FILES[model], asked)
+
+
+@pytest.mark.parametrize("engine", [LLAMA_CPP, TORCH])
+def test_q4_chooses_its_engine_as_a_drafter_and_is_refused_as_a_target(engine):
+    asked = Compute(engine)
+    files = replace(FILES["q4"], name="acme/absent:q4")
+    assert choose(files, asked).engine == OWN
+    for load in (lambda: obtain(files.name, compute=asked), lambda: load_target(files, compute=asked)):
+        with pytest.raises(UnsupportedModel, match="omit --engine"):
+            load()
 
 
 @pytest.mark.parametrize(("model", "extra"), [("qwen file", "gguf"), ("qwen folder", "torch")])
