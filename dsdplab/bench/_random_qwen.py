@@ -63,7 +63,7 @@ def write_qwen(path: Path, w: Widths, head: bool = False, drafter: bool = False)
 
     writer = GGUFWriter(path, "qwen35moe" if w.experts else "qwen35")
     _add_keys(writer, w, head)
-    tensors = _Tensors(writer)
+    tensors = RandomTensors(writer)
     embedding, output = _embedding_and_output(w, drafter)
     tensors.exactly("token_embd", embedding)
     tensors.exactly("output", output)
@@ -79,6 +79,11 @@ def write_qwen(path: Path, w: Widths, head: bool = False, drafter: bool = False)
             tensors.vector(f"blk.{w.layers}.nextn.{norm}.weight", w.hidden)
         first_half = np.eye(w.hidden, 2 * w.hidden, dtype=np.float32) * (np.arange(w.hidden) < w.hidden // 2)[:, None]
         tensors.exactly(f"blk.{w.layers}.nextn.eh_proj", first_half)
+    return finish(writer, path)
+
+
+def finish(writer: GGUFWriter, path: Path) -> Path:
+    """Write everything that was added to the file at `path`, and return that."""
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
@@ -102,11 +107,13 @@ def _embedding_and_output(w: Widths, drafter: bool) -> tuple[np.ndarray, np.ndar
     return embedding, output * np.float32(32 / w.hidden)
 
 
-class _Tensors:
-    def __init__(self, writer: GGUFWriter) -> None:
+class RandomTensors:
+    """Adds tensors to a GGUF file. `kind` is the type of the matrices."""
+
+    def __init__(self, writer: GGUFWriter, kind: str = KIND) -> None:
         from gguf import GGMLQuantizationType
 
-        self._writer, self._kind, self._rng = writer, GGMLQuantizationType[KIND], np.random.default_rng(3)
+        self._writer, self._kind, self._rng = writer, GGMLQuantizationType[kind], np.random.default_rng(3)
         self._made: dict[tuple[tuple[int, ...], float], np.ndarray] = {}
 
     def _rounded(self, value: np.ndarray) -> np.ndarray:
@@ -128,7 +135,7 @@ class _Tensors:
         self._writer.add_tensor(name, self._rng.normal(mean, spread, shape).astype(np.float32))
 
 
-def _add_delta(tensors: _Tensors, at: str, w: Widths) -> None:
+def _add_delta(tensors: RandomTensors, at: str, w: Widths) -> None:
     values = DELTA_HEAD * w.value_heads
     channels = 2 * DELTA_HEAD * w.key_heads + values
     gates = dict.fromkeys(("ssm_alpha", "ssm_beta"), w.value_heads)
@@ -141,7 +148,7 @@ def _add_delta(tensors: _Tensors, at: str, w: Widths) -> None:
     tensors.vector(at + "ssm_norm.weight", DELTA_HEAD)
 
 
-def _add_attention(tensors: _Tensors, at: str, w: Widths) -> None:
+def _add_attention(tensors: RandomTensors, at: str, w: Widths) -> None:
     for name, heads in (("q", 2 * w.heads), ("k", w.kv_heads), ("v", w.kv_heads)):
         tensors.matrix(f"{at}attn_{name}", HEAD * heads, w.hidden)
     tensors.matrix(at + "attn_output", w.hidden, HEAD * w.heads, scale=LAYER_SCALE)
@@ -149,7 +156,7 @@ def _add_attention(tensors: _Tensors, at: str, w: Widths) -> None:
         tensors.vector(f"{at}attn_{name}_norm.weight", HEAD)
 
 
-def _add_mlp(tensors: _Tensors, at: str, w: Widths) -> None:
+def _add_mlp(tensors: RandomTensors, at: str, w: Widths) -> None:
     for ending, count in ({"_shexp": (), "_exps": (w.experts,)} if w.experts else {"": ()}).items():
         tensors.matrix(f"{at}ffn_gate{ending}", *count, w.inner, w.hidden)
         tensors.matrix(f"{at}ffn_up{ending}", *count, w.inner, w.hidden)
@@ -176,10 +183,15 @@ def _add_keys(writer: GGUFWriter, w: Widths, head: bool) -> None:
     writer.add_layer_norm_rms_eps(1e-6)
     writer.add_rope_freq_base(1e7)
     writer.add_rope_dimension_sections([11, 11, 10, 0])
-    words = [f"t{number}" for number in range(w.vocabulary - len(BYTES) - 1)]
+    add_tokenizer(writer, w.vocabulary)
+
+
+def add_tokenizer(writer: GGUFWriter, vocabulary: int) -> None:
+    """Add a byte-level tokenizer with that many tokens."""
+    words = [f"t{number}" for number in range(vocabulary - len(BYTES) - 1)]
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre("qwen35")
     writer.add_token_list([*BYTES, *words, "<|im_end|>"])
-    writer.add_token_types([1] * (w.vocabulary - 1) + [3])
+    writer.add_token_types([1] * (vocabulary - 1) + [3])
     writer.add_token_merges(["t 0"])
-    writer.add_eos_token_id(w.vocabulary - 1)
+    writer.add_eos_token_id(vocabulary - 1)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.bench import _one_file
+from dsdplab.bench._random_families import FAMILY_SLICES, write_slice
 from dsdplab.bench._random_qwen import REAL_WIDTHS, write_qwen
 from dsdplab.bench._temporary_home import temporary_home
 from dsdplab.bench.contenders import FOUR, LLAMA4, OWN4, SIXTEEN, opened, random_ids, together
@@ -69,7 +70,7 @@ def bench_engines(
 ) -> dict[str, Any]:
     """Run the benchmark and return the ``--json`` report.
 
-    :param models: names from :data:`~dsdplab.bench.random_llama.SIZES`, names of the random Qwens with real widths, or
+    :param models: names from :data:`~dsdplab.bench.random_llama.SIZES`, names of the random models with real widths, or
         any name that `locate` accepts and the built-in engine supports.
     :param threads: thread counts to measure; if empty, one and one per core.
 
@@ -80,7 +81,7 @@ def bench_engines(
     for name in models:
         with (
             tempfile.TemporaryDirectory(prefix="dsdp-engines-") as scratch,
-            temporary_home(Path(scratch)) if name in REAL_WIDTHS else nullcontext(),
+            temporary_home(Path(scratch)) if name in REAL_WIDTHS or name in FAMILY_SLICES else nullcontext(),
         ):
             found[Path(name).name] = _model(name, Path(scratch), rounds, counts, groups)
     return {
@@ -98,6 +99,8 @@ def _model(
 ) -> dict[str, Any]:
     if name in REAL_WIDTHS:
         files = locate(str(write_qwen(scratch / f"{name}.gguf", REAL_WIDTHS[name])))
+    elif name in FAMILY_SLICES:
+        files = locate(str(write_slice(scratch / f"{name}.gguf", FAMILY_SLICES[name])))
     else:
         made = name in SIZES
         files = ModelFiles("llama", name, write_random(scratch / name, SIZES[name])) if made else ensure_model(name)

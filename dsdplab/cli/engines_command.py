@@ -20,7 +20,7 @@ def add(kinds: Any) -> None:
         "Time one session's forward passes in the built-in engine, llama.cpp and PyTorch, on the same weights: first "
         "4-bit (llama.cpp with its fastest settings, without batch invariance), then 16-bit. By default it generates "
         "random models of 135 and 640 million parameters, and takes about five minutes and 6 GB of memory. "
-        "Qwen 3.5 and mixture-of-experts models are compared on one GGUF file, in the built-in engine and llama.cpp.",
+        "Other families than Llama are compared on one GGUF file, in the built-in engine and llama.cpp.",
         "dsdp bench engines\n"
         "dsdp bench engines --models smollm2 --rounds 15 --json\n"
         "dsdp bench engines --models 640m --threads 1,4 --four-bits\n"
@@ -32,8 +32,8 @@ def add(kinds: Any) -> None:
         type=names,
         default=names(SIZES),
         metavar="MODEL,...",
-        help="random models (135m, 640m; qwen3.8-27b and qwen3.6-35b-a3b with four layers), or any model that the "
-        f"built-in engine supports (default: {SIZES})",
+        help="random models (135m, 640m, or a few layers of a family in docs/benchmarks.md, such as gemma-3-4b), or "
+        f"any model that the built-in engine supports (default: {SIZES})",
     )
     parser.add_argument(
         "--rounds", type=count(2), default=9, metavar="N", help="timings per measurement (default: %(default)s)"

@@ -41,7 +41,7 @@ from .target import ChainTarget, LlamaCppTarget
 TARGET_ROWS = 32
 """Maximum batch size of a target. On a CPU it must be below 64, where flash attention changes its summation order."""
 DRAFT_ROWS = 64
-"""Maximum batch size without batch invariance. On a CPU, larger batches are no faster per row."""
+"""Maximum batch size without batch invariance. A verifier's prefill chunks are no larger."""
 TILE_ROWS = 16
 """A multiple of the rows that the fastest CPU kernels compute together. A leftover row takes over twice as long."""
 BULK = 512

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from dsdplab.bench import _head, _random_qwen, contenders, engines, random_llama
+from dsdplab.bench._random_families import FAMILY_SLICES
 from dsdplab.bench.contenders import (
     FOUR,
     LARGE,
@@ -96,6 +97,15 @@ def test_qwen_is_compared_on_one_file(monkeypatch: pytest.MonkeyPatch, tmp_path:
     found = bench_engines(["tiny"], 2, [1])
     assert all(ratio["1"]["median"] > 0 for ratio in found["models"]["tiny"]["ratios"].values())
     assert "128 rows" in engines_text(found) and "a prompt: the" in engines_text(found) and not any(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FAMILY_SLICES)
+def test_both_engines_run_each_family_at_real_widths(monkeypatch, tmp_path, name):
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    monkeypatch.setattr(engines, "PROMPT_EVERY", 1)  # No round has a prompt.
+    found = bench_engines([name], 1, [1])
+    assert found["plain_over_llamacpp"][name] > 0 and not any(tmp_path.iterdir())
 
 
 @pytest.mark.slow
