@@ -1,7 +1,7 @@
 """Random home clusters on the real leader, verifier and drafter state machines, to test the scheduler.
 
 Models are replaced by their timing, and messages skip the codec. Prefills can be shared, but there is no KV cache
-transfer, so every migration pays for a whole prefill. One user on the first machine asks one question after another.
+transfer, so every migration pays for a whole prefill. Users on the first machine ask one question after another.
 """
 
 from __future__ import annotations
@@ -56,6 +56,7 @@ class Machine:
     drafts: bool = False
     loads: tuple[tuple[int, float, float], ...] = ()
     """changes of load: number of a response, seconds after its start, and the processor share left from then on"""
+    context: int = TARGET.max_context
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,7 +247,8 @@ class HomeNetwork(World):
         self._free: dict[tuple[str, str], tuple[float, float]] = {}
         """by sender and receiver, when the last message has left, and when it arrives"""
         self._clients = Clients()
-        self._ended = False
+        self._running: dict[bytes, list[int]] = {}
+        """the text of each running response, by session id"""
         self.verifiers: list[Verifier] = []
         nodes = [self._node(name, machine) for name, machine in self._machines.items()]
         first = self._first = nodes[0]
@@ -263,9 +265,10 @@ class HomeNetwork(World):
 
     def _node(self, name: str, machine: Machine) -> SimNode:
         roles = [Role.VERIFIER] + [Role.DRAFTER] * machine.drafts + [Role.CLIENT, Role.LEADER] * (name == "0")
-        core = NodeMachine(madeup.hello(name, roles, [TARGET] + [DRAFT] * machine.drafts))
+        target = replace(TARGET, max_context=machine.context)
+        core = NodeMachine(madeup.hello(name, roles, [target] + [DRAFT] * machine.drafts))
         pipeline = Pipeline(PipelineConfig(STAGE, ROW_BYTES, ROW_BYTES, core.channel, TARGET.profile))
-        config = VerifierConfig(TARGET, remembers=True)
+        config = VerifierConfig(target, remembers=True)
         self.verifiers.append(Verifier(config, pipeline=pipeline, assistant=Assistant(Stage((STAGE,)))))
         core.roles[Role.VERIFIER] = self.verifiers[-1]
         if machine.drafts:
@@ -295,17 +298,25 @@ class HomeNetwork(World):
         if isinstance(news, Failed):
             raise RuntimeError(f"a simulated response failed: {news}")
         if isinstance(news, Committed):
-            self.texts[-1] += news.tokens
-        self._ended |= isinstance(news, Completed)
+            self._running[item.session] += news.tokens
+        if isinstance(news, Completed):
+            del self._running[item.session]
 
     def wait(self, seconds: float) -> None:
         done: list[bool] = []
         self.at(self.now + seconds, done.append, True)
         self.run(partial(bool, done))
 
-    def ask(self, request: Request) -> float:
-        """Return the seconds of the whole response to the next request."""
+    def ask(self, request: Request, users: int = 1) -> float:
+        """Return the seconds until all responses have ended, if that many users send the next request at once."""
         self.wait(request.pause)
+        begin = self.now
+        for _ in range(users):
+            self._open(request)
+        self.run(lambda: not self._running)
+        return self.now - begin
+
+    def _open(self, request: Request) -> None:
         number = len(self.texts)
         self.texts.append([])
         for name, machine in self._machines.items():
@@ -316,8 +327,5 @@ class HomeNetwork(World):
         client = Client(self._rng.randbytes(16), contract, 8, False, domain=bytes(32), followers=1)
         core = self._first.machine
         effects = self._clients.open(client, LOCAL_NEAR, core.channel(LOCAL_NEAR), ALL_FEATURES)
-        begin = self.now
-        self._ended = False
+        self._running[client.session] = self.texts[-1]
         self._first.perform(core.perform(Role.CLIENT, effects, self.now))
-        self.run(lambda: self._ended)
-        return self.now - begin

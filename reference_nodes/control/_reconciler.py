@@ -62,6 +62,8 @@ class Reconciler:
         self._published: e.Publish | None = None
         self._fetched: object = None
         """the goal whose layers have been downloaded"""
+        self._tried_sources: set[str] | None = None
+        """after a failed download: the peers that have had the model ever since it began"""
         self._probed_holders: object = None
         self._reason: Reason | None = None
         self._probed = self._draft_failed = -inf
@@ -162,6 +164,7 @@ class Reconciler:
         pending = state.model if state.saved.register.revertible and state.failed_loads else None
         state.failures = {name: x for name, x in state.failures.items() if name == pending or not state.reached(x[1])}
         self._bridge_relinks()
+        self._retry_download()
         _model_changes.reconcile(state)
         _targets.update_keep_alive(state)
         self._update_speed()
@@ -194,7 +197,19 @@ class Reconciler:
 
     def _fetch(self) -> Steps[None]:
         goal = self._goal()
+        self._tried_sources = None
+        sources = set(self._holders())
         self._fetched = goal if (yield from _targets.fetch_share(self.state)) else None
+        self._tried_sources = sources if self._fetched is None else None
+
+    def _retry_download(self) -> None:
+        """End the backoff after a failed download when a machine that has the model appears or returns."""
+        if self._tried_sources is None:
+            return
+        self._tried_sources &= self._holders().keys()
+        if self._holders().keys() - self._tried_sources:
+            self.state.failures.pop(self.state.model or "", None)
+            self._tried_sources = None
 
     def _change_models(self) -> None:
         """Start the most important job in the lane ``models``, if that is free."""
@@ -279,8 +294,8 @@ class Reconciler:
             return self._probe_memory(state.model)
         return None
 
-    def _holders(self) -> object:
-        """Return a value that changes when a peer may have begun to share the desired model."""
+    def _holders(self) -> dict[str, object]:
+        """Return the peers that may share the desired model, each with the version that it has."""
         reports = self.state.peer_members()
         return {node: report.desired for node, report in reports.items() if report.holds and report.ready}
 

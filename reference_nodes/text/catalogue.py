@@ -99,11 +99,14 @@ class Catalogue:
             self._named[vocabulary.name] = vocabulary
 
     def offers(self) -> dict[str, ModelOffer]:
-        """Return the announced targets by name. If several share a name, the one with the smallest context wins."""
+        """Return the announced targets by name. If several share a name, the one with the longest context wins.
+
+        A leader assigns each session to a verifier whose context is long enough for it.
+        """
         found: dict[str, ModelOffer] = {}
         for offer in announced_targets(self._node):
             other = found.get(offer.name)
-            found[offer.name] = offer if other is None or offer.max_context < other.max_context else other
+            found[offer.name] = offer if other is None or offer.max_context > other.max_context else other
         self._seen.update(dict.fromkeys(found))
         announced = set(map(_key, announced_targets(self._node)))
         forget_departed(self._seen, found)
@@ -184,8 +187,7 @@ class Catalogue:
         wanted = name or await self._cluster_model()
         if wanted is not None and meant(wanted, not_draining(self._node, self.offers())) is None and load:
             await load_on_demand(self._node, wanted, self.offers)
-        if name is None and wanted in self.offers():
-            name = wanted
+        name = wanted  # No other model may answer for the default, even if it is the only one that is served.
         targets = {target.name: target for target in await self.all()}
         name = name and (meant(name, targets) or name)
         if name is None and len(targets) == 1:

@@ -1,7 +1,10 @@
 """The real scheduler on simulated home networks: every added machine helps, and none hurts."""
 
+import random
 import statistics
 from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,7 +13,8 @@ from dsdproto.effects import LOCAL_NEAR
 from dsdproto.policy._estimates import Finding, HitRate, MeasuredGain
 from dsdproto.policy._planner import DraftPlanner
 from dsdproto.registry import Role
-from dsdproto.roles.leader import shared_prefixes
+from dsdproto.roles.leader import _scheduling, shared_prefixes
+from dsdproto.roles.leader._context_limits import is_outgrowing, reachable_position
 from dsdproto.roles.leader._gains import contributions, planner_for
 from dsdproto.roles.leader._probing import LATER_ROWS
 from dsdproto.roles.leader.following import load_told
@@ -177,3 +181,37 @@ def test_the_scheduler_is_close_to_the_best_fixed_assignment():
     ratios = [best_fixed(*draw(seed), seed) / sum(times(*draw(seed), seed)) for seed in range(50)]
     print(f"median {statistics.median(ratios):.3f}, lowest {min(ratios):.3f}")
     assert statistics.median(ratios) >= 0.9
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_machines_with_shorter_contexts_shorten_no_response(seed):
+    rng = random.Random(seed)
+    others = [Machine(rng.uniform(1, 4), context=rng.randint(100, 1000)) for _ in range(rng.randint(1, 2))]
+    requests = [Request(rng.randint(20, 600), rng.randint(300, 600))]
+    times([Machine(context=1200), *others], requests, seed)  # It checks the whole text.
+
+
+def test_a_session_starts_on_a_fast_machine_and_moves_before_its_context_is_full():
+    network = HomeNetwork([FIRST, Machine(4.0, context=600)])
+    network.ask(Request(40, 700))
+    slow, fast = (each.counters.verdicts for each in network.verifiers)
+    assert len(network.texts[0]) == 700 and min(slow, fast) > 250
+
+
+def test_a_private_session_starts_where_its_whole_response_fits():
+    session = SimpleNamespace(max_followers=0, chain=SimpleNamespace(position=40))
+    session.contract = SimpleNamespace(prompt=range(40), max_tokens=5000)
+    assert reachable_position(session, 2000, 8000) == 2000 and not is_outgrowing(session, 200)
+
+
+def test_the_leaders_estimates_per_token_do_not_grow_with_the_users(monkeypatch):
+    calls = Mock(side_effect=_scheduling.route_of)
+    monkeypatch.setattr(_scheduling, "route_of", calls)
+
+    def per_user(users):
+        calls.reset_mock()
+        network = HomeNetwork([FIRST, Machine(loads=((1, 1.0, 0.1),)), FIRST])
+        network.ask(Request(20, 16), users)
+        return calls.call_count / users
+
+    assert per_user(32) < 2 * per_user(8)

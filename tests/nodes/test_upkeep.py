@@ -5,12 +5,13 @@ from __future__ import annotations
 import gc
 import weakref
 from dataclasses import replace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
 
 from dsdpmodels.base import ModelError
+from dsdpmodels.compute import Compute
 from dsdproto.registry import CommitProfile, Feature, Role
 from dsdproto.wire import messages
 from reference_nodes import assembly
@@ -25,7 +26,7 @@ from reference_nodes.control._saved_state import recall
 from reference_nodes.control.placement import AGREE, GRACE, SETTLE, Room
 from reference_nodes.network._legacy_reports import to_facts
 from reference_nodes.node import NodeConfig, open_node
-from reference_nodes.text.catalogue import Catalogue
+from reference_nodes.text.catalogue import Catalogue, announced_targets
 from reference_nodes.text.errors import RequestError
 from reference_nodes.trust import renew_identity
 from reference_nodes.trust.authority import issue
@@ -192,6 +193,45 @@ async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm:
     await swarm.kill(one)
     await swarm.again(one)
     assert one.serves == {OTHER}
+
+
+@in_swarm
+async def test_no_other_model_answers_for_a_lost_default(swarm):
+    one, two = await swarm.up(), await swarm.up(room=Room(), sources={OTHER: OTHER})
+    catalogue = Catalogue(two.node)
+    await trio.sleep(AGREE)
+    await catalogue.find(OTHER)
+    await swarm.kill(one)
+    await trio.sleep(GRACE)
+    assert catalogue.offers().keys() == {OTHER}
+    for load in (False, True):
+        with pytest.raises(RequestError) as refused:
+            await catalogue.find(None, load=load)
+        assert refused.value.code == "model_unavailable"
+
+
+@in_swarm
+async def test_a_machine_with_a_short_context_does_not_limit_requests(swarm):
+    one = await swarm.up()
+    catalogue = Catalogue(one.node)
+    alone = (await catalogue.find(None)).max_context
+    small = Compute(max_context=64)
+    async with open_node(swarm.town.config(Role.VERIFIER, target=TARGET, compute=small, peers=(one.node.address,))):
+        await swarm.until(lambda: {offer.max_context for offer in announced_targets(one.node)} == {alone, 64}, 10)
+        assert (await catalogue.find(None)).max_context == alone
+
+
+@in_swarm
+async def test_a_failed_download_is_retried_when_its_source_returns(swarm, monkeypatch: pytest.MonkeyPatch):
+    fetch = AsyncMock(side_effect=ModelError("no machine shares it"))
+    monkeypatch.setattr(_runner.Runner, "_fetch", fetch)
+    one, two = await swarm.up(), await swarm.up()
+    await swarm.kill(one)
+    await swarm.until(lambda: two.state.failures, HEALS)
+    await trio.sleep(5)
+    assert two.state.failures
+    await swarm.again(one)
+    await swarm.until(lambda: not two.state.failures, 5)
 
 
 @in_swarm

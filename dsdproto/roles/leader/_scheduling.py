@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from heapq import nsmallest
 
 from dsdproto.effects import LOCAL_NEAR
 from dsdproto.policy._completion import Response, Route, choose_route
@@ -32,6 +33,8 @@ PROGRESS_INTERVAL_S = 1.0
 """A verifier reports its prefill at most this often (clause V-18)."""
 MIN_LATE_S = 0.25
 """Shorter delays are hiccups of the network or the operating system."""
+MAX_COMPARED = 3
+"""Sessions of one verifier that a check estimates, so that its cost does not grow with the number of users."""
 
 
 def scheduled_links(leader: LeaderState) -> list[int]:
@@ -125,12 +128,20 @@ def _draft_options(leader: LeaderState, session: Session, verifier: int, model: 
     return options
 
 
-def note_lateness(leader: LeaderState, session: Session, now: float) -> None:
-    """Raise the estimates of a verifier whose response is overdue. A stalled machine sends nothing to measure."""
+def note_lateness(leader: LeaderState, link: int, now: float) -> None:
+    """Raise the estimates of a verifier whose responses are overdue. A stalled machine sends nothing to measure."""
+    waiting = [
+        (max(session.in_flight.since, seat.heard), session)
+        for session in leader.served_at(link)
+        if (seat := session.verifier) is not None and not seat.place and session.in_flight is not None
+    ]
+    for since, session in nsmallest(MAX_COMPARED, waiting, key=lambda each: each[0]):
+        _note_wait(leader, session, since, now)
+
+
+def _note_wait(leader: LeaderState, session: Session, since: float, now: float) -> None:
     seat = session.verifier
-    if seat is None or seat.place or session.in_flight is None:
-        return
-    since = max(session.in_flight.since, seat.heard)
+    assert seat is not None and session.in_flight is not None
     if now < since + MIN_LATE_S:
         return
     route = route_of(leader, session, seat.key[0], session.model)

@@ -11,6 +11,7 @@ to be as fast as the session's.
 from __future__ import annotations
 
 from dataclasses import replace
+from heapq import nsmallest
 
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.placement import Stay
@@ -34,10 +35,13 @@ _PRIOR_TRANSFER = 0.25
 """Assumed time of a migration with a KV cache transfer, as a fraction of the prefill, until one has been timed."""
 
 
-def look(leader: LeaderState, now: float) -> None:
-    """Start a migration if one is worthwhile. Checks at most once a second, and migrates one session at a time."""
+def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
+    """Start a migration if one is worthwhile. Checks at most once a second, and migrates one session at a time.
+
+    :param if_overdue: also check if a verifier is overdue. Only a timer may pass this, since a check is expensive.
+    """
     balance, placement = leader.balance, leader.config.placement
-    overdue = bool(leader.preferred) and any(_is_overdue(each) for each in leader.sessions.values())
+    overdue = if_overdue and any(_is_overdue(each) for each in leader.sessions.values())
     if placement is None or (now < balance.looked + LOOK_EVERY and not overdue):
         return
     if sum([neighbour.load is not None for neighbour in leader.links.values()]) < 2:
@@ -62,6 +66,8 @@ def look(leader: LeaderState, now: float) -> None:
         if link in by_link and now <= times[1] + max(placement.patience, LOOK_EVERY)
     }
     for link, sessions in by_link.items():
+        if link in _scheduling.scheduled_links(leader):
+            sessions = _cheapest_to_move(sessions, now - placement.rest)
         found = [better for session in sessions if (better := _better(leader, session, now)) is not None]
         if not found:
             continue
@@ -84,6 +90,13 @@ def look(leader: LeaderState, now: float) -> None:
             says = leader.links[to].has(Feature.PROGRESS)
             following.begin(leader, session, to, now, moving=says)
         return
+
+
+def _cheapest_to_move(sessions: list[Session], moved_before: float) -> list[Session]:
+    """Return the few movable sessions that have the least to prefill."""
+    movable = [each for each in sessions if each.max_followers and each.moved_at <= moved_before]
+    movable = [each for each in movable if each.rounds or _is_overdue(each)]
+    return nsmallest(_scheduling.MAX_COMPARED, movable, key=lambda each: each.chain.position)
 
 
 def arrive(leader: LeaderState, session: Session, now: float) -> None:

@@ -7,12 +7,14 @@ everything that determines its exact logits. ``session.answers`` is the target t
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Set
+from typing import NamedTuple
 
 from dsdproto.errors import PeerError
 from dsdproto.policy.routing import Candidate, ShortestQueue
 from dsdproto.policy.transfer import Transferring
 from dsdproto.registry import MAX_GROUP, ErrorCode, Feature, Role
 from dsdproto.roles.leader import _scheduling
+from dsdproto.roles.leader._context_limits import reachable_position
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import Answers, Session
 from dsdproto.roles.leader.state import LeaderState
@@ -27,27 +29,38 @@ NO_PROFILE = bytes(32)
 """Profile sent by a verifier that claims no numeric profile (clause S-16)."""
 
 
+class _Eligible(NamedTuple):
+    """A verifier's offer that could serve a session."""
+
+    drawbacks: tuple[bool, bool, bool]
+    """whether it has another profile, is too short for the prefix, and is draining or contradicted"""
+    link: int
+    answers: Answers
+    context: int
+
+
 def choose_verifier(
     leader: LeaderState, session: Session, any_profile: bool = False, without: Set[int] = frozenset()
 ) -> tuple[int, Answers]:
     """Return the link of the best verifier for ``session``, and the target that it offers (clauses L-1, L-5, L-9).
 
     Unless the session is bound to a profile, only verifiers with the :func:`weights_in_use` of their model qualify.
-    They are ranked by matching profile, enough context, being neither draining nor contradicted, then by the router.
+    They are ranked by matching profile, context for the prefix, being neither draining nor contradicted, context for
+    the response, then by the router.
 
     :param any_profile: allow another numeric profile of the same model, as after a leader takeover (clause Q-45).
-    :param without: links of verifiers to exclude.
+    :param without: links of verifiers to exclude. Those that would end the response earlier are then excluded too.
 
     Raises PeerError with the specific reason if no verifier qualifies.
     """
     contract = session.contract
     refusal = PeerError(ErrorCode.MODEL_UNAVAILABLE, "L-3", "no verifier is connected to this leader")
     lacking: PeerError | None = None  # Error from a verifier that has the model, which is the most informative.
-    found: list[tuple[bool, bool, bool, int, Answers]] = []
+    found: list[_Eligible] = []
     names: list[str] = []
     in_use = weights_in_use(leader)
     for link, neighbour in leader.links.items():
-        if link in without or link in session.failed_verifiers or not neighbour.does(Role.VERIFIER):
+        if link in session.failed_verifiers or not neighbour.does(Role.VERIFIER):
             continue  # A peer that offers a model but lacks the role cannot be sent ASSIGN (clause C-9).
         for offer in neighbour.offers(Role.VERIFIER):
             names.append(offer.name)
@@ -74,11 +87,10 @@ def choose_verifier(
             other_profile = contract.profile not in (None, offer.profile)
             other_profile |= began is not None and not same_target(began, answers)
             avoided = neighbour.leaves or link in session.doubted_verifiers
-            found.append((other_profile, offer.max_context <= session.chain.position, avoided, link, answers))
-    if not found:
+            drawbacks = other_profile, offer.max_context <= session.chain.position, avoided
+            found.append(_Eligible(drawbacks, link, answers, offer.max_context))
+    if not (fit := _best_ranked(session, found, without)):
         raise lacking or refusal
-    found.sort(key=lambda each: each[:-1])
-    fit = [each[-2:] for each in found if each[:3] == found[0][:3]]
     if preferred := [each for node in leader.preferred for each in fit if leader.links[each[0]].node_id == node]:
         link = _scheduling.choose(leader, session, [(link, answers.model) for link, answers in preferred])
         return next(each for each in preferred if each[0] == link)
@@ -87,6 +99,21 @@ def choose_verifier(
     # A takeover only checks availability here and chooses later. Leave the real router's round-robin state alone.
     router = ShortestQueue() if any_profile else leader.config.router
     return fit[router.choose(candidates, _draw(session.id))]
+
+
+def _best_ranked(session: Session, found: list[_Eligible], without: Set[int]) -> list[tuple[int, Answers]]:
+    """Return link and target of the verifiers that share the best rank; see :func:`choose_verifier`."""
+
+    def reach(one: _Eligible) -> int:
+        peers = [each.context for each in found if not any(each.drawbacks) and same_target(one.answers, each.answers)]
+        return reachable_position(session, one.context, max(peers, default=0))
+
+    ranks = {each: (*each.drawbacks, -reach(each)) for each in found}
+    if without and ranks:
+        needed = min(ranks.values())[-1]
+        ranks = {each: rank for each, rank in ranks.items() if each.link not in without and rank[-1] <= needed}
+    best = min(ranks.values(), default=None)
+    return sorted([(each.link, each.answers) for each in ranks if ranks[each] == best], key=lambda each: each[0])
 
 
 def weights_of(offer: ModelOffer) -> str:

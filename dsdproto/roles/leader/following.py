@@ -17,6 +17,7 @@ from dsdproto.effects import LOCAL_NEAR, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.policy.following import Place
 from dsdproto.registry import ErrorCode, Feature, Role
+from dsdproto.roles.leader._context_limits import last_position, reachable_position
 from dsdproto.roles.leader._scheduling import starves_drafter
 from dsdproto.roles.leader.changing_over import (
     ABREAST,
@@ -140,6 +141,9 @@ def destinations(leader: LeaderState, session: Session, now: float) -> list[int]
     assert session.verifier is not None and session.answers is not None
     taken = {session.verifier.key[0]} | session.failed_verifiers | session.doubted_verifiers
     taken |= {link for link, at in session.full_verifiers.items() if now < at + ASK_AGAIN}
+    here = session.verifier.max_context
+    # Any verifier is better than one that is about to leave.
+    needed = 0 if leaves(leader, session.verifier.key[0]) else min(here, last_position(session))
     links = []
     for link, each in leader.links.items():
         if link in taken or not each.has(Feature.FOLLOWERS) or not each.does(Role.VERIFIER):
@@ -147,6 +151,7 @@ def destinations(leader: LeaderState, session: Session, now: float) -> list[int]
         if each.leaves or (each.load is not None and not each.load.room):
             continue
         offers = [o for o in each.offers(Role.VERIFIER) if o.max_context > session.chain.position + ABREAST]
+        offers = [o for o in offers if reachable_position(session, o.max_context, here) >= needed]
         if any(same_target(session.answers, answers_of(offer)) and _applies(session, each, offer) for offer in offers):
             links.append(link)
     return links

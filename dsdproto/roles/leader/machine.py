@@ -145,9 +145,9 @@ class Leader(OldNames):
 
     def _schedule(self, now: float) -> None:
         links = _scheduling.scheduled_links(self)
-        for session in self.sessions.values() if links else ():
-            _scheduling.note_lateness(self, session, now)
-        balance.look(self, now)
+        for link in links:
+            _scheduling.note_lateness(self, link, now)
+        balance.look(self, now, if_overdue=True)
         if _probing.start_due(self, links, now) and (links or self.probes):
             self.out.append(SetTimer(_SCHEDULE, now + _SCHEDULE_INTERVAL_S))
 
@@ -374,6 +374,8 @@ class Leader(OldNames):
             balance.arrive(self, session, now)
             seat = session.verifier
             assert seat is not None
+        if workers.move_to_longer_context(self, session, seat, now):
+            return
         verifier = self.links[seat.key[0]]
         cost = verifier.cost_of(session.model)
         shared = session.guest_seat is not None and len(self.served_at(seat.key[0])) > 1

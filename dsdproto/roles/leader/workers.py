@@ -13,6 +13,7 @@ from dsdproto.errors import PeerError
 from dsdproto.policy._autoscaling import SESSIONS_PER_DRAFTER
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Feature, Role, Scope
 from dsdproto.roles.leader import _local_drafts, changing_over, ending, shared_prefixes
+from dsdproto.roles.leader._context_limits import is_outgrowing
 from dsdproto.roles.leader._drafting import give_way, limits, plan, recall_lag
 from dsdproto.roles.leader._drafting import resting as resting
 from dsdproto.roles.leader._drafting import weigh as weigh
@@ -34,7 +35,7 @@ from dsdproto.roles.leader.session import Answers, DrafterSeat, Session, Verifie
 from dsdproto.roles.leader.shared_prefixes import drafter_domain
 from dsdproto.roles.leader.state import LeaderState, Seat
 from dsdproto.wire.groups import join_group
-from dsdproto.wire.messages import Assigned, Attach, Detach, DrafterEntry, Error, Opened
+from dsdproto.wire.messages import Assigned, Attach, Detach, DrafterEntry, Error, Opened, Release
 
 NEWS_EVERY = 5.0
 """Maximum seconds between a busy verifier's PROGRESS messages (clause V-18), and thus the minimum timeout."""
@@ -120,6 +121,26 @@ def verifier_lost(leader: LeaderState, session: Session, text: str, now: float, 
     if session.opened:
         orphaned(leader, session, now)
     assign(leader, session, now, error)
+
+
+def move_to_longer_context(leader: LeaderState, session: Session, seat: VerifierSeat, now: float) -> bool:
+    """Between rounds, reassign a session that is about to fill its verifier's context. Return whether it did."""
+    if not is_outgrowing(session, seat.max_context):
+        return False
+    no_better = {seat.key[0]}
+    for link, each in leader.links.items():
+        contexts = [offer.max_context for offer in each.offers(Role.VERIFIER) if offer.name == session.model]
+        if each.leaves or max(contexts, default=0) <= seat.max_context:
+            no_better.add(link)
+    try:
+        link, _ = choose_verifier(leader, session, without=no_better)
+    except PeerError:
+        return False
+    leader.out.append(Send(*seat.key, Release()))
+    changing_over.unseat_verifier(leader, session)
+    session.full_verifiers[seat.key[0]] = now  # This also names it as a source of the KV cache.
+    assign(leader, session, now, link=link)
+    return True
 
 
 def patience(leader: LeaderState, session: Session, link: int) -> float:
