@@ -34,6 +34,7 @@ from reference_nodes.control._saved_state import Memory
 from reference_nodes.control._settings import DEFAULT_MODEL, UpSettings
 from reference_nodes.control._startup import LOAD_ERRORS, changed_options
 from reference_nodes.errors import UsageError
+from reference_nodes.sessions import NoLeader
 from reference_nodes.trust import NodeIdentity
 from reference_nodes.trust._limits import check_roles
 
@@ -120,14 +121,14 @@ class Preparation:
         """Use the roles from ``--roles``, or those of a cluster's first machine, and choose models for them."""
         settings, compute, reach = self.settings, self.settings.compute, (self.identity, self.peers, self.interfaces)
         roles, model = FOUNDER if settings.roles is None else settings.roles, settings.model or default_model
-        if settings.limited and settings.model is None:
-            if Role.VERIFIER in roles:
-                model = await served_by_cluster(*reach)
-            elif Role.DRAFTER not in roles:
-                return chosen(roles, None, None), None
         if Role.DRAFTER in roles and not {Role.VERIFIER, Role.LEADER} & set(roles):
             model, drafter, found = await drafts_for(*reach, settings.model, settings.draft_model, compute)
             return chosen(roles, model, drafter), found
+        if settings.model is None and (settings.limited or not settings.first):
+            if {Role.VERIFIER, Role.DRAFTER} & set(roles):
+                model = await self._cluster_model(default_model)
+            elif settings.limited:
+                return chosen(roles, None, None), None
         layers, draft, found = None, settings.draft_model, None
         if settings.roles is None:
             files, layers = await _blocking(whole_or_first, model, compute)
@@ -141,6 +142,16 @@ class Preparation:
             return Part(FOUNDER, model, draft, "the first machine does everything"), found
         why = f"it can hold only {told(layers, files)}; the model is available once other machines load the rest"
         return Part(FOUNDER, model, draft, why, layers), found
+
+    async def _cluster_model(self, default_model: str) -> str:
+        """Return the cluster's model. A machine that may lead uses the default if no leader names one."""
+        try:
+            return await served_by_cluster(self.identity, self.peers, self.interfaces)
+        except NoLeader as error:
+            if self.settings.limited:
+                raise
+            say(f"note: {error} Starting with {default_model}.")
+            return default_model
 
     async def _with_prefill(self, part: Part) -> Part:
         """Add the layers that ``--assist-prefill`` requests. Without that option, suggest it if it would help."""

@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+import trio
 
 from dsdpmodels import disk
 from dsdpmodels.base import ModelError
@@ -25,6 +26,7 @@ from reference_nodes.control._options import change_options
 from reference_nodes.control._saved_state import FILE, Memory, keep, recall
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.paths import node_dir
+from reference_nodes.sessions import NoLeader
 from tests.live import TARGET, in_trio
 
 OTHER = "tm-1:v=256,s=3"
@@ -132,3 +134,12 @@ async def test_what_version_0_3_0_kept_starts_as_it_did(
     if joined and memory.wish:
         memory, wishes = await start(tmp_path, "--model", OTHER, joined=True)
         assert wishes and memory.part == before.part, "it serves as before until the other model answers"
+
+
+@pytest.mark.parametrize("roles", [(Role.LEADER, Role.VERIFIER), (Role.LEADER, Role.DRAFTER)])
+@pytest.mark.parametrize("served", ["tm-1:s=3", NoLeader("no leader responds.", "")])
+def test_a_joined_machine_with_pinned_roles_takes_the_clusters_model(monkeypatch, roles, served):
+    monkeypatch.setattr(_initial_roles, "served_by_cluster", AsyncMock(side_effect=[served]))
+    preparation = Preparation(UpSettings(roles=roles, draft_model="ngram", joining=True), None, (), None)
+    part, _ = trio.run(preparation._as_asked, TARGET)
+    assert part.model == (served if isinstance(served, str) else TARGET)
