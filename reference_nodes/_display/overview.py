@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from reference_nodes._display.status_view import StatusView, is_limited, knows_cluster, names_in, short, trusted_fields
 
@@ -24,6 +25,16 @@ MAX_MEASUREMENT_AGE_S = 600
 """Older measurements of a machine or link are not reported as problems."""
 QUORUM = 3
 """Number of voters that a commit group needs to survive the loss of one."""
+VAGUE_REASONS = ("paused", "silent", "unused")
+"""Codes for an unused drafter that name no cause, from the most to the least informative."""
+
+
+class _Contribution(NamedTuple):
+    """What one machine adds to one verifier. ``speedup`` is 0 if that is unknown."""
+
+    speedup: float
+    node: str
+    text: str
 
 
 @dataclass(slots=True)
@@ -220,54 +231,56 @@ class Overview:
         told = f"drafts with {', '.join(models)}" if models else "drafts"
         told += f": {share} of the text" if share else ""
         leaders = [each["leader"] for each in self._documents if each["leader"]]
-        unused = [{entry["node"].text: entry["reason"].text for entry in each["unused_drafters"]} for each in leaders]
-        reasons = [each.get(machine.node) for each in unused]
-        if reasons and all(reasons):  # One leader that uses the drafter is enough.
-            return f"{told}; {' or '.join(dict.fromkeys(map(str, reasons)))}"
+        unused = [{entry["node"].text: entry for entry in each["unused_drafters"]} for each in leaders]
+        entries = [each[machine.node] for each in unused if machine.node in each]
+        if entries and len(entries) == len(leaders):  # One leader that uses the drafter is enough.
+            return f"{told}; {min(entries, key=_vagueness)['reason'].text}"
         said = [entry for each in self._documents for entry in each["leader"]["drafters"]]
         rests = [bool(entry["resting"]) for entry in said if entry["node"].text == machine.node]
         return told + (", and is paused because it would add no speed" if rests and all(rests) else "")
 
-    def speed(self) -> list[str]:
-        """Return lines with the measured speedup from drafts and shared prefills at each verifier."""
+    def speed(self, every_pair: bool = False) -> list[str]:
+        """Return what drafts and shared prefills gain, in at most one line per machine.
+
+        :param every_pair: add a line for each machine's contribution to each verifier, instead of only its best.
+        """
         measured = [pace for each in self._documents for pace in each["leader"]["paces"] if pace["speedup"].number]
         paces = {pace["verifier"].text: pace for pace in measured}
-        lines = []
+        sentences: dict[str, list[str]] = {}
+        contributions: list[_Contribution] = []
         for machine in self._serving:
             pace = paces.get(machine.node, EMPTY_VIEW)
-            speedup, rate = pace["speedup"].number, pace["tokens_per_s"].number
-            # Nodes up to 0.5.0 report no finding.
-            finding = pace["finding"].text or ("faster" if speedup >= MIN_REPORTED_SPEEDUP else "no_gain")
-            if finding == "unknown":
-                lines.append(f"It is not known yet whether drafts make {machine.name} faster.")
-            elif finding == "faster":
-                lines.append(f"Drafts make {machine.name} {speedup:.1f} times as fast: {rate:.1f} tokens/s.")
-            elif speedup:
-                paused = ", so its draft models are paused" if pace["resting"] else ""
-                lines.append(f"Drafts do not make {machine.name} faster{paused}.")
+            sentences[machine.node] = [*_own_speed(machine, pace)]
             if pace["added"].value is not None:
-                lines += self._measured_contributions(machine, pace["added"])
-            elif speedup and pace["by_drafter"].value is not None:
-                lines += self._contributions(machine, pace["by_drafter"])
-            if prefill := machine.document["verifier"]["prefill_speedup"].number:
-                lines.append(f"Shared prefills on {machine.name} are {prefill:.1f} times as fast.")
-        return lines
+                contributions += self._measured_contributions(machine, pace["added"])
+            elif pace["speedup"].number and pace["by_drafter"].value is not None:
+                contributions += self._contributions(machine, pace["by_drafter"])
+        for machine in () if every_pair else self._machines:
+            own = sentences.setdefault(machine.node, [])
+            best = max((each for each in contributions if each.node == machine.node), default=None)
+            if best and (not own or best.speedup > 1):
+                own.append(best.text)
+        lines = [" ".join(each) for each in sentences.values() if each]
+        return lines + [each.text for each in contributions if every_pair]
 
-    def _measured_contributions(self, verifier: _Machine, added: StatusView) -> Iterator[str]:
+    def _measured_contributions(self, verifier: _Machine, added: StatusView) -> Iterator[_Contribution]:
         """Report what each other machine's drafts add to the speed that the verifier reaches by itself."""
         for other in self._machines:
             if other is verifier or "drafter" not in other.roles:
                 continue
             entry = added[other.node]
             if entry["finding"].text == "faster":
-                percent = 100 * (entry["speedup"].number - 1)
-                yield f"Drafts from {other.name} make decoding on {verifier.name} {percent:.0f} % faster."
+                speedup = entry["speedup"].number
+                text = f"Drafts from {other.name} make decoding on {verifier.name} {100 * (speedup - 1):.0f} % faster."
             elif entry["finding"].text == "no_gain":
-                yield f"Drafts from {other.name} do not make decoding on {verifier.name} faster."
+                speedup = 1.0
+                text = f"Drafts from {other.name} do not make decoding on {verifier.name} faster."
             else:
-                yield f"It is not known yet what drafts from {other.name} add on {verifier.name}."
+                speedup = 0.0
+                text = f"It is not known yet what drafts from {other.name} add on {verifier.name}."
+            yield _Contribution(speedup, other.node, text)
 
-    def _contributions(self, verifier: _Machine, speedups: StatusView) -> Iterator[str]:
+    def _contributions(self, verifier: _Machine, speedups: StatusView) -> Iterator[_Contribution]:
         """Report the same from the estimates of a 0.5.0 leader."""
         for other in self._machines:
             gain = speedups[other.node].number
@@ -275,10 +288,12 @@ class Overview:
                 continue
             gain /= max(1.0, *(speedups[each.node].number for each in self._machines if each is not other))
             if gain >= MIN_REPORTED_SPEEDUP:
-                yield f"{other.name} makes responses on {verifier.name} an estimated {100 * (gain - 1):.0f} % faster."
+                text = f"{other.name} makes responses on {verifier.name} an estimated {100 * (gain - 1):.0f} % faster."
+                yield _Contribution(gain, other.node, text)
             else:
                 spare = " It can serve other requests at the same time." if other.computes else ""
-                yield f"{other.name} does not make responses on {verifier.name} faster.{spare}"
+                text = f"{other.name} does not make responses on {verifier.name} faster.{spare}"
+                yield _Contribution(1.0, other.node, text)
 
     def survival(self) -> str:
         """Describe whether a response survives the loss of any one machine; empty if that is unknown."""
@@ -299,6 +314,28 @@ class Overview:
         # Two pipelines may share one stage, which is then a single point of failure.
         split = any("stage" in each.roles for each in self._machines)
         return "" if split else "With --commit quorum, a response survives the failure of any one machine."
+
+
+def _own_speed(machine: _Machine, pace: StatusView) -> Iterator[str]:
+    """Yield sentences about a verifier's speedup from drafts and from shared prefills."""
+    speedup = pace["speedup"].number
+    # Nodes up to 0.5.0 report no finding.
+    finding = pace["finding"].text or ("faster" if speedup >= MIN_REPORTED_SPEEDUP else "no_gain")
+    if finding == "unknown":
+        yield f"It is not known yet whether drafts make {machine.name} faster."
+    elif finding == "faster":
+        yield f"Drafts make {machine.name} {speedup:.1f} times as fast: {pace['tokens_per_s'].number:.1f} tokens/s."
+    elif speedup:
+        paused = ", so its draft models are paused" if pace["resting"] else ""
+        yield f"Drafts do not make {machine.name} faster{paused}."
+    if prefill := machine.document["verifier"]["prefill_speedup"].number:
+        yield f"Shared prefills on {machine.name} are {prefill:.1f} times as fast."
+
+
+def _vagueness(unused: StatusView) -> int:
+    """Rank one leader's reason for not using a drafter. A leader that tried the drafter knows more."""
+    code = unused["code"].text
+    return 1 + VAGUE_REASONS.index(code) if code in VAGUE_REASONS else 0
 
 
 def tokenizer_advice(model: str) -> str:

@@ -80,7 +80,7 @@ async def _status(args: argparse.Namespace) -> int:
         missing = [{"node": node, "machine": name} for node, name in overview.missing().items()]
         print(json.dumps({"identity": own, "nodes": nodes, "ready": overview.ready, "missing": missing}))
     elif args.verbose:
-        print(f"{_summary(overview)}\n\nidentity")
+        print(f"{_summary(overview, verbose=True)}\n\nidentity")
         print(figures({key: own[key] for key in ("name", "node", "cluster", "expires")}))
         for node in nodes:
             print(_text(node))
@@ -94,8 +94,8 @@ def overview_text(nodes: list[dict[str, Any]]) -> str:
     return _summary(Overview(nodes))
 
 
-def _summary(overview: Overview) -> str:
-    closing = filter(None, (*overview.speed(), overview.survival()))
+def _summary(overview: Overview, verbose: bool = False) -> str:
+    closing = filter(None, (*overview.speed(every_pair=verbose), overview.survival()))
     blocks = "\n  ".join(overview.lines()), figures(overview.parts()), "\n".join(closing)
     return without_clauses("\n\n".join(filter(None, blocks)))
 

@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from dsdproto.identity import node_id_text
 from dsdproto.policy._planner import Mode
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import LOOKAHEAD
+from dsdproto.roles.leader._unused_drafters import REASONS
 from reference_nodes._display.overview import Overview
 from reference_nodes.draft_models import Candidate, Size
 from reference_nodes.draft_models._comparing import remote_planner, speedups
@@ -128,3 +130,28 @@ def test_an_idle_remote_drafter_has_drafts_ready_after_more_verdicts():
 def test_drafting_costs_of_0_5_0_are_read_whole():
     path = Path(__file__).parents[1] / "released" / "drafting-0.5.0.json"
     assert json.loads(encode(load(path))) == json.loads(path.read_bytes())
+
+
+def peers_documents(count, added, unused=()):
+    """Return the status documents of machines that all lead, verify and draft."""
+    ids = [node_id_text(madeup.node_id(str(number))) for number in range(count)]
+    documents = []
+    for number, node in enumerate(ids):
+        pace = {"verifier": node, "speedup": 1.5, "finding": "faster", "added": added(ids)}
+        reasons = [{"node": ids[0], "code": code, "reason": REASONS[code]} for code in unused[number : number + 1]]
+        documents.append({"node": node, "name": f"m{number}", "roles": ["leader", "verifier", "drafter"]})
+        documents[-1]["models"] = [{"role": "verifier", "name": "target"}]
+        documents[-1]["leader"] = {"paces": [pace], "unused_drafters": reasons}
+    return documents
+
+
+def test_status_has_one_line_per_machine_and_pairs_only_if_verbose():
+    overview = Overview(peers_documents(4, lambda ids: {ids[1]: {"finding": "faster", "speedup": 1.2}}))
+    lines = overview.speed()
+    assert [line.count("Drafts from m1") for line in lines] == [0, 1, 0, 0]
+    assert len(overview.speed(every_pair=True)) == 4 + 4 * 3
+
+
+@pytest.mark.parametrize("codes", [*permutations(["unused", "paused", "late"])])
+def test_status_gives_the_most_definite_reason_for_an_unused_drafter(codes):
+    assert Overview(peers_documents(3, dict.fromkeys, codes)).parts()["m0"].endswith(f"drafts; {REASONS['late']}")
