@@ -95,6 +95,8 @@ class NodeConfig:
     """as ``peers``, but these may be stale: no warning tells of one that does not answer"""
     upkept: bool = False
     """``dsdp up`` will change its part as the cluster needs, so notices do not ask people to"""
+    shares_weights: bool = field(default=True, kw_only=True)
+    """whether guests may download a draft model"""
     retries_listening: bool = field(default=False, kw_only=True)
     """start even if a port is in use, and keep trying to open it"""
     advertised: tuple[str, ...] = ()

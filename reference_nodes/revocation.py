@@ -107,6 +107,7 @@ class Revocation:
             revoked = [link for link in links if link.certificate and entries_for(link.certificate) & entries]
             for link in revoked:
                 link.close(f"it {REVOKED_TEXT}")
+            self._node.weights.close_revoked(self._store.is_revoked)
             if not self._is_revoked():
                 self._log(added, revoked)
 

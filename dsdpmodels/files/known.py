@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from dsdpmodels.disk import replace_file
 from dsdpsystem._files import changed
+
+log = logging.getLogger("dsdp.models")
+
+_unsaved: dict[tuple[Path, str], list[Any]] = {}
+"""The entries that could not be written, by cache file and name."""
 
 
 def noted(path: Path) -> dict[str, Any]:
@@ -41,17 +46,21 @@ class Seen:
 
     def recall(self) -> str:
         """Return the cached value, or "" if there is none or a file has changed."""
-        entry = noted(self._store).get(self._name)
+        entry = _unsaved.get((self._store, self._name)) or noted(self._store).get(self._name)
         if isinstance(entry, list) and entry[:2] == [self.size, self._written] and entry[3:] in ([], [self._changed]):
             return str(entry[2])  # earlier versions did not store the last number
         return ""
 
     def keep(self, value: str) -> None:
-        """Cache `value`. Write errors are ignored; the files are then read again next time."""
+        """Cache `value`. If the cache cannot be written, only this process remembers it."""
         if self.recall() == value:
             return
         entries = {name: entry for name, entry in noted(self._store).items() if Path(name).exists()}
         entries[self._name] = [self.size, self._written, value, self._changed]
-        with suppress(OSError):
+        try:
             self._store.parent.mkdir(parents=True, exist_ok=True)
             note(self._store, entries)
+            _unsaved.pop((self._store, self._name), None)
+        except OSError as error:
+            _unsaved[self._store, self._name] = entries[self._name]
+            log.warning("cannot write %s (%s), so the next start reads %s again", self._store, error, self._name)

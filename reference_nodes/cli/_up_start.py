@@ -172,8 +172,7 @@ async def _up(
         config = with_part(network, part)
         with still("checking the models", say_in_silence):
             advice = await trio.to_thread.run_sync(advise, config.target) if config.target and not part.layers else None
-            compute = config.compute if config.target else config.compute.for_drafter(config.draft or "")
-            computed = config.target or config.draft, compute, part.layers is not None
+            computed = config.target or config.draft, config.compute, part.layers is not None
             rows = await trio.to_thread.run_sync(engine_rows, *computed, abandon_on_cancel=True)
         return await serve(
             config,
@@ -243,6 +242,7 @@ async def _network(args: argparse.Namespace, place: Place, settings: UpSettings)
         interfaces=None if args.no_mdns or fault else interfaces,
         leader=LeaderConfig(audit=args.audit),
         upkept=True,
+        shares_weights=settings.share_weights != "off",
         retries_listening=(saved.part is not None or settings.recovering) and not settings.new_options,
         advertised=advertised(args.advertise, args.port),
         token=args.token or token_in_environment(),

@@ -105,7 +105,10 @@ class Sharing:
             identity = read_identity(self._directory)
         except (TrustError, OSError):  # The machine has not joined yet.
             return []
-        return [] if trio.lowlevel.in_trio_run() else find_sources(identity, self._addresses(identity), request)
+        if trio.lowlevel.in_trio_run():
+            return []
+        names = dict(self._node.peers.names) if self._node else {}
+        return find_sources(identity, self._addresses(identity), request, names)
 
     def _addresses(self, identity: NodeIdentity) -> list[Address]:
         """Return the addresses of the linked peers, or the stored ones while there are no links."""

@@ -13,8 +13,10 @@ from reference_nodes.control._saved_state import Memory
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._sharing import Sharing, consent_given, save_consent
 from reference_nodes.control._state import NodeState
-from reference_nodes.http.guests._models import _may_offer
+from reference_nodes.http.guests._models import _best, _may_offer
 from reference_nodes.network._weights.server import WeightsServer
+from reference_nodes.text.catalogue import Target
+from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.tiny_gguf import write_gguf
 
 TYPED = frozenset({"model", "draft_model"})
@@ -77,3 +79,10 @@ def test_guests_get_a_private_model_only_if_it_was_named_as_draft_model(tmp_path
     ]:
         save_consent(tmp_path, UpSettings(typed=TYPED, **options), Memory())
         assert _may_offer(gguf, config) is offered
+
+
+def test_guests_get_no_draft_model_if_sharing_is_off(gguf, monkeypatch):
+    monkeypatch.setattr("reference_nodes.http.guests._models.image_of", lambda name, target: name)
+    target = Target("my", Vocabulary(gguf), 64, True)
+    assert _best(target, NodeConfig(draft=gguf)).image == gguf
+    assert _best(target, NodeConfig(draft=gguf, shares_weights=False)).image is None

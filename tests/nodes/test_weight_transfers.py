@@ -1,26 +1,32 @@
 """Downloads from real nodes over TLS on loopback, with an empty store and no hub."""
 
+import errno
+import io
 import shutil
 from functools import partial
+from hashlib import sha256
+from math import inf
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
 from huggingface_hub import constants
+from trio.testing import MockClock
 
 from dsdpmodels.base import ModelError
-from dsdpmodels.files import _peers, hub_layers
+from dsdpmodels.files import _peers, hub_layers, known
 from dsdpmodels.files._store import State, part_path, remove, stored
 from dsdpmodels.files.converted import open_gguf
 from dsdpmodels.files.models_store import locate, locate_text
 from dsdpmodels.obtaining import obtain, obtain_layers
 from dsdproto.registry import CHUNK_BYTES, Role
-from dsdproto.wire.messages import ManifestRequest
+from dsdproto.wire.messages import Error, Manifest, ManifestEntry, ManifestRequest, RangeRequest
 from reference_nodes.control._local_models import find_on_peers, weights_at
-from reference_nodes.network._weights import server
+from reference_nodes.network._weights import _stream, client, server
 from reference_nodes.network._weights.client import find_sources
 from reference_nodes.node import open_node
+from reference_nodes.paths import DEFAULT_NAME
 from reference_nodes.trust.revoked import revoke
 from tests.live import Town, in_trio
 from tests.support.hub_server import allow_only, serving
@@ -64,6 +70,7 @@ def run(tmp_path, monkeypatch):
     """Run a blocking scenario, which takes a Cluster."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr(_peers._sources, "monotonic", lambda: 0.0)  # A busy machine must not look like a slow source.
 
     @in_trio
     async def main(scenario):
@@ -276,6 +283,97 @@ def test_the_fetcher_waits_while_a_source_hashes(run, folder, monkeypatch):
     assert list(dict.fromkeys(stages)) == ["waiting for a peer to hash its files", "downloading"]
 
 
+def test_the_wait_for_a_hashing_source_is_bounded(run, folder, monkeypatch):
+    slept = []
+    monkeypatch.setattr(_peers._sources, "sleep", lambda seconds: slept.append(25.0))
+    monkeypatch.setattr(_peers._sources, "monotonic", lambda: sum(slept))
+    monkeypatch.setattr(server, "INDEX_WAIT_S", 0.0)
+
+    @run
+    def _(cluster):
+        cluster.share("acme/my", folder)
+        assert _peers._sources.find_model("acme/my", lambda *_: None) is None
+
+    assert sum(slept) == 75
+
+
+def test_a_source_with_a_full_disk_hashes_once_and_warns(folder, tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr(_peers._index, "MIN_CACHED_BYTES", 0)
+    monkeypatch.setattr(known, "note", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    first, second = Mock(), Mock()
+    assert _peers.index_file(WEIGHTS, folder / WEIGHTS, first) == _peers.index_file(WEIGHTS, folder / WEIGHTS, second)
+    assert first.called and not second.called
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
+@pytest.mark.parametrize("chunk_s", [(4.0, 0.01), (0.01, 4.0), (1.0, 4.0, 0.5), (1.0, 1.1)])
+def test_a_download_ends_up_at_its_fastest_source(monkeypatch, chunk_s):
+    count = 40
+    chunks = [bytes([number]) * CHUNK_BYTES for number in range(count)]
+    digests = b"".join(sha256(chunk).digest() for chunk in chunks)
+    entry = ManifestEntry(name=WEIGHTS, size=count * CHUNK_BYTES, digest=bytes(32), chunks=sha256(digests).digest())
+    used = []
+    monkeypatch.setattr(_peers._sources, "monotonic", lambda: sum(used))
+
+    def read(seconds, requests, on_data):
+        for request in requests:
+            used.extend([seconds] * (request.digest == entry.digest))
+            on_data(request, chunks[request.offset // CHUNK_BYTES] if request.digest == entry.digest else digests)
+
+    rates = {_peers.Source("peer", True, None, partial(read, seconds)): inf for seconds in chunk_s}
+    out = io.BytesIO()
+    _peers._sources.PeerFile("my", entry, rates).read_all(out, lambda offset: None)
+    assert out.getvalue() == b"".join(chunks) and len(used) == count
+    assert sum(used) <= 1.1 * count * min(chunk_s) + 4 * (len(chunk_s) - 1)
+
+
+def test_revocation_closes_an_idle_connection(run, folder, monkeypatch):
+    monkeypatch.setattr(_stream, "MESSAGE_TIMEOUT_S", inf)
+
+    @run
+    def _(cluster):
+        node = cluster.share("my", folder)
+
+        async def wait_for_the_end():
+            async with client._connect(cluster.identity, ("127.0.0.1", node.port)) as (_, stream):
+                await stream.send(ManifestRequest(model="my", weights=0))
+                await stream.receive(Manifest)
+                node.identity.trust_store.add(revoke(cluster.town.cluster, cluster.identity.node_id))
+                await stream.receive(Manifest)
+
+        with pytest.raises(_peers.SourceFailed):
+            trio.from_thread.run(wait_for_the_end)
+
+
+@pytest.mark.parametrize(("busy", "link_share"), [(False, 1.0), (True, 0.25)])
+def test_a_busy_source_leaves_a_slow_link_mostly_free(monkeypatch, busy, link_share):
+    chunk_s = 2.0
+    request = RangeRequest(model="my", digest=bytes(32), offset=0, length=1)
+    grant = server._Grant(Manifest(model="my", files=()), {request.digest: b"x"}, inf)
+    source = server.WeightsServer()
+    source.is_busy = lambda: busy
+    source._authorize = AsyncMock(return_value=grant)
+    stream = SimpleNamespace(send=lambda message: trio.sleep(chunk_s))
+    stream.receive = AsyncMock(side_effect=[request] * 3 + [Mock(Error)])
+    monkeypatch.setattr(trio.to_thread, "run_sync", AsyncMock(return_value=b"x"))
+
+    async def main():
+        await source._respond(stream, SimpleNamespace(certificate=object()), lambda certificate: False)
+        return trio.current_time()
+
+    assert 3 * chunk_s / trio.run(main, clock=MockClock(autojump_threshold=0)) == pytest.approx(link_share, 0.01)
+
+
+def test_a_source_is_named_after_its_machine(run, folder):
+    @run
+    def _(cluster):
+        node = cluster.share("my", folder)
+        asked = cluster.identity, [("127.0.0.1", node.port)], ManifestRequest(model="my", weights=0)
+        assert [source.name for source in find_sources(*asked, {node.node_id: "desk"})] == ["desk"]
+        assert [source.name for source in find_sources(*asked, {node.node_id: DEFAULT_NAME})] == ["127.0.0.1"]
+
+
 def test_a_damaged_download_is_not_shared(tmp_path):
     blob = tmp_path / f"sha256-{'0' * 64}"
     blob.write_bytes(b"weights")
@@ -288,6 +386,7 @@ def test_a_damaged_download_is_not_shared(tmp_path):
 def test_a_source_limits_its_rate_only_during_responses(run, folder, monkeypatch, busy):
     sleep = AsyncMock()
     monkeypatch.setattr(server, "trio", SimpleNamespace(**vars(trio) | {"sleep": sleep}))
+    monkeypatch.setattr(server, "BUSY_PAUSE_FACTOR", 0.0)
     monkeypatch.setattr(server, "BUSY_HASHED_BYTES_PER_S", float("inf"))
 
     @run

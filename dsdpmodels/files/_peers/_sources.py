@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
-from time import sleep
+from math import inf
+from time import monotonic, sleep
 from typing import BinaryIO
 
 from dsdpmodels.files._hub_requests import OffsetCallback
+from dsdpmodels.files._store import PULLABLE
 from dsdpmodels.files.gguf_files import Progress
 from dsdpmodels.files.hf_weights import INDEX
 from dsdpmodels.files.hub_cache import fitting, parse_name
@@ -24,10 +26,22 @@ from dsdproto.wire.messages import Manifest, ManifestEntry, ManifestRequest, Ran
 log = logging.getLogger("dsdp.models")
 
 RETRY_S = 0.5
+HASH_WAIT_S = 60.0
+"""Seconds to wait for peers that are hashing a model which the hub has too."""
+PRIVATE_HASH_WAIT_S = 900.0
+"""The same for a model that only peers have. A busy source hashes 45 GB in this time."""
+MEASURE_S = 2.0
+"""Seconds over which a source's rate is measured."""
+SWITCH_RATIO = 1.5
+"""How much faster another source must have been for a download to change to it."""
 
 
 class SourceFailed(Exception):
     """A peer refused a request, disconnected, or sent wrong bytes."""
+
+
+class _FasterSource(Exception):
+    """Interrupts a read, which continues with another source."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -61,6 +75,8 @@ def find_model(
     name: str, progress: Progress, accept: Callable[[Manifest], bool] = lambda manifest: True, *, weights: bool = True
 ) -> tuple[str, dict[str, PeerFile]] | None:
     """Return a model's full name and its files by name, or None if no trusted peer has an acceptable manifest."""
+    on_hub = name in PULLABLE or parse_name(name) is not None
+    deadline = monotonic() + (HASH_WAIT_S if on_hub else PRIVATE_HASH_WAIT_S)
     while True:
         sources = [source for find in _finders for source in find(ManifestRequest(model=name, weights=int(weights)))]
         sources.sort(key=lambda source: not source.trusted)
@@ -68,8 +84,12 @@ def find_model(
         for manifest in filter(None, manifests):
             has_weights = any(is_weight_file(file.name) for file in manifest.files)
             if has_weights == weights and _is_valid(manifest, name) and accept(manifest):
-                return manifest.model, {file.name: PeerFile(manifest.model, file, sources) for file in manifest.files}
+                rates = dict.fromkeys(sources, inf)
+                return manifest.model, {file.name: PeerFile(manifest.model, file, rates) for file in manifest.files}
         if None not in manifests:
+            return None
+        if monotonic() > deadline:
+            log.warning("giving up on the machines that have %s, because they are still hashing its files", name)
             return None
         progress("waiting for a peer to hash its files", 0, 1)
         sleep(RETRY_S)
@@ -91,10 +111,11 @@ def _is_valid(manifest: Manifest, name: str) -> bool:
 class PeerFile:
     """A file that peers have. Implements `RemoteFile`; reads raise SourceFailed once every source has failed."""
 
-    def __init__(self, model: str, entry: ManifestEntry, sources: list[Source]) -> None:
+    def __init__(self, model: str, entry: ManifestEntry, rates: dict[Source, float]) -> None:
+        """`rates`: each source's latest bytes per second, infinite until measured. A model's files share it."""
         self._model = model
         self._entry = entry
-        self._sources = sources  # Shared by the model's files, so that a bad source is dropped for all.
+        self._rates = rates
         self.etag = entry.digest.hex()
         self.size: int | None = entry.size
 
@@ -110,7 +131,20 @@ class PeerFile:
             show(out.tell())
 
         def read_rest(source: Source) -> None:
-            source.read(self._requests(self._entry.digest, out.tell(), end, self._entry.size), write)
+            since = monotonic()
+            start = out.tell()
+
+            def write_and_measure(request: RangeRequest, data: bytes) -> None:
+                nonlocal since, start
+                write(request, data)
+                if (now := monotonic()) >= since + MEASURE_S:
+                    rate = self._rates[source] = (out.tell() - start) / (now - since)
+                    since = now
+                    start = out.tell()
+                    if start < end and max(map(self._rates.__getitem__, self._holders())) > SWITCH_RATIO * rate:
+                        raise _FasterSource
+
+            source.read(self._requests(self._entry.digest, start, end, self._entry.size), write_and_measure)
 
         if out.tell() < end:
             chunks = self._chunk_list
@@ -138,12 +172,20 @@ class PeerFile:
         for offset in range(start - start % CHUNK_BYTES, end, CHUNK_BYTES):
             yield RangeRequest(model=self._model, digest=digest, offset=offset, length=min(CHUNK_BYTES, size - offset))
 
+    def _holders(self) -> list[Source]:
+        """Return the sources that have this file, or may have it."""
+        digest = self._entry.digest
+        return [x for x in self._rates if x.manifest is None or any(file.digest == digest for file in x.manifest.files)]
+
     def _from_any_source(self, read: Callable[[Source], None]) -> None:
-        for source in list(self._sources):
-            if source.manifest is None or any(file.digest == self._entry.digest for file in source.manifest.files):
-                try:
-                    return read(source)
-                except SourceFailed as error:
-                    log.warning("cannot download %s from %s: %s", self._model, source.name, error)
-                    self._sources.remove(source)
+        """Call `read` with the fastest source until it succeeds. A source that fails is dropped for all files."""
+        while holders := self._holders():
+            source = max(holders, key=self._rates.__getitem__)
+            try:
+                return read(source)
+            except _FasterSource:
+                continue
+            except SourceFailed as error:
+                log.warning("cannot download %s from %s: %s", self._model, source.name, error)
+                del self._rates[source]
         raise SourceFailed(f"no other machine has {self._entry.name}")

@@ -97,6 +97,8 @@ def _may_offer(name: str, config: NodeConfig) -> bool:
 
 def _best(target: Target, config: NodeConfig) -> Offer:
     """Offer this machine's own draft model if it fits a browser, otherwise the most promising one on disk."""
+    if not config.shares_weights:
+        return Offer(why="This machine shares no models, because it runs with --share-weights off.")
     words = target.vocabulary
     source = str(words.files.path or target.name)
     known = [each for each in candidates(source, target.name) if each.same_words]

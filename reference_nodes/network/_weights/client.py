@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from functools import partial
@@ -22,6 +22,7 @@ from dsdproto.wire import messages as m
 from reference_nodes.addresses import EACH
 from reference_nodes.network import tls
 from reference_nodes.network._weights._stream import STREAM_ERRORS, MessageStream
+from reference_nodes.paths import DEFAULT_NAME
 from reference_nodes.trust import NodeIdentity
 from reference_nodes.trust._limits import certified_roles
 
@@ -37,8 +38,16 @@ Address = tuple[str, int]
 OnData = Callable[[m.RangeRequest, bytes], None]
 
 
-def find_sources(identity: NodeIdentity, addresses: Iterable[Address], request: m.ManifestRequest) -> list[Source]:
-    """Ask all addresses at once, and return the peers that share the model, quickest first. Blocks."""
+def find_sources(
+    identity: NodeIdentity,
+    addresses: Iterable[Address],
+    request: m.ManifestRequest,
+    names: Mapping[bytes, str] | None = None,
+) -> list[Source]:
+    """Ask all addresses at once, and return the peers that share the model, quickest first. Blocks.
+
+    :param names: the machine names that are known, by node id.
+    """
     sources: dict[bytes, Source] = {}
     dialing = {address: trio.CancelScope() for address in addresses}
 
@@ -60,7 +69,9 @@ def find_sources(identity: NodeIdentity, addresses: Iterable[Address], request: 
         manifest = response if isinstance(response, m.Manifest) else None
         trusted = certified_roles(tls.peer_certificate(connection)) is None
         read = partial(_read, identity, address)
-        sources.setdefault(node_id, Source(tls.peer_called(connection), trusted, manifest, read))
+        name = (names or {}).get(node_id) or tls.peer_called(connection)
+        name = address[0].removeprefix(EACH) if name == DEFAULT_NAME else name
+        sources.setdefault(node_id, Source(name, trusted, manifest, read))
         for scope in dialing.values() if trusted and manifest else ():
             scope.deadline = trio.current_time() + STRAGGLER_WAIT_S
 

@@ -31,6 +31,10 @@ GRANT_TTL_S = 10.0
 """Seconds after which a connection checks again that its model is still shared."""
 BUSY_BYTES_PER_S = 4e6
 """The total sending rate while the cluster is generating a response (clause WT-7)."""
+BUSY_PAUSE_FACTOR = 3.0
+"""Meanwhile, a connection also rests this many times as long as it took to send, which leaves a slow link free."""
+MAX_PAUSE_S = 10.0
+"""Well below the fetcher's timeout for a message."""
 BUSY_HASHED_BYTES_PER_S = 50e6
 
 
@@ -61,16 +65,17 @@ class WeightsServer:
         self.is_busy: Callable[[], bool] = lambda: False
         """returns whether the cluster is generating a response"""
         self._busy = False
-        self._connected: list[bytes | None] = []
+        self._connected: dict[trio.CancelScope, Opened] = {}
         self._throttle = trio.Lock()
         self._log_once = LogOnce(log)
 
     async def serve(self, opened: Opened, is_revoked: Callable[[x509.Certificate], bool]) -> None:
         """Respond to requests until the connection ends, and close it."""
         stream = MessageStream(opened.stream)
-        self._connected.append(opened.node_id)
+        scope = trio.CancelScope()
+        self._connected[scope] = opened
         try:
-            with suppress(*STREAM_ERRORS, OSError):
+            with scope, suppress(*STREAM_ERRORS, OSError):
                 try:
                     await self._respond(stream, opened, is_revoked)
                 except PeerError as error:
@@ -78,15 +83,21 @@ class WeightsServer:
         except Exception:  # Even a peer that triggers a bug must end only its own connection.
             log.exception("internal error while sending a model to %s", opened.name)
         finally:
-            self._connected.remove(opened.node_id)
+            del self._connected[scope]
             await opened.discard()
+
+    def close_revoked(self, is_revoked: Callable[[x509.Certificate], bool]) -> None:
+        """Close the connections of revoked peers, even idle ones (clause J-13)."""
+        for scope, opened in self._connected.items():
+            if opened.certificate is not None and is_revoked(opened.certificate):
+                scope.cancel()
 
     async def _respond(
         self, stream: MessageStream, opened: Opened, is_revoked: Callable[[x509.Certificate], bool]
     ) -> None:
         certificate = opened.certificate
         assert certificate is not None
-        if self._connected.count(opened.node_id) > MAX_CONNECTIONS_PER_PEER:
+        if sum(each.node_id == opened.node_id for each in self._connected.values()) > MAX_CONNECTIONS_PER_PEER:
             raise PeerError(ErrorCode.OVERLOADED, "WT-2", "too many connections from this node")
         grant = _Grant()
         while True:
@@ -109,7 +120,10 @@ class WeightsServer:
             if self._busy:
                 async with self._throttle:
                     await trio.sleep(len(data) / BUSY_BYTES_PER_S)
+            begin = trio.current_time()
             await stream.send(m.Range(data=data))
+            if self._busy:
+                await trio.sleep(min(BUSY_PAUSE_FACTOR * (trio.current_time() - begin), MAX_PAUSE_S))
 
     async def _authorize(self, certificate: x509.Certificate, name: str, weights: bool) -> _Grant:
         try:
