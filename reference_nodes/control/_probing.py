@@ -150,7 +150,7 @@ async def explore(
 
 async def served_by_cluster(identity: NodeIdentity, peers: tuple[str, ...], interfaces: tuple[str, ...] | None) -> str:
     """Return the name of the cluster's target, without generating anything. Raises NoLeader."""
-    config = NodeConfig(identity=asking_identity(identity), host=None, peers=peers, interfaces=interfaces)
+    config = NodeConfig(identity.asking_roles, asking_identity(identity), host=None, peers=peers, interfaces=interfaces)
     async with open_node(config) as node:
         link = node.peers.links[await node.leader_link(None, LEADER_SECONDS)]
         offered = [offer.name for offer in (link.peer.models if link.peer else ()) if offer.role == Role.VERIFIER]

@@ -9,7 +9,6 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-import trio
 
 from dsdpmodels import disk
 from dsdpmodels.base import ModelError
@@ -25,9 +24,9 @@ from reference_nodes.control._membership import enter
 from reference_nodes.control._options import change_options
 from reference_nodes.control._saved_state import FILE, Memory, keep, recall
 from reference_nodes.control._settings import UpSettings
+from reference_nodes.node import open_node
 from reference_nodes.paths import node_dir
-from reference_nodes.sessions import NoLeader
-from tests.live import TARGET, in_trio
+from tests.live import TARGET, Town, in_trio
 
 OTHER = "tm-1:v=256,s=3"
 
@@ -136,10 +135,16 @@ async def test_what_version_0_3_0_kept_starts_as_it_did(
         assert wishes and memory.part == before.part, "it serves as before until the other model answers"
 
 
-@pytest.mark.parametrize("roles", [(Role.LEADER, Role.VERIFIER), (Role.LEADER, Role.DRAFTER)])
-@pytest.mark.parametrize("served", ["tm-1:s=3", NoLeader("no leader responds.", "")])
-def test_a_joined_machine_with_pinned_roles_takes_the_clusters_model(monkeypatch, roles, served):
-    monkeypatch.setattr(_initial_roles, "served_by_cluster", AsyncMock(side_effect=[served]))
-    preparation = Preparation(UpSettings(roles=roles, draft_model="ngram", joining=True), None, (), None)
-    part, _ = trio.run(preparation._as_asked, TARGET)
-    assert part.model == (served if isinstance(served, str) else TARGET)
+@in_trio
+async def test_a_joined_machine_with_pinned_roles_takes_the_clusters_model(tmp_path, monkeypatch):
+    town = Town.found(tmp_path)
+
+    async def model_for(role, peer):
+        settings = UpSettings(roles=(Role.LEADER, role), draft_model="ngram", joining=True)
+        part, _ = await Preparation(settings, town.identity(), (peer,), None)._as_asked(TARGET)
+        return part.model
+
+    async with open_node(town.config(Role.LEADER, Role.VERIFIER, target=OTHER)) as first:
+        assert [await model_for(role, first.address) for role in (Role.VERIFIER, Role.DRAFTER)] == [OTHER] * 2
+    async with open_node(town.config(Role.LEADER)) as without_model:
+        assert await model_for(Role.VERIFIER, without_model.address) == TARGET
