@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.models import block_families
 from tests.models.popular_gguf import popular_gguf
 from tests.models.stacks import FAMILIES, Tiny
 from tests.platforms import guests
@@ -26,7 +27,18 @@ def test_blocks_on_arm_have_this_machines_bits(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     models = [Tiny(family, tmp_path / family, {}).folder.path for family in FAMILIES]
     models += [popular_gguf(tmp_path, "qwen3.6-35b-a3b", kind) for kind in ("Q3_K", "Q4_K", "Q5_K", "Q6_K")]
-    asked = "-m", "tests.platforms.rows", "1250", *map(str, models)
+    check_bits_on_arm(models, 1250)
+
+
+def test_each_family_has_the_same_bits_on_arm(tmp_path, monkeypatch):
+    """The sessions grow longer than the windows. One process runs all models, because emulated LLVM is slow."""
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
+    folders = {name: block_families.Tiny(name, tmp_path / name).folder.path for name in block_families.CASES}
+    check_bits_on_arm([*folders.values(), f"{folders['gemma-3']}:q4"], 150)
+
+
+def check_bits_on_arm(models, rows):
+    asked = "-m", "tests.platforms.rows", str(rows), *map(str, models)
     there, here = (guests.run(python, *asked).splitlines()[-1].split() for python in (ARM, sys.executable))
     assert there == here and len(set(here)) == len(models)
 
