@@ -10,7 +10,7 @@ All times are in seconds.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 
 from dsdproto.policy._forward_time import PRIOR_FREE_ROWS, ForwardTime
@@ -113,5 +113,9 @@ def choose_route(routes: Sequence[Route], response: Response) -> int:
         together = own + HELPER_EFFICIENCY * (sum(rates.values()) - own)
         costs[index] -= routes[index].uncached * (1.0 / own - 1.0 / together)
     for index, route in enumerate(routes[1:], start=1):
-        costs[index] *= ROUTING_MARGIN * (STALE_MARGIN if route.age > STALE_S else 1.0)
+        # The margin does not grow with the load, or the default would always get more sessions than equal machines.
+        margin = ROUTING_MARGIN * (STALE_MARGIN if route.age > STALE_S else 1.0)
+        loaded = route.measured and route.sessions > 0
+        unloaded_s = replace(route, sessions=0, queued=0).seconds(response) if loaded else costs[index]
+        costs[index] += (margin - 1.0) * unloaded_s
     return costs.index(min(costs))

@@ -215,3 +215,14 @@ def test_the_leaders_estimates_per_token_do_not_grow_with_the_users(monkeypatch)
         return calls.call_count / users
 
     assert per_user(32) < 2 * per_user(8)
+
+
+@pytest.mark.parametrize(
+    ("machines", "users", "share"), [(4, 20, 1 / 1.15), pytest.param(32, 200, 0.8, marks=pytest.mark.slow)]
+)
+def test_users_of_one_machine_get_the_throughput_of_all(machines, users, share):
+    def throughput(machines, users):
+        network = HomeNetwork([Machine(rtt=0.0005)] * machines)
+        return users / network.ask(Request(20, 24, pause=8.0), users)
+
+    assert throughput(machines, users) >= share * machines * throughput(1, users // machines)
