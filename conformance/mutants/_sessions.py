@@ -563,7 +563,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _broken("leader-refusal-with-its-own-text", "does not pass on the text of the verifier's refusal", "L-3", "leader/verifiers-refuse",
             _passes_on("replace(last, text='every verifier refused')")),
     _broken("leader-refusal-of-the-first", "tells the client what the first verifier said", "L-3", "leader/verifiers-refuse",
-            _before(WORKERS, "    try:", "if last: last = session.held.setdefault(b'first', last)")),
+            _before(WORKERS, "    try:\n        if last is", "if last: last = session.held.setdefault(b'first', last)")),
     _broken("leader-refusal-of-known-codes", "puts a code of its own in place of one that it does not know", "L-3", "leader/verifiers-refuse-oddly",
             Patch(WORKERS, "replace(said, message_type=None", "replace(said, code=int(ErrorCode.COMPUTE_FAILED), message_type=None")),
     # ---------------------------------------------------------------- L-4

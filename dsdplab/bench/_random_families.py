@@ -131,11 +131,12 @@ def _lfm2(experts: int) -> Slice:
     conv = {"shortconv.conv": (2048, 3), "shortconv.in_proj": (6144, 2048), "shortconv.out_proj": (2048, 2048)}
     attention = _attention(2048, 32, 8, 64) | _norms(64, "attn_q_norm", "attn_k_norm")
     rest = _norms(2048, "attn_norm", "ffn_norm") | _mlp(2048, 1792 if experts else 8192, experts)
-    keys = _keys(2048, 8192, 32, [0, 0, 8, 0], 64) | {"shortconv.l_cache": 3}
+    kv_heads = [0, 0, 8, 0]
+    keys = _keys(2048, 8192, 32, kv_heads, 64) | {"shortconv.l_cache": 3}
     if experts:
         rest |= {"exp_probs_b.bias": (experts,)}
         keys |= _mixture(experts, 4, 1792) | {"leading_dense_block_count": 0, "expert_gating_func": 2}
-    layers = [(attention if heads else _matrices(**conv)) | rest for heads in keys["attention.head_count_kv"]]
+    layers = [(attention if heads else _matrices(**conv)) | rest for heads in kv_heads]
     top = _top(2048, 65536 * 4 // (24 if experts else 16), "token_embd_norm")
     return Slice("lfm2moe" if experts else "lfm2", keys, layers, top)
 

@@ -82,7 +82,7 @@ class DraftExecutor:
         paths: list[tuple[int, ...]] = [()]
         for parent, token in zip(item.parents, item.tokens):
             paths.append((*paths[parent], token))
-        answer = []
+        answer: list[tuple[Child, ...]] = []
         for node, found in zip(item.nodes, candidates, strict=True):
             position = len(item.prefix) + len(paths[node])
             if self._skips_context and item.skipped:

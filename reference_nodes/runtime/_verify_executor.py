@@ -123,7 +123,8 @@ class VerifyExecutor:
             return None
         if not isinstance(backend, BatchesPrefill) or not backend.batches_prefill:
             return None
-        had = {item.session: backend.cached(item.session, item.prefix) for item in (read, *work.score)}
+        had = {read.session: backend.cached(read.session, read.prefix)}
+        had |= {item.session: backend.cached(item.session, item.prefix) for item in work.score}
         chunk = min(read.budget, len(read.prefix) - had[read.session])
         if chunk <= 0:
             return None

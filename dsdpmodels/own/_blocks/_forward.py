@@ -89,7 +89,7 @@ class _Common:
         names = self.compiled.common
         constants = {name: word for memory in memories for name, word in memory.constants.items()}
         self.record = record(names, dict.fromkeys(names, 0) | constants)
-        self._words = memoryview(self.record)  # Faster to index than an array.
+        self._words = self.record.data  # A memoryview is faster to index than an array.
         self._places = {name: place for place, name in enumerate(names)}
 
     def update(self, words: Mapping[str, int]) -> None:
