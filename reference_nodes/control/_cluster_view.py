@@ -57,9 +57,15 @@ def machines_of(me: Machine, layers: int, peers: Sequence[Peer], desired: Desire
     for peer, machine, count in seen.values():
         if machine.holds is not None and count > layers:
             machine = replace(machine, holds=None)
+        machine = replace(machine, context=offered_context(peer.hello, desired.model))
         if machine.holds is not None or Role.VOTER in peer.hello.roles:
             machines.append(machine)
     return [replace(each, holds=(0, layers)) if each.holds == ALL else each for each in machines], layers
+
+
+def offered_context(hello: m.Hello, model: str | None) -> int:
+    """Return the context length with which a node offers a target, or 0 if it does not."""
+    return max((x.max_context for x in hello.models if x.role == Role.VERIFIER and x.name == model), default=0)
 
 
 def _machine(peer: Peer, desired: DesiredModel) -> tuple[Machine, int]:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from math import ceil, inf
 
 from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_REASON, ModelState, Role
 from dsdproto.wire import messages as m
 from reference_nodes.control._assignment import Part
-from reference_nodes.control._cluster_view import id_text, machines_of, to_wire
+from reference_nodes.control._cluster_view import id_text, machines_of, offered_context, to_wire
 from reference_nodes.control._events import ALL, Action, Model, Observed, Save, Say, Steps
 from reference_nodes.control._model_register import UNKNOWN
 from reference_nodes.control._roles import assign_roles
@@ -240,7 +241,8 @@ class NodeState:
 
     def machines(self) -> tuple[list[Machine], int]:
         """See :func:`machines_of`. The result is cached, since each pass needs it several times; do not modify it."""
-        inputs = self.machine(), self._layers(), self.seen.peers, self.saved.wish or UNKNOWN
+        me = replace(self.machine(), context=offered_context(self.seen.hello, self.model))
+        inputs = me, self._layers(), self.seen.peers, self.saved.wish or UNKNOWN
         if inputs != self._view_inputs:
             self._view_inputs = inputs
             self._view = machines_of(*inputs)

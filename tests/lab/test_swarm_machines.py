@@ -60,6 +60,12 @@ def test_believing_a_limited_node_is_caught(monkeypatch: pytest.MonkeyPatch) -> 
     assert play(1).violation.check == "limited"
 
 
+def test_a_join_that_shortens_the_context_is_caught(monkeypatch):
+    assert play(316).violation is None
+    monkeypatch.setattr("reference_nodes.control.placement._plan._split_with_longer_context", lambda *_: {})
+    assert play(316).violation.check == "takes-away"
+
+
 def test_the_command_replays_a_seed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sim", "swarm", "--machines", "--seeds", "3", "--jobs", "1", "--json", "--check-determinism"]) == 0
     totals = json.loads(capsys.readouterr().out)["totals"]

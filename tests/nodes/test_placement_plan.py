@@ -228,3 +228,9 @@ def test_reported_speed_ignores_noise() -> None:
     for seconds, reported in ((3.0, 3.0), (1.0, 1.0), (1.1, 1.0), (0.9, 1.0), (2.0, 2.0)):
         speed.measured(seconds)
         assert speed.seconds == reported
+
+
+@pytest.mark.parametrize(("context", "holders"), [(1024, "abc"), (4096, "ac")])
+def test_a_split_model_stays_if_a_whole_copy_has_a_shorter_context(context, holders):
+    machines = [replace(HEAD, context=4096), replace(STAGE, keeps=False), machine("c", ALL, context=context)]
+    assert sorted(plan(machines, LAYERS)) == [*holders]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from typing import Any
 
 from dsdplab.simulator.cluster import MODEL, MODEL_SEED, VOCABULARY, _hello, _layers, _offer, model_of, node_id
@@ -55,6 +56,8 @@ class Lan(FaultyWorld):
         """Seconds per verifier forward pass."""
         self.away: frozenset[str] = frozenset()
         """The partitioned machines, which can reach each other but not the others or the client."""
+        self.contexts: dict[str, int] = {}
+        """The context length that each machine's memory allows for the whole model."""
         self.clients = Clients()
         self.add(SimNode(CLIENT, NodeMachine(_hello(CLIENT, (Role.CLIENT,), (), 0), {Role.CLIENT: self.clients})))
 
@@ -92,6 +95,12 @@ class Lan(FaultyWorld):
         head = self.head(name)
         return Role.VERIFIER in self.nodes[name].machine.roles if head is None else head.group.ready
 
+    def longest_context(self) -> int:
+        """Return the longest context that the client can be served with now, or 0 if the model is unavailable."""
+        serving = [node for name, node in self.nodes.items() if self.reaches(CLIENT, name) and self.serves(name)]
+        offers = [offer for node in serving for offer in node.machine.hello.models if offer.role == Role.VERIFIER]
+        return max((offer.max_context for offer in offers), default=0)
+
     def take_roles(self, name: str, layers: Span | None, drafts: bool) -> None:
         """Start a machine's node with these layers. If it is already running, its links drop and reconnect."""
         node = self.nodes[name]
@@ -99,6 +108,8 @@ class Lan(FaultyWorld):
             self.kill(name, kept=1 << 16, silent=False)
         roles, offers = [Role.VOTER], []
         target = _offer(Role.VERIFIER, MODEL, 0)
+        if layers == WHOLE:
+            target = replace(target, max_context=self.contexts.get(name, target.max_context))
         if drafts and layers in (None, WHOLE):
             roles.append(Role.DRAFTER)
             offers.append(_offer(Role.DRAFTER, DRAFT_MODEL.name, 0))

@@ -47,6 +47,8 @@ MAX_MACHINES = 6
 SPEEDS = tuple([0.1 * 1.5**step for step in range(10)])
 """Forward pass times in seconds. The slowest machines would get no sessions next to the fastest."""
 IDLE_S = 3600.0
+CONTEXTS = (1024, 4096, 8192)
+"""Context lengths of machines that hold the whole model. A split model has the middle one."""
 SIZES = ((20,), (20, 20, 10, 0), (20, 10, 10, 6), (12, 10, 8, 6), (9, 7, 5, 3))
 """Memory sizes in layers; each run draws from one tuple. A head needs the memory of two extra layers."""
 
@@ -137,6 +139,9 @@ class PlacementScenario:
         self._calm = False
         """Whether the cluster had been quiet for a while when the current request began."""
         self._sessions = 0
+        self._context_rng = random.Random(f"dsdp contexts {seed}")
+        self._served: int | None = 0
+        """The longest context before any join since the cluster settled; None once anything else has happened."""
 
     # ------------------------------------------------------------ events
 
@@ -189,6 +194,8 @@ class PlacementScenario:
     def _event(self, kind: str, text: str) -> None:
         self._note(kind, text)
         self._events += 1
+        joins_only = kind in ("joins", "returns") and self._served is not None
+        self._served = max(self._served or 0, self.lan.longest_context()) if joins_only else None
         self._struck, self._owed = self.lan.now, None
 
     def _join(self) -> None:
@@ -213,6 +220,7 @@ class PlacementScenario:
         traits = [trait for trait in ("fixed", "drafts", "stored") if getattr(said, trait)]
         facts = [f"memory for {size} layers", f"{computer.seconds:.2f} s a forward", *traits]
         self._event("joins", f"{name} joins with {_describe_layers(said.holds)}: {', '.join(facts)}")
+        self.lan.contexts[name] = self._context_rng.choice(CONTEXTS)
         self.lan.plug_in(name, self._checker.durable)
         site.computers[name] = computer
         computer.start()
@@ -290,6 +298,9 @@ class PlacementScenario:
             free = each.holds is None and not each.fixed and each.room and each.room.whole
             if free and (each.seconds or inf) <= best:
                 raise Violation("second-copy", f"{each.id} is fast enough and has the memory, but lacks the model")
+        if (context := self.lan.longest_context()) < (self._served or 0):
+            raise Violation("takes-away", f"a machine joined, and the context fell from {self._served} to {context}")
+        self._served = 0
         self._events, self._loading = 0, 0.0
         self._changes.clear()
         self.healed.lines.append((site.now, "at rest"))

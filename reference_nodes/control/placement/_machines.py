@@ -48,6 +48,8 @@ class Machine:
     """whether the whole model is on its disk"""
     seconds: float | None = None
     """seconds per forward pass of the whole model on this machine; None if unknown, and 0 if it does not measure"""
+    context: int = 0
+    """the context length in tokens that it offers, as a whole holder or as the head of a split model; 0 if none"""
 
 
 def copies(spans: Collection[Span], layers: int) -> int:

@@ -2,8 +2,8 @@
 
 The plan prefers the current placement and does not depend on the order of the machines. So it stays the same while the
 machines apply their assignments one by one, and no machine has to change twice. A machine whose layers are redundant is
-released only once all layers are held again. One that has the whole model keeps it: leaders avoid it while it is slow,
-and can see it recover only while it has the model.
+released only once all layers are held again, with no shorter a context. One that has the whole model keeps it: leaders
+avoid it while it is slow, and can see it recover only while it has the model.
 
 A ``Machine`` reports the layers that it ``holds``, its memory capacity (``room``), its forward pass time (``seconds``)
 and whether it ``drafts``. The plan never takes the model from one that ``keeps`` it. A ``fixed`` one, for example with
@@ -67,7 +67,9 @@ def plan(machines: Iterable[Machine], layers: int) -> Plan:
     for name, reason in _assign_for_speed(able, holders, whole).items():
         shares[name] = Share(whole, reason if available else Reason.STANDS_IN)
     shares = _add_replicas(shares, able, 2 if len(known) >= MIN_QUORUM_MACHINES else 1, layers)
-    return shares if _copies(shares, layers) else _fill_missing_layers(shares, free, layers)
+    if not _copies(shares, layers):
+        return _fill_missing_layers(shares, free, layers)
+    return _split_with_longer_context(known, layers) | shares
 
 
 def preferred(machines: Iterable[Machine]) -> list[str]:
@@ -96,6 +98,16 @@ def _room(each: Machine) -> Room:
 
 def _copies(shares: Mapping[str, Share], layers: int) -> int:
     return copies([share.layers for share in shares.values()], layers)
+
+
+def _split_with_longer_context(known: Sequence[Machine], layers: int) -> Plan:
+    """Return the current shares of a split model that offers a longer context than any whole copy, or else none."""
+    parts = {each.id: each.holds for each in known if each.holds is not None and each.holds != (0, layers)}
+    split = max((each.context for each in known if each.id in parts), default=0)
+    whole = max((each.context for each in known if each.holds == (0, layers)), default=0)
+    if not 0 < whole < split or not copies(parts.values(), layers):
+        return {}
+    return {name: Share(span, Reason.STANDS_IN) for name, span in parts.items()}
 
 
 def _assign_for_speed(able: Sequence[Machine], holders: Sequence[Machine], whole: Span) -> dict[str, Reason]:
