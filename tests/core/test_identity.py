@@ -114,7 +114,7 @@ def test_statements(key) -> None:
     assert not verify(public, "test/1", b"payloae", signature)
     assert not verify(public, "test/1p", b"ayload", signature)
     assert not verify(public, "test/1", b"payload", b"")
-    assert load_spki(spki_of(public)).public_numbers() == public.public_numbers() if key is KEY else True
+    assert load_spki(spki_of(public)) == public
     assert node_id_of(public) == hashlib.sha256(spki_of(public)).digest() == node_id_from_spki(spki_of(public))
 
 

@@ -92,7 +92,7 @@ def test_each_spelling_names_the_same_files_in_each_command(typed, tmp_path, cap
         assert main(["models", "--remove", name]) == 0, capsys.readouterr()
         assert ("kept its own files" in capsys.readouterr().out) == Path(typed).exists()
         left = [served_name(each.name) for each in shelf.stored()]
-        assert set(left) <= {files.name.removesuffix(Q4)} - {files.name}, f"{name} removes itself and its four-bit form"
+        assert left == [files.name.removesuffix(Q4)] * typed.endswith(Q4), "NAME:q4 removes only the four-bit form"
         shutil.copytree(backup, tmp_path, dirs_exist_ok=True)
 
 

@@ -328,6 +328,27 @@ def test_a_download_ends_up_at_its_fastest_source(monkeypatch, chunk_s):
     assert sum(used) <= 1.1 * count * min(chunk_s) + 4 * (len(chunk_s) - 1)
 
 
+def test_an_open_download_ends_when_sharing_stops(run, folder, monkeypatch):
+    monkeypatch.setattr(server, "GRANT_TTL_S", -1.0)
+    monkeypatch.setattr(client, "WINDOW", 1)
+
+    @run
+    def _(cluster):
+        node = cluster.share("my", folder)
+        (source,) = cluster.find(ManifestRequest(model="my", weights=1))
+        request = RangeRequest(model="my", digest=source.manifest.files[0].digest, offset=0, length=1)
+        received = []
+
+        def requests():
+            yield request
+            node.weights.lookup = lambda name: None
+            yield request
+
+        with pytest.raises(_peers.SourceFailed):
+            source.read(requests(), lambda request, data: received.append(data))
+        assert len(received) == 1
+
+
 def test_revocation_closes_an_idle_connection(run, folder, monkeypatch):
     monkeypatch.setattr(_stream, "MESSAGE_TIMEOUT_S", inf)
 
