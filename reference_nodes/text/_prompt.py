@@ -97,7 +97,7 @@ def _fit(target: Target, request: Request, appended: int = 0) -> Fitted:
         except RequestError:
             return inf
 
-    kept = tuple(truncate(request.messages, count_tokens, limit, grid_limit))
+    kept = tuple(truncate(request.messages, count_tokens, limit, grid_limit, shortened.max_context))
     return Fitted(_encode(shortened, replace(request, messages=kept)), len(request.messages) - len(kept))
 
 

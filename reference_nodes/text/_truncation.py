@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
-from itertools import accumulate
-from math import ceil
+from itertools import accumulate, pairwise
+from math import ceil, inf
 
 from reference_nodes.text.request import Message
 
@@ -26,27 +26,50 @@ def truncate(
     count_tokens: Callable[[Sequence[Message]], float],
     limit: int,
     grid_limit: int,
+    context: float = inf,
 ) -> Sequence[Message]:
-    """Drop old turns of a chat that has over ``limit`` tokens. System messages and the last turn always stay.
+    """Drop old turns of a chat that has over ``limit`` tokens. System messages stay, and the current turn if it fits.
 
     :param count_tokens: returns the length of a chat's prompt, or infinity if it exceeds the context.
     :param grid_limit: like ``limit``, but the same for all requests of a chat.
+    :param context: the length that no prompt may reach. The current turn may take more than ``limit``.
     """
     spoken = [index for index, message in enumerate(messages) if message["role"] != "system"]
     # Cutting before a user message never separates a tool call from its result.
     cuts = [index for index in spoken[1:] if messages[index]["role"] == "user"]
     if not cuts:
         return messages
+    cut = _cut_on_grid(messages, cuts, count_tokens, limit, grid_limit)
+    turns = [index for before, index in pairwise(spoken) if _starts_turn(messages[before], messages[index])]
+    current = turns[-1] if turns else 0
+    if current < cut and count_tokens(_cut_at(messages, current)) < context:
+        cut = current
+    return _cut_at(messages, cut)
+
+
+def _starts_turn(previous: Message, message: Message) -> bool:
+    """Return whether a user speaks after a final answer. One who adds to a question or a tool result does not."""
+    return message["role"] == "user" and previous["role"] == "assistant" and not previous.get("tool_calls")
+
+
+def _cut_on_grid(
+    messages: Sequence[Message],
+    cuts: Sequence[int],
+    count_tokens: Callable[[Sequence[Message]], float],
+    limit: int,
+    grid_limit: int,
+) -> int:
+    """Return the one of ``cuts`` from which on the messages stay; the last if none is enough."""
     num_recent = _count_leading(cuts[::-1], lambda cut: count_tokens(_cut_at(messages, cut)) <= limit)
     if num_recent <= 1:
-        return _cut_at(messages, cuts[-1])
+        return cuts[-1]
     # The grid is in characters, so that dropped turns need no tokenizing. The chat's first overflow calibrates it.
     offsets = [0, *accumulate(map(_size, messages))]
     num_early = _count_leading(cuts[:-1], lambda cut: count_tokens(messages[: cut + 1]) <= grid_limit)
     spacing = GRID_SHARE * offsets[cuts[num_early]]
     positions = [0, *(offsets[cut] for cut in cuts)]
     chosen = _round_up(positions, len(positions) - num_recent, spacing)
-    return _cut_at(messages, cuts[chosen - 1])
+    return cuts[chosen - 1]
 
 
 def _round_up(positions: Sequence[int], first: int, spacing: float) -> int:
