@@ -37,7 +37,9 @@ class Access:
         """Return whether pages from ``origin`` may call the API. With an API key all may, since they need the key."""
         if self.api_key is not None:
             return True
-        return origin is not None and any(_matches(origin.lower(), each.lower()) for each in self.allowed_origins)
+        if origin is None:  # Desktop clients may send none.
+            return "*" in self.allowed_origins
+        return any(_matches(origin.lower(), each.lower()) for each in self.allowed_origins)
 
     def check(self, headers: Mapping[str, str]) -> None:
         """Raise :class:`ApiError` unless a request may use the API. Header names must be lowercase."""
@@ -83,7 +85,8 @@ def check_place(headers: Mapping[str, str]) -> None:
 
 def origin_not_allowed(origin: str | None) -> ApiError:
     """Return the error for a cross-origin request to a server without an API key."""
-    advice = "Restart the node with `--allow-origin ORIGIN`, or with an API key."
+    option = "ORIGIN" if origin and "://" in origin else "'*'"  # Only that matches a missing or opaque origin.
+    advice = f"Restart the node with `--allow-origin {option}`, or with an API key."
     return ApiError(403, f"Requests from {origin or 'other sites'} are blocked. {advice}", code="origin_not_allowed")
 
 

@@ -1,5 +1,7 @@
 """`--allow-origin`: which web pages and desktop apps may use a server without an API key."""
 
+import re
+
 import httpx
 import pytest
 
@@ -62,3 +64,13 @@ def test_other_checks_still_apply(check, code):
 def test_a_malformed_origin_is_rejected(origin):
     with pytest.raises(ConfigError, match="not a valid origin"):
         HttpOptions(port=0, allowed_origins=(origin,))
+
+
+@pytest.mark.parametrize("origin", [None, "null", "app://notes", "https://chat.example:1"])
+def test_the_option_that_an_error_recommends_admits_the_request(origin):
+    headers = {"host": "localhost", "sec-fetch-site": "cross-site"} | ({"origin": origin} if origin else {})
+    with pytest.raises(ApiError) as caught:
+        Access(allowed_origins=("app://other",)).check(headers)
+    (advised,) = re.findall(r"--allow-origin '?([^'`]+)", str(caught.value))
+    options = HttpOptions(port=0, allowed_origins=(origin if advised == "ORIGIN" else advised,))
+    assert Access(allowed_origins=options.allowed_origins).check(headers) is None
