@@ -10,6 +10,9 @@ from pathlib import Path
 from prompt_toolkit import PromptSession
 from prompt_toolkit.history import FileHistory
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
+from prompt_toolkit.keys import Keys
+
+from reference_nodes.cli._chat_input import Line
 
 HISTORY_FILE = "chat-history"
 
@@ -28,8 +31,18 @@ class _PrivateHistory(FileHistory):
 
 
 def line_editor(home: Path) -> Callable[[str], str]:
-    """Return a replacement for :func:`input` that saves its history in the data directory ``home``."""
+    """Return a replacement for :func:`input` that saves its history in the data directory ``home``.
+
+    Its result is a :class:`Line`, which says whether its ends were pasted.
+    """
     keys = KeyBindings()
+    pastes: list[str] = []
+
+    @keys.add(Keys.BracketedPaste)
+    def paste(event: KeyPressEvent) -> None:
+        text = event.data.replace("\r\n", "\n").replace("\r", "\n")
+        pastes.append(text.strip())
+        event.current_buffer.insert_text(text)
 
     @keys.add("escape", "enter")
     def insert_newline(event: KeyPressEvent) -> None:
@@ -37,4 +50,12 @@ def line_editor(home: Path) -> Callable[[str], str]:
 
     history = None if os.environ.get("DSDP_NO_HISTORY") else _PrivateHistory(home / HISTORY_FILE)
     session: PromptSession[str] = PromptSession(history=history, key_bindings=keys, enable_suspend=True)
-    return session.prompt
+
+    def read(prompt: str) -> str:
+        pastes.clear()
+        line = Line(session.prompt(prompt))
+        line.literal_start = any(text and line.lstrip().startswith(text) for text in pastes)
+        line.literal_end = any(text and line.rstrip().endswith(text) for text in pastes)
+        return line
+
+    return read

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 from dsdproto.registry import MAX_RETENTION_S
 from reference_nodes._display.overview import share_text
+from reference_nodes.cli._chat_input import FENCE, question, starts_literally
+from reference_nodes.cli._chat_input import PROMPT as PROMPT
 from reference_nodes.cli._details import with_details
 from reference_nodes.cli.answer_text import report_cutoff
 from reference_nodes.cli.commands import COMMANDS
@@ -27,9 +29,7 @@ if TYPE_CHECKING:
     from reference_nodes.embedded import Answer, Cluster
     from reference_nodes.text.request import Request
 
-PROMPT = "> "
 COMMAND = re.compile(r"/([a-z]+|\?)")
-FENCE = '"""'
 HELP = f"""\
 /help, /?       show this help
 /system TEXT    set the system prompt for later messages; omit TEXT to clear it
@@ -86,24 +86,6 @@ def run(args: argparse.Namespace) -> int:
     return 1 if chat.unanswered else 0
 
 
-def question(read: Callable[[str], str]) -> str | None:
-    """Read the next message, which may span lines if it starts with triple quotes. Return None at end of input."""
-    try:
-        text = read(PROMPT)
-        if not text.startswith(FENCE):
-            return text.strip()
-        lines = [text.removeprefix(FENCE)]
-        while not lines[-1].endswith(FENCE):
-            lines.append(read(""))
-        return "\n".join(lines).removesuffix(FENCE).strip()
-    except EOFError:
-        return None
-    except KeyboardInterrupt:
-        if not sys.stdin.isatty():
-            raise
-        return ""  # Discard the message, as shells do.
-
-
 def _reader(args: argparse.Namespace) -> Callable[[str], str]:
     if not sys.stdin.isatty():
         return _piped()
@@ -154,9 +136,9 @@ class Chat:
     def take(self, line: str) -> bool:
         """Handle a message or a slash command. Return whether the chat continues."""
         command, _, rest = line.partition(" ")
-        if not COMMAND.fullmatch(command):
+        if starts_literally(line) or not COMMAND.fullmatch(command):
             if line:
-                self._ask([*self.messages, {"role": "user", "content": line}])
+                self._ask([*self.messages, {"role": "user", "content": str(line)}])
             return True
         match command:
             case "/help" | "/?":

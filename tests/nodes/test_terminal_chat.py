@@ -68,6 +68,21 @@ def test_paste_history_wrapping_and_help(address):
     assert os.stat(os.path.join(os.environ["DSDP_HOME"], "chat-history")).st_mode & 0o077 == 0
 
 
+def test_pasted_text_is_never_a_command_or_a_delimiter(address):
+    def pasted(text):
+        return f"\x1b[200~{text}\x1b[201~"
+
+    with terminal_chat("--peer", address, "-n", str(LENGTH), "-t", "0") as type_keys:
+        for text in ("/usr is full.\nWhat now?", '"""Add."""\ndef add(a, b): ...', "/quit"):
+            assert response_in(type_keys(pasted(text) + "\r")) == said(text)
+            type_keys("/clear\r")
+        type_keys('"""' + pasted('x = """a"""') + "\r")
+        assert response_in(type_keys('b"""\r')) == said('x = """a"""\nb')
+        type_keys("/clear\r")
+        assert response_in(type_keys('"""/quit"""\r')) == said("/quit")
+        assert "/again" in type_keys("/help " + pasted("me") + "\r")
+
+
 def test_overlong_chat_drops_old_turns(address):
     messages = ["a" * 9000, "b" * 9000]
     result = dsdp("chat", "--peer", address, "-n", "2", text="\n".join(messages))

@@ -1,0 +1,46 @@
+"""Read one message of ``dsdp chat``. Only what the user typed can be a command or a delimiter."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+
+PROMPT = "> "
+FENCE = '"""'
+
+
+class Line(str):
+    """Input whose start or end may be *literal*: pasted or quoted, and so never a command or a `FENCE`."""
+
+    literal_start = False
+    literal_end = False
+
+
+def starts_literally(text: str) -> bool:
+    return isinstance(text, Line) and text.literal_start
+
+
+def question(read: Callable[[str], str]) -> str | None:
+    """Read the next message, which may span lines if it starts with triple quotes. Return None at end of input."""
+    try:
+        text = read(PROMPT)
+        if starts_literally(text):
+            return _literal(text)
+        if not text.startswith(FENCE):
+            return text.strip()
+        lines = [text.removeprefix(FENCE)]
+        while not lines[-1].endswith(FENCE) or (isinstance(text, Line) and text.literal_end):
+            lines.append(text := read(""))
+        return _literal("\n".join(lines).removesuffix(FENCE))
+    except EOFError:
+        return None
+    except KeyboardInterrupt:
+        if not sys.stdin.isatty():
+            raise
+        return ""  # Discard the message, as shells do.
+
+
+def _literal(text: str) -> Line:
+    line = Line(text.strip())
+    line.literal_start = True
+    return line
