@@ -31,6 +31,7 @@ from dsdproto.wire.messages import Renew
 from reference_nodes import paths, renewal
 from reference_nodes.joining._handler import JoinHandler
 from reference_nodes.joining.join import JoinDesk
+from reference_nodes.network._weights.server import WeightsServer
 from reference_nodes.network.peers import Peers
 from reference_nodes.revocation import Revocation
 from reference_nodes.trust import _store, authority, begin, new_key, renew_identity, save_identity
@@ -63,6 +64,7 @@ class Process:
         _store._stores.clear()
         self.machine, self.identity = machine, identity
         self.peers = Peers(identity.node_id, (), None, None, None)
+        self.weights = WeightsServer()
         self.revocation = self.peers.barred = Revocation(self, identity)
         identity.trust_store.reserve_space()
         _store._stores.clear()
