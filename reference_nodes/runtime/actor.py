@@ -91,6 +91,11 @@ class Actor(Generic[T]):
         """Items in the mailbox."""
         return self._receive.statistics().current_buffer_used
 
+    @property
+    def wakes_late(self) -> bool:
+        """Whether a timer is due before the task wakes up. :meth:`catch_up` corrects that."""
+        return self._nap is not None and self.timers.next() < self._nap.deadline
+
     async def put(self, item: T) -> None:
         """Hand over ``item``; waits while the mailbox is full. Not always a checkpoint.
 
@@ -111,8 +116,7 @@ class Actor(Generic[T]):
         try:
             self._handle(item)
         except BaseException as fault:  # Also SystemExit from a signal handler: the caller may be outside any task.
-            self._fault = fault
-            nap.cancel()
+            self.fail(fault)
             return True
         if not more:
             self.catch_up()
@@ -127,14 +131,19 @@ class Actor(Generic[T]):
         try:
             self._fire_due()
         except BaseException as fault:
-            self._fault = fault
-            nap.cancel()
+            self.fail(fault)
             return
         if self._soon:
             nap.cancel()
-        elif self.timers.next() < nap.deadline:
+        elif self.wakes_late:
             # The other way round the task only wakes up early, and sleeps again.
             nap.deadline = self.timers.next()
+
+    def fail(self, fault: BaseException) -> None:
+        """End the sleeping task with the exception of a handler that ran elsewhere."""
+        assert self._nap is not None
+        self._fault = fault
+        self._nap.cancel()
 
     def put_own(self, item: T) -> None:
         """For the handlers themselves: take ``item`` after other tasks had a turn. The caller bounds how many."""
