@@ -14,7 +14,7 @@ from dsdproto.roles.leader.choosing import choose_verifier
 from dsdproto.roles.leader.following import ASK_AGAIN
 from dsdproto.roles.leader.session import Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
-from dsdproto.wire.messages import Progress, Release, Wait
+from dsdproto.wire.messages import Progress, Wait
 
 
 def progress(leader: LeaderState, session: Session, seat: VerifierSeat, message: Progress, now: float) -> None:
@@ -33,7 +33,7 @@ def progress(leader: LeaderState, session: Session, seat: VerifierSeat, message:
             return
         link = _free_verifier(leader, session, now)
         if link is not None:
-            _move(leader, session, seat, link, now)
+            workers.reassign(leader, session, seat, link, now)
             return
     client = session.client
     if client is not None and leader.links[client[0]].has(Feature.PROGRESS):
@@ -48,7 +48,7 @@ def spread(leader: LeaderState, now: float) -> None:
     session = min(waiting, key=lambda each: each.since or 0.0)
     link, seat = _free_verifier(leader, session, now), session.verifier
     if link is not None and seat is not None:
-        _move(leader, session, seat, link, now)
+        workers.reassign(leader, session, seat, link, now)
 
 
 def _free_verifier(leader: LeaderState, session: Session, now: float) -> int | None:
@@ -60,9 +60,3 @@ def _free_verifier(leader: LeaderState, session: Session, now: float) -> int | N
         return choose_verifier(leader, session, without=crowded)[0]
     except PeerError:
         return None
-
-
-def _move(leader: LeaderState, session: Session, seat: VerifierSeat, link: int, now: float) -> None:
-    leader.out.append(Send(*seat.key, Release()))
-    changing_over.unseat_verifier(leader, session)
-    workers.assign(leader, session, now, link=link)

@@ -136,11 +136,16 @@ def move_to_longer_context(leader: LeaderState, session: Session, seat: Verifier
         link, _ = choose_verifier(leader, session, without=no_better)
     except PeerError:
         return False
+    session.full_verifiers[seat.key[0]] = now  # This also names it as a source of the KV cache.
+    reassign(leader, session, seat, link, now)
+    return True
+
+
+def reassign(leader: LeaderState, session: Session, seat: VerifierSeat, link: int, now: float) -> None:
+    """Release the session's verifier, and assign the session to the one on ``link``."""
     leader.out.append(Send(*seat.key, Release()))
     changing_over.unseat_verifier(leader, session)
-    session.full_verifiers[seat.key[0]] = now  # This also names it as a source of the KV cache.
     assign(leader, session, now, link=link)
-    return True
 
 
 def patience(leader: LeaderState, session: Session, link: int) -> float:
