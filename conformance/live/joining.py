@@ -55,6 +55,8 @@ class Line:
         self.name = name
         self.trial = trial
         self.stream = stream
+        # OpenSSL refuses to return it once the connection has failed.
+        self._certificate = stream.getpeercert(binary_form=True)
         self.due = due
         self.ended = ""
         """how the testee's byte stream ended; empty: it has not, as far as anybody looked"""
@@ -65,7 +67,7 @@ class Line:
 
     @property
     def certificate(self) -> x509.Certificate:
-        return x509.load_der_x509_certificate(self.stream.getpeercert(binary_form=True))
+        return x509.load_der_x509_certificate(self._certificate)
 
     # ------------------------------------------------------------ out
 

@@ -123,6 +123,8 @@ class Peer:
         self.name = name
         self.trial = trial
         self.stream = stream
+        # OpenSSL refuses to return it once the connection has failed.
+        self._certificate = stream.getpeercert(binary_form=True)
         self.identity = identity
         self.judge = Judge(name, hello, dialer=dialer)
         self.site: Any = None
@@ -188,8 +190,7 @@ class Peer:
 
     @property
     def certificate(self) -> x509.Certificate:
-        der = self.stream.getpeercert(binary_form=True)
-        return x509.load_der_x509_certificate(der)
+        return x509.load_der_x509_certificate(self._certificate)
 
     @property
     def peer_id(self) -> bytes:

@@ -132,7 +132,7 @@ def peer_called(stream: Stream) -> str:
 
 def peer_certificate(stream: Stream) -> x509.Certificate:
     """Raises :class:`WrongNode` if the other end showed none."""
-    der = stream.tls.getpeercert(binary_form=True)
+    der = stream.peer_der
     if der is None:
         raise WrongNode("cannot authenticate the peer: it showed no certificate.")
     return x509.load_der_x509_certificate(der)

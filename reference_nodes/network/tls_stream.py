@@ -36,6 +36,8 @@ class TlsStream(trio.abc.Stream):
         self._outgoing = ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_side)
         """version, certificates and protocol of the connection"""
+        self.peer_der: bytes | None = None
+        """the peer's certificate, which OpenSSL refuses to return once the connection has failed"""
         self._unsent = b""
         """records of which the transport did not take all at once"""
         self._sending = self._receiving = False
@@ -57,6 +59,7 @@ class TlsStream(trio.abc.Stream):
                     await self._push()
                 raise trio.BrokenResourceError from fault
             else:
+                self.peer_der = self.tls.getpeercert(binary_form=True)
                 await self._push()
                 return
 
