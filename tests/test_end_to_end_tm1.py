@@ -60,8 +60,7 @@ async def test_the_stream_equals_the_target_alone(
     town: Town, drafters: int, temperature: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On a busy machine a forward of TM-1 takes so long that the leader would time its drafters, and put them to rest.
-    for module in ("dsdproto.policy.pace", "dsdproto.roles.leader._drafting"):
-        monkeypatch.setattr(f"{module}.QUICK", float("inf"))
+    monkeypatch.setattr("dsdproto._scheduler.tuning.MIN_PASS_S", float("inf"))
     asked = contract(60, temperature)
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(open_node(town.config(*AT_ONCE)))

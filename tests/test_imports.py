@@ -59,6 +59,8 @@ dsdproto.channels dsdproto.effects dsdproto.grease dsdproto.identity dsdproto.ph
 dsdproto.connection dsdproto.madeup dsdproto.session dsdproto.testmodel dsdproto.trie_types
 dsdproto.commit dsdproto.node dsdproto.state dsdproto.trie
 dsdproto.policy
+dsdproto._scheduler
+dsdproto.policy.pace dsdproto.policy.worth
 dsdproto.roles
 dsdproto._verifiers dsdproto.invariants
 

@@ -21,8 +21,8 @@ import trio
 from dsdplab.bench._machine_load import sample_load
 from dsdplab.bench._up_cluster import DSDP, cores, open_up_cluster
 from dsdplab.profile.measure import machine
+from dsdproto._scheduler.tuning import IDLE_DELAY_S
 from dsdproto.roles.client import NOBODY
-from dsdproto.roles.leader._idle_scoring import IDLE_DELAY_S
 from dsdproto.wire.messages import Contract
 from reference_nodes._display.overview import Overview
 from reference_nodes.about import agent

@@ -1,6 +1,6 @@
 """A verifier's speed with its drafters and without them (clause L-19).
 
-Leaders record both speeds here for status, and decide with :mod:`dsdproto.policy._planner`. :meth:`Pace.observe` gives
+Leaders record both speeds here for status, and decide with the scheduler's draft planner. :meth:`Pace.observe` gives
 the same planner to programs that time whole rounds themselves.
 """
 
@@ -9,16 +9,16 @@ from __future__ import annotations
 from collections.abc import Hashable
 from dataclasses import dataclass, field, replace
 
-from dsdproto.policy._estimates import DrafterCosts
-from dsdproto.policy._forward_time import Contender
-from dsdproto.policy._planner import BASELINE, HORIZON_TOKENS, TRIAL_ROUNDS, DraftPlanner, Mode, Option
-from dsdproto.policy._speedup import MAX_DEPTH
+from dsdproto._scheduler.estimates import DrafterCosts
+from dsdproto._scheduler.forward_time import Contender
+from dsdproto._scheduler.planner import BASELINE, DraftPlanner, Mode, Option
+from dsdproto._scheduler.tuning import HORIZON_TOKENS, MAX_DEPTH, MIN_PASS_S, TRIAL_ROUNDS
 
 GAIN = 0.1
 """Weight of a new round in a moving average."""
 READY = 16
 """Rounds that drafters may spend on prefill before rounds without drafts count against them."""
-QUICK = 0.003
+QUICK = MIN_PASS_S
 """Forward pass time, in seconds, below which speeds are not compared, because message latency is just as long."""
 CROWD = 0.2
 """Share of a verifier used by other sessions above which a session's speed says nothing about its drafters."""

@@ -1,13 +1,13 @@
 """Whether a drafter is paused because it adds little to the others (clause L-21).
 
-This is the released interface to the rule that leaders apply through :mod:`dsdproto.policy._planner`.
+This is the released interface to the rule that leaders apply through :mod:`dsdproto._scheduler.planner`.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from dsdproto.policy._estimates import UniqueTokens
+from dsdproto._scheduler.estimates import UniqueTokens
 
 TRIAL, LITTLE, LEAST_REST, LONGEST_REST = 12, 0.1, 48, 768
 """Unused, and kept for programs that import them."""

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from math import inf
 
+from dsdproto._scheduler.estimates import DrafterCosts, Duration
 from dsdproto.effects import (
     LOCAL_FAR,
     LOCAL_NEAR,
@@ -40,7 +41,6 @@ from dsdproto.effects import (
     TimerFired,
 )
 from dsdproto.errors import LocalError, PeerError
-from dsdproto.policy._estimates import DrafterCosts, Duration
 from dsdproto.policy._response_history import Owner, OwnerHistory, ResponseHistory
 from dsdproto.policy.acceptance import AcceptanceEstimator, probability_of
 from dsdproto.policy.admission import Admission

@@ -17,9 +17,9 @@ import trio
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
+from dsdproto._scheduler.planner import Mode
 from dsdproto.effects import LOCAL_NEAR
 from dsdproto.identity import node_id_text
-from dsdproto.policy._planner import Mode
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader

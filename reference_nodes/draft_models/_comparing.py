@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from dsdproto.policy._estimates import DrafterCosts, Duration, HitRate
-from dsdproto.policy._planner import DraftPlanner, Mode, Option
+from dsdproto._scheduler.estimates import DrafterCosts, Duration, HitRate
+from dsdproto._scheduler.planner import DraftPlanner, Mode, Option
 from reference_nodes.draft_models.candidates import Candidate
 from reference_nodes.draft_models.estimates import WRITING
 

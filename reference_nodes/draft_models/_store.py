@@ -14,10 +14,10 @@ from typing import Any
 
 import trio
 
+from dsdproto._scheduler.estimates import DrafterCosts, Duration, HitRate
+from dsdproto._scheduler.forward_time import CONTEXT, ForwardTime
+from dsdproto._scheduler.planner import DraftPlanner
 from dsdproto.node import NodeMachine
-from dsdproto.policy._estimates import DrafterCosts, Duration, HitRate
-from dsdproto.policy._forward_time import CONTEXT, ForwardTime
-from dsdproto.policy._planner import DraftPlanner
 from dsdproto.policy.pace import QUICK
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader

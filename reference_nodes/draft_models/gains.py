@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dsdproto.policy._speedup import plan_concurrent, plan_sequential
+from dsdproto._scheduler.speedup import plan_concurrent, plan_sequential
 
 MOST_DRAFTS = 8
 """Default maximum number of draft tokens that a leader requests at once."""

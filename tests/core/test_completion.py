@@ -7,12 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsdproto.policy._completion import Response, Route, choose_route
-from dsdproto.policy._estimates import DrafterCosts, Duration, Finding, HitRate, MeasuredGain, Ratio
-from dsdproto.policy._forward_time import ChunkTime, ForwardTime
-from dsdproto.policy._pipelining import Helper, HelperCosts, PrefillCosts
-from dsdproto.policy._planner import DraftPlanner, Mode, Option
-from dsdproto.policy._speedup import plan_concurrent, plan_sequential
+from dsdproto._scheduler.completion import Response, Route, choose_route
+from dsdproto._scheduler.estimates import DrafterCosts, Duration, Finding, HitRate, MeasuredGain, Ratio
+from dsdproto._scheduler.forward_time import ChunkTime, ForwardTime
+from dsdproto._scheduler.pipelining import Helper, HelperCosts, PrefillCosts
+from dsdproto._scheduler.planner import DraftPlanner, Mode, Option
+from dsdproto._scheduler.speedup import plan_concurrent, plan_sequential
 
 SEED = 7
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from dsdplab.simulator.plan import oracle
-from dsdproto.policy._lookup import Lookup
+from dsdproto._scheduler.lookup import Lookup
 from dsdproto.policy.windows import Sized
 from tests.core import phones
 from tests.core.drawn_machines import draw

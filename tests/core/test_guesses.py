@@ -10,8 +10,8 @@ import pytest
 from dsdplab.simulator.world import SimNode
 from dsdpmodels.base import BackendError
 from dsdpmodels.tm1 import tm1_target
+from dsdproto._scheduler.estimates import ExplorationBudget
 from dsdproto.node import NodeMachine
-from dsdproto.policy._estimates import ExplorationBudget
 from dsdproto.registry import MAX_GUESSES, Feature, Role
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.roles.verifier import Verifier, VerifierConfig

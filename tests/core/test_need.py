@@ -8,14 +8,8 @@ from typing import Any
 
 import pytest
 
-from dsdproto.policy._autoscaling import (
-    MAX_ROUND_SLOWDOWN,
-    MIN_VERIFIERS,
-    PREFILL_WINDOW_S,
-    SESSIONS_PER_DRAFTER,
-    CapacityModel,
-    Load,
-)
+from dsdproto._scheduler.autoscaling import CapacityModel, Load
+from dsdproto._scheduler.tuning import MAX_ROUND_SLOWDOWN, MIN_VERIFIERS, PREFILL_WINDOW_S, SESSIONS_PER_DRAFTER
 from dsdproto.registry import Role
 from dsdproto.roles.leader._autoscaling import drafters_needed, verifiers_needed
 from dsdproto.roles.verifier import Verifier

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from dsdproto import madeup
+from dsdproto._scheduler.tuning import SESSIONS_PER_DRAFTER
 from dsdproto.effects import LOCAL_NEAR, Received, Show
-from dsdproto.policy._autoscaling import SESSIONS_PER_DRAFTER
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.roles.leader import totals
 from dsdproto.wire.messages import Advance, Attach, Block, Capacity, Error, Open

@@ -349,7 +349,7 @@ def test_the_report_compares_cell_by_cell(folder):
 def test_cells_are_predicted_in_the_order_in_which_they_ran(folder, monkeypatch):
     """A drafter that was too far away to pay still rests when it has come near."""
     # Detecting the change would hide most of the effect by which this test recognizes the order.
-    monkeypatch.setattr("dsdproto.policy._estimates.CHANGE_FACTOR", 1e9)
+    monkeypatch.setattr("dsdproto._scheduler.tuning.CHANGE_FACTOR", 1e9)
     slow_down(folder, 1.3)
 
     def near(*rtts):

@@ -9,14 +9,14 @@ from unittest.mock import Mock
 import pytest
 
 from dsdplab.simulator._home_network import PASS_S, HomeNetwork, Machine, Request, draw, token_at
+from dsdproto._scheduler.estimates import Finding, HitRate, MeasuredGain
+from dsdproto._scheduler.planner import DraftPlanner
+from dsdproto._scheduler.tuning import LATER_ROWS
 from dsdproto.effects import LOCAL_NEAR
-from dsdproto.policy._estimates import Finding, HitRate, MeasuredGain
-from dsdproto.policy._planner import DraftPlanner
 from dsdproto.registry import Role
 from dsdproto.roles.leader import _scheduling, shared_prefixes
 from dsdproto.roles.leader._context_limits import is_outgrowing, reachable_position
 from dsdproto.roles.leader._gains import contributions, planner_for
-from dsdproto.roles.leader._probing import LATER_ROWS
 from dsdproto.roles.leader.following import load_told
 from dsdproto.wire.messages import Capacity
 

@@ -9,8 +9,8 @@ import pytest
 
 from dsdplab.simulator._home_network import HomeNetwork, Machine, Request
 from dsdproto import madeup
+from dsdproto._scheduler.planner import Mode
 from dsdproto.identity import node_id_text
-from dsdproto.policy._planner import Mode
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import LOOKAHEAD
 from dsdproto.roles.leader._unused_drafters import REASONS

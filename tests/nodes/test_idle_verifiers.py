@@ -12,8 +12,8 @@ from dsdpmodels import memory
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.own.kernels import compile_forward
 from dsdpmodels.tm1 import tm1_draft
+from dsdproto._scheduler.tuning import TAIL_ROWS
 from dsdproto.node import NodeMachine
-from dsdproto.policy._pipelining import TAIL_ROWS
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.leader import Leader, LeaderConfig

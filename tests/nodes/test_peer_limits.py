@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_draft
+from dsdproto._scheduler.tuning import MAX_DRAFTERS
 from dsdproto.effects import Compute, Computed, Send, SetTimer, TimerFired
 from dsdproto.policy._bounds import MAX_DEPARTED, forget_departed
-from dsdproto.policy._planner import MAX_DRAFTERS
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.leader.config import LeaderConfig

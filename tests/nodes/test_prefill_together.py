@@ -16,8 +16,9 @@ from hypothesis import strategies as st
 from dsdplab.bench._prefill import VERIFIER, Machines, _Timed, bench_prefill, prefill_text
 from dsdpmodels.compute import ONE_THREAD
 from dsdproto import madeup
+from dsdproto._scheduler.pipelining import balance_layers
+from dsdproto._scheduler.tuning import TAIL_ROWS
 from dsdproto.effects import Received
-from dsdproto.policy._pipelining import TAIL_ROWS, balance_layers
 from dsdproto.policy.splitting import Holding
 from dsdproto.registry import Role
 from dsdproto.roles.work import LayersWork

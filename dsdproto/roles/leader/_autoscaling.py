@@ -1,4 +1,4 @@
-"""Collect verifier measurements and report how many workers the load needs (:mod:`dsdproto.policy._autoscaling`).
+"""Collect verifier measurements and report how many workers the load needs (:mod:`dsdproto._scheduler.autoscaling`).
 
 ``leader.needs`` holds a capacity model for each target model. A *seat* is a verifier's state in one session; its
 ``place`` is the session's position in that verifier's queue, or 0. In a load report, ``room`` counts free sessions.
@@ -6,7 +6,8 @@
 
 from __future__ import annotations
 
-from dsdproto.policy._autoscaling import MIN_VERIFIERS, SESSIONS_PER_DRAFTER, CapacityModel, Load
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.autoscaling import CapacityModel, Load
 from dsdproto.roles.leader.session import Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Verdict
@@ -21,12 +22,12 @@ def verifiers_needed(leader: LeaderState, now: float) -> float:
     for session in leader.sessions.values():
         by_target.setdefault(_target(leader, session), []).append(session)
     needs = [leader.needs.get(name, CapacityModel()).verifiers(_load(each), now) for name, each in by_target.items()]
-    return max(sum(needs), MIN_VERIFIERS)
+    return max(sum(needs), tuning.MIN_VERIFIERS)
 
 
 def drafters_needed(leader: LeaderState) -> float:
     """Return the fractional number of drafters needed for the sessions that allow drafts."""
-    return sum([session.max_drafters > 0 for session in leader.sessions.values()]) / SESSIONS_PER_DRAFTER
+    return sum([session.max_drafters > 0 for session in leader.sessions.values()]) / tuning.SESSIONS_PER_DRAFTER
 
 
 def computed(leader: LeaderState, session: Session, seat: VerifierSeat, verdict: Verdict, now: float) -> None:

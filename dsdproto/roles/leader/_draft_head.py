@@ -6,9 +6,9 @@ peer, and a ``VerifierSeat`` is that verifier's state in one session.
 
 from __future__ import annotations
 
+from dsdproto._scheduler.draft_head import DraftHeadStats
+from dsdproto._scheduler.planner import DraftPlanner
 from dsdproto.errors import PeerError
-from dsdproto.policy._draft_head import DraftHeadStats
-from dsdproto.policy._planner import DraftPlanner
 from dsdproto.policy.acceptance import UNSCORED
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.roles.leader.links import Neighbour

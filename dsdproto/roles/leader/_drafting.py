@@ -3,29 +3,20 @@
 *Credit* is the number of draft tokens that a drafter may have outstanding; with none, it is paused (``rests``). A
 *seat* is one worker's state in one session, and its ``key`` is (link, channel). ``LOCAL_NEAR`` is the link to the
 leader's own node. A *guest* is a user's device that drafts only for that user's sessions. A *trial* runs a drafting
-mode for a few rounds only to measure it. Targets whose forward pass is faster than ``QUICK`` are not planned for.
+mode for a few rounds only to measure it. Targets faster than ``tuning.MIN_PASS_S`` are not planned for.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.estimates import DrafterCosts
+from dsdproto._scheduler.forward_time import Contender
+from dsdproto._scheduler.planner import BASELINE, Decision, DraftPlanner, Mode, Option, update_redundancy
 from dsdproto.effects import LOCAL_NEAR, Key
 from dsdproto.policy._draft_context import tokens_to_prefill
-from dsdproto.policy._estimates import DrafterCosts
-from dsdproto.policy._forward_time import Contender
-from dsdproto.policy._planner import (
-    BASELINE,
-    HORIZON_TOKENS,
-    TRIAL_ROUNDS,
-    Decision,
-    DraftPlanner,
-    Mode,
-    Option,
-    update_redundancy,
-)
 from dsdproto.policy.lag import GIVE_UP
-from dsdproto.policy.pace import QUICK
 from dsdproto.policy.windows import Adaptive
 from dsdproto.policy.worth import Worth
 from dsdproto.registry import Role
@@ -33,18 +24,6 @@ from dsdproto.roles.leader._scheduling import may_assist, uncached
 from dsdproto.roles.leader.session import DrafterSeat, Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Verdict
-
-REPLAN_ROUNDS = 4
-WARM_UP_PASSES = 24
-"""Until then estimates move quickly, and every round is planned."""
-MAX_TRIAL_ROUNDS = 16
-"""Length of a trial whose remote drafters are still prefilling."""
-MAX_SHARED_SLOWDOWN = 1.1
-"""By how much one session's drafter may lengthen the forward passes of a verifier that has other sessions too."""
-SHORT_PREFILL = 128
-"""Tokens that a drafter can prefill while its machine waits for the first chunk of a shared prefill."""
-CONTEXT_ROUNDS = 16
-"""Rounds between two updates of the context length that pass times refer to."""
 
 
 def planner_of(leader: LeaderState, session: Session) -> DraftPlanner:
@@ -104,7 +83,7 @@ def _competes(leader: LeaderState, session: Session, drafter: DrafterSeat) -> bo
         return bool(leader.served_at(link)) or link in leader.probes
     if link == LOCAL_NEAR or len(leader.served_at(link)) < 2:
         return False
-    return planner_of(leader, session).forward.slowdown(Contender.COLOCATED) > MAX_SHARED_SLOWDOWN
+    return planner_of(leader, session).forward.slowdown(Contender.COLOCATED) > tuning.MAX_SHARED_SLOWDOWN
 
 
 def _contender(session: Session, drafter: DrafterSeat) -> Contender:
@@ -127,7 +106,7 @@ def time_forward(leader: LeaderState, session: Session, seat: VerifierSeat, verd
     running = tuple(sorted({_contender(session, each) for each in drafters}))
     # A paused drafter finishes its step first, and a verifier's first pass includes the end of the prefill.
     settled, state.running = set(state.running) <= set(running), running
-    if seat.round % CONTEXT_ROUNDS == 2:
+    if seat.round % tuning.CONTEXT_ROUNDS == 2:
         contexts = [each.chain.position for each in leader.served_at(seat.key[0])]
         planner.forward.set_context(sum(contexts) // len(contexts))
     if seat.round == 1:
@@ -143,14 +122,14 @@ def time_forward(leader: LeaderState, session: Session, seat: VerifierSeat, verd
 def weigh(leader: LeaderState, session: Session, seat: VerifierSeat, added: Counter[int]) -> None:
     """Record what each drafter adds to the others (L-21). ``added``: tokens that it alone proposed, by its number."""
     planner = session.drafting.planner
-    remote = _remote(session) if planner is not None and planner.forward.single_row >= QUICK else []
+    remote = _remote(session) if planner is not None and planner.forward.single_row >= tuning.MIN_PASS_S else []
     active = [each for each in remote if not each.rests and each.rounds and each.lag.missed < GIVE_UP]
     update_redundancy(
         [(each.costs, added[each.entry.number]) for each in active if not each.costs.redundant],
         [each.costs for each in remote if each.costs.redundant],
     )
     for drafter in session.drafters.values():
-        drafter.costs.behind |= len(drafter.lag.unanswered) >= REPLAN_ROUNDS
+        drafter.costs.behind |= len(drafter.lag.unanswered) >= tuning.REPLAN_ROUNDS
         if drafter.rests:  # Growing uncertainty is what earns it another trial.
             drafter.costs.acceptance.age(0.999)
             if _contender(session, drafter) is Contender.REMOTE:
@@ -167,16 +146,20 @@ def after_round(leader: LeaderState, session: Session) -> None:
     state = session.drafting
     if state.decision is BASELINE and state.planner is not None:
         state.trial_rounds += 1
-        if state.planner.forward.since_baseline and state.trial_rounds < TRIAL_ROUNDS:
+        if state.planner.forward.since_baseline and state.trial_rounds < tuning.TRIAL_ROUNDS:
             return
         # Grammars and other leaders can add rows to every pass. The attempt counts, or it would never end.
         state.planner.forward.baselines, state.planner.forward.since_baseline = state.planner.forward.baselines or 1, 0
     elif state.decision is not None and state.decision.trial:
         reading = state.decision.mode is Mode.REMOTE and all(each.lag.reading for each in _remote(session))
-        state.trial_rounds += TRIAL_ROUNDS / MAX_TRIAL_ROUNDS if reading and not _slowed(session) else 1
-        if state.trial_rounds < TRIAL_ROUNDS:
+        state.trial_rounds += tuning.TRIAL_ROUNDS / tuning.MAX_TRIAL_ROUNDS if reading and not _slowed(session) else 1
+        if state.trial_rounds < tuning.TRIAL_ROUNDS:
             return
-    elif state.planner and state.planner.forward.passes > WARM_UP_PASSES and session.rounds % REPLAN_ROUNDS != 1:
+    elif (
+        state.planner
+        and state.planner.forward.passes > tuning.WARM_UP_PASSES
+        and session.rounds % tuning.REPLAN_ROUNDS != 1
+    ):
         return
     plan(leader, session)
 
@@ -190,13 +173,13 @@ def plan(leader: LeaderState, session: Session) -> None:
     """Decide where the session's drafts come from."""
     state, planner = session.drafting, planner_of(leader, session)
     state.decision, state.trial_rounds = None, 0.0
-    if not leader.config.never_slower or session.verifier is None or planner.forward.single_row < QUICK:
+    if not leader.config.never_slower or session.verifier is None or planner.forward.single_row < tuning.MIN_PASS_S:
         return
     state.sessions = len(leader.served_at(session.verifier.key[0])) or 1
     if session.drafters or session.heads:
         end = len(session.contract.prompt) + session.contract.max_tokens
-        left = min(max(end - session.chain.position, 1), HORIZON_TOKENS)
-        explore = session.rounds > 0 and state.sessions == 1 and left > 2 * TRIAL_ROUNDS
+        left = min(max(end - session.chain.position, 1), tuning.HORIZON_TOKENS)
+        explore = session.rounds > 0 and state.sessions == 1 and left > 2 * tuning.TRIAL_ROUNDS
         state.decision = planner.decide(_options(session), left, state.sessions, explore)
         state.stands_in = _needs_stand_in(session, planner, state.decision, left)
 
@@ -262,6 +245,6 @@ def limits(leader: LeaderState, session: Session, key: Key) -> tuple[int, int]:
     if may_assist(leader, session, key[0]):
         # Drafting would take the cores that compute the target's prefill.
         assert session.verifier is not None
-        credit = min(credit, int(uncached(leader, session, session.verifier.key[0]) <= SHORT_PREFILL))
+        credit = min(credit, int(uncached(leader, session, session.verifier.key[0]) <= tuning.SHORT_PREFILL))
     spare = drafter.costs.redundant and any(not each.costs.redundant and each.lag.keeps_up for each in _remote(session))
     return credit if mode in (None, Mode.REMOTE) and not drafter.gives_way and not spare else 0, window

@@ -6,9 +6,10 @@ from dataclasses import replace
 from math import hypot, inf
 from typing import NamedTuple
 
-from dsdproto.policy._estimates import DrafterCosts, Finding
-from dsdproto.policy._planner import TRIAL_ROUNDS, DraftPlanner, Mode, Option
-from dsdproto.policy.pace import QUICK, Mean, Pace
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.estimates import DrafterCosts, Finding
+from dsdproto._scheduler.planner import DraftPlanner, Mode, Option
+from dsdproto.policy.pace import Mean, Pace
 from dsdproto.registry import Role
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import Session, VerifierSeat
@@ -34,7 +35,12 @@ def compare(
     verifier = leader.links[seat.key[0]]
     planner = session.drafting.planner
     pace = verifier.pace = verifier.pace or Pace()
-    if planner is None or planner.forward.single_row < QUICK or seat.round == 1 or session.drafting.sessions > 1:
+    if (
+        planner is None
+        or planner.forward.single_row < tuning.MIN_PASS_S
+        or seat.round == 1
+        or session.drafting.sessions > 1
+    ):
         return
     token_s = planner.forward.single_row + planner.overhead
     gain = planner.gain
@@ -51,7 +57,7 @@ def compare(
             costs = drafter.costs
             costs.added = costs.added.updated(*_over_own(planner, verifier, drafter.entry.model, costs))
             # A paused drafter has no rounds of its own, only a measured acceptance rate and step time.
-            measured = gain.error < inf and round(costs.acceptance.trials) >= TRIAL_ROUNDS
+            measured = gain.error < inf and round(costs.acceptance.trials) >= tuning.TRIAL_ROUNDS
             if drafter.rests and measured and costs.added is Finding.UNKNOWN:
                 expected = planner.speedup(Option(Mode.REMOTE, costs), planner.rounds())
                 if expected < gain.speedup - 2.0 * gain.error or gain.finding is Finding.NO_GAIN:
@@ -94,13 +100,13 @@ def contributions(leader: LeaderState, verifier: Neighbour) -> dict[bytes, Contr
 def speedups_by_node(leader: LeaderState, verifier: Neighbour) -> dict[bytes, float]:
     """Return, for each linked drafter that has been measured, the expected speedup if only it drafted."""
     planner = planner_for(leader, verifier)
-    if planner.forward.single_row < QUICK:
+    if planner.forward.single_row < tuning.MIN_PASS_S:
         return {}
     linked = {each.node_id for each in leader.links.values()}
     rounds = planner.rounds()
     found = {}
     for (node, _), costs in planner.drafters.items():
-        if node in linked and costs.acceptance.trials >= TRIAL_ROUNDS:
+        if node in linked and costs.acceptance.trials >= tuning.TRIAL_ROUNDS:
             modes = (Mode.TURNS, Mode.CONCURRENT) if node == verifier.node_id else (Mode.REMOTE,)
             found[node] = max(1.0, *[planner.speedup(Option(mode, costs), rounds) for mode in modes])
     return found

@@ -7,6 +7,7 @@ the target, and a new session cancels it. Each proposed token is one *trial* for
 
 from __future__ import annotations
 
+from dsdproto._scheduler import tuning
 from dsdproto.effects import LOCAL_NEAR, CancelTimer, Send, SetTimer
 from dsdproto.registry import DetachReason, Role
 from dsdproto.roles.leader.session import Session
@@ -14,13 +15,6 @@ from dsdproto.roles.leader.state import LeaderState, Replay
 from dsdproto.wire.messages import Advance, Attach, Attached, Detach, Propose
 
 TIMER = ("replay", b"")
-IDLE_DELAY_S = 0.5
-ENOUGH_TRIALS = 120
-"""Trials after which replays stop. A paused drafter's trials decay, so replays resume a few hundred tokens later."""
-STEP_TIMEOUT_S = 10.0
-MIN_TOKENS, MAX_TOKENS = 8, 48
-MAX_PROMPT_TOKENS = 512
-"""Longest prompt to replay. A drafter's prefill cannot be interrupted, so a longer one could delay the next request."""
 
 
 def enqueue(leader: LeaderState, session: Session, now: float) -> None:
@@ -28,14 +22,14 @@ def enqueue(leader: LeaderState, session: Session, now: float) -> None:
     own = next((each for each in session.drafters.values() if each.key[0] == LOCAL_NEAR), None)
     if own is None or not own.rests or session.guest is not None or len(leader.sessions) > 1:
         return
-    if own.costs.replayed and own.costs.acceptance.trials >= ENOUGH_TRIALS:
+    if own.costs.replayed and own.costs.acceptance.trials >= tuning.REPLAY_TRIALS:
         return
-    tokens = session.committed[:MAX_TOKENS]
-    if len(tokens) >= MIN_TOKENS and len(session.contract.prompt) <= MAX_PROMPT_TOKENS:
+    tokens = session.committed[: tuning.MAX_REPLAY_TOKENS]
+    if len(tokens) >= tuning.MIN_REPLAY_TOKENS and len(session.contract.prompt) <= tuning.MAX_REPLAY_PROMPT:
         cancel(leader)
         attach = Attach(session=session.id, contract=session.contract, committed=(), credit=1, window=1, width=1)
         leader.replay = Replay(attach, tokens, own.entry.model, own.costs)
-        leader.out.append(SetTimer(TIMER, now + IDLE_DELAY_S))
+        leader.out.append(SetTimer(TIMER, now + tuning.IDLE_DELAY_S))
 
 
 def cancel(leader: LeaderState) -> None:
@@ -56,7 +50,7 @@ def timer_fired(leader: LeaderState, now: float) -> None:
         cancel(leader)
         return
     replay.key = LOCAL_NEAR, leader.open_channel(LOCAL_NEAR)
-    leader.out += [Send(*replay.key, replay.attach), SetTimer(TIMER, now + STEP_TIMEOUT_S)]
+    leader.out += [Send(*replay.key, replay.attach), SetTimer(TIMER, now + tuning.REPLAY_TIMEOUT_S)]
 
 
 def received(leader: LeaderState, replay: Replay, message: object, now: float) -> None:
@@ -71,10 +65,13 @@ def received(leader: LeaderState, replay: Replay, message: object, now: float) -
             if replay.scored:
                 replay.costs.step.observe(now - replay.asked)
             else:  # A burst of other work may have paused it, so the old times get little weight.
-                replay.costs.replayed, replay.costs.step.samples = True, min(replay.costs.step.samples, MIN_TOKENS)
+                replay.costs.replayed, replay.costs.step.samples = (
+                    True,
+                    min(replay.costs.step.samples, tuning.MIN_REPLAY_TOKENS),
+                )
             replay.scored, replay.asked = replay.scored + 1, now
             if replay.scored < len(replay.tokens):
                 advance = Advance(position=message.position + 1, ref=0, tokens=(token,))
-                leader.out += [Send(*replay.key, advance), SetTimer(TIMER, now + STEP_TIMEOUT_S)]
+                leader.out += [Send(*replay.key, advance), SetTimer(TIMER, now + tuning.REPLAY_TIMEOUT_S)]
                 return
     cancel(leader)

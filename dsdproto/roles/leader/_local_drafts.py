@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from math import log2
 
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.lookup import Lookup
+from dsdproto._scheduler.planner import BASELINE, Mode
+from dsdproto._scheduler.speedup import round_value, value_after_drafting
 from dsdproto.effects import LOCAL_NEAR, Tell
 from dsdproto.policy._draft_context import tokens_to_prefill
-from dsdproto.policy._lookup import Lookup
-from dsdproto.policy._planner import BASELINE, Mode
-from dsdproto.policy._speedup import round_value, value_after_drafting
 from dsdproto.registry import Role
 from dsdproto.roles._turns import Turn
 from dsdproto.roles.leader._drafting import takes_turns
@@ -23,12 +24,6 @@ from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import DrafterEntry
 
 LOOKUP_MODEL = "ngram"
-MIN_MODEL_SPEEDUP = 1.1
-"""Speedup below which a remote drafter is supplemented by n-gram lookup."""
-MIN_TIMEOUT_S, TIMEOUT_FACTOR = 1.0, 8.0
-"""A draft step times out after this multiple of its expected time, but not before the minimum (clause L-6)."""
-MIN_PREFILL_TOKENS = 4
-"""A step that first has to process more tokens than this is timed as a prefill."""
 
 
 def schedule(leader: LeaderState, session: Session, drafter: DrafterSeat) -> None:
@@ -48,7 +43,9 @@ def take_turn(leader: LeaderState, session: Session, seat: VerifierSeat, now: fl
         forward, costs = planner.forward.single_row, drafter.costs
         if nodes := _nodes_worth_expanding(session, seat, drafter):
             expected = costs.step_seconds(forward) + costs.prefill_seconds(forward, drafter.unread)
-            drafter.step = Step(now, now + max(TIMEOUT_FACTOR * expected, MIN_TIMEOUT_S), drafter.sent)
+            drafter.step = Step(
+                now, now + max(tuning.STEP_TIMEOUT_FACTOR * expected, tuning.MIN_STEP_TIMEOUT_S), drafter.sent
+            )
             leader.out.append(Tell(Role.DRAFTER, Turn(drafter.key[1], nodes)))
     return drafter.step.deadline if drafter.step is not None and now < drafter.step.deadline else None
 
@@ -88,7 +85,7 @@ def turn_done(leader: LeaderState, channel: int, now: float) -> None:
     if drafter.sent == drafter.step.sent:
         drafter.exhausted_at = seat.session.chain.position
     if seat.session.drafting.sessions == 1 and not drafter.busy:
-        if drafter.unread > MIN_PREFILL_TOKENS:
+        if drafter.unread > tuning.MIN_PREFILL_TOKENS:
             costs.prefill.observe(max(seconds - costs.step.seconds, 0.0) / tokens_to_prefill(drafter.unread))
         elif seconds:
             costs.step.observe(seconds)
@@ -103,7 +100,7 @@ def look_up(leader: LeaderState, session: Session) -> None:
     decision = state.decision
     if decision is None or decision is BASELINE or decision.mode in (Mode.TURNS, Mode.CONCURRENT):
         return
-    if decision.speedup >= MIN_MODEL_SPEEDUP:
+    if decision.speedup >= tuning.MIN_MODEL_SPEEDUP:
         return
     if state.lookup is None:
         own = next((each for each in session.drafters.values() if each.key[0] == LOCAL_NEAR), None)

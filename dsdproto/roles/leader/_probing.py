@@ -11,9 +11,10 @@ from hashlib import sha256
 from math import inf
 
 from dsdproto import madeup
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.estimates import Duration, Ratio
+from dsdproto._scheduler.planner import DraftPlanner
 from dsdproto.effects import LOCAL_NEAR, Key, Send
-from dsdproto.policy._estimates import Duration, Ratio
-from dsdproto.policy._planner import PREFILL_ROWS, DraftPlanner
 from dsdproto.prefix import short_digest
 from dsdproto.registry import SESSION_ID_BYTES, Role
 from dsdproto.roles.leader.session import Session
@@ -23,30 +24,16 @@ from dsdproto.session import chain_of
 from dsdproto.trie import Subtree
 from dsdproto.wire.messages import Assign, Assigned, Error, ModelOffer, Progress, Release, Verdict, Verify
 
-FIRST_ROWS = (1, 1, 4, 1, PREFILL_ROWS)
-LATER_ROWS = (1, 1, 4, 2)
-"""Rows of a probe's passes. The first pass is a warm-up."""
-INTERVAL_S, DRAFTING_INTERVAL_S = 10.0, 60.0
-"""Age of a measurement at which it is repeated: on an idle machine, and on one that has to pause its drafter."""
-INTERVAL_PASSES = 30
-"""Minimum age in forward passes, so that probes take little of a slow machine."""
-IDLE_DELAY_S = 0.5
-"""Pause after a response, because programs often send the next request at once."""
-RECOVERY_FACTOR = 1.5
-"""Speedup between two probes at which a machine's drafter gets another chance."""
-TIMEOUT_S = 60.0
-"""Limit for one response. It is also the pause after a failed probe."""
-
 
 def start_due(leader: LeaderState, links: Sequence[int], now: float) -> bool:
     """Start and time out probes of the verifiers on ``links``. Return whether to call this again soon."""
     for link, probe in list(leader.probes.items()):
-        if now > probe.asked + TIMEOUT_S:
+        if now > probe.asked + tuning.MAX_PROBE_INTERVAL_S:
             _release(leader, link)
             failed(leader, link, now)
     if leader.sessions:
         leader.active_at = now
-    elif now < leader.active_at + IDLE_DELAY_S:
+    elif now < leader.active_at + tuning.IDLE_DELAY_S:
         return True
     for link in links:
         offers = leader.links[link].offers(Role.VERIFIER)
@@ -64,7 +51,10 @@ def _is_due(leader: LeaderState, link: int, model: str, now: float) -> bool:
     age = leader.active_at - planner.times.measured_at if planner.times.measured_at > -inf else inf
     if not planner.times.knows_prefill and neighbour.probe_after == -inf:
         age = inf
-    if age < max(INTERVAL_S, min(INTERVAL_PASSES * planner.forward.single_row, DRAFTING_INTERVAL_S)):
+    if age < max(
+        tuning.PROBE_INTERVAL_S,
+        min(tuning.PROBE_INTERVAL_PASSES * planner.forward.single_row, tuning.MAX_PROBE_INTERVAL_S),
+    ):
         return False
     seats = leader.seats_at(link)
     if any(seat.role is Role.VERIFIER for _, seat in seats):
@@ -72,7 +62,7 @@ def _is_due(leader: LeaderState, link: int, model: str, now: float) -> bool:
     if len(leader.sessions) == 1 and not all(session.rounds for session in leader.sessions.values()):
         return False  # It may be helping with that prefill.
     drafting = any(seat.role is Role.DRAFTER and _is_needed(seat.session, key) for key, seat in seats)
-    return not drafting or age >= DRAFTING_INTERVAL_S
+    return not drafting or age >= tuning.MAX_PROBE_INTERVAL_S
 
 
 def _is_needed(session: Session, drafter: Key) -> bool:
@@ -83,7 +73,7 @@ def _is_needed(session: Session, drafter: Key) -> bool:
 
 def _start(leader: LeaderState, link: int, offer: ModelOffer, now: float) -> None:
     planner = leader.planner_at(link, offer.name)
-    rows = LATER_ROWS if planner.times.knows_prefill else FIRST_ROWS
+    rows = tuning.LATER_ROWS if planner.times.knows_prefill else tuning.FIRST_ROWS
     contract = madeup.contract((0,), sum(rows) + 1, (offer.vocabulary_size, offer.vocabulary_digest), model=offer.name)
     key = link, leader.open_channel(link)
     seed = leader.config.secret + leader.links[LOCAL_NEAR].node_id + repr((key, now)).encode()
@@ -108,7 +98,7 @@ def received(leader: LeaderState, probe: Probe, message: object, now: float) -> 
             if probe.round < len(probe.rows) and message.finish is None:
                 _ask(leader, probe, now)
             else:
-                leader.links[link].probe_after = now + INTERVAL_S
+                leader.links[link].probe_after = now + tuning.PROBE_INTERVAL_S
                 _retry_drafter(leader, link, probe.planner)
                 _release(leader, link)
         case Progress():
@@ -149,7 +139,7 @@ def _retry_drafter(leader: LeaderState, link: int, probed: DraftPlanner) -> None
     """
     neighbour = leader.links[link]
     seconds = probed.forward.without_context
-    recovered = RECOVERY_FACTOR * seconds < neighbour.probed_s
+    recovered = tuning.RECOVERY_FACTOR * seconds < neighbour.probed_s
     neighbour.probed_s = seconds
     for (verifier, _), planner in leader.planners.items() if recovered else ():
         for (node, _), costs in planner.drafters.items():
@@ -166,7 +156,7 @@ def cancel_all(leader: LeaderState) -> None:
 def failed(leader: LeaderState, link: int, now: float) -> None:
     """Forget a probe whose channel has ended, and postpone the next one."""
     leader.probes.pop(link, None)
-    leader.links[link].probe_after = now + TIMEOUT_S
+    leader.links[link].probe_after = now + tuning.MAX_PROBE_INTERVAL_S
 
 
 def _release(leader: LeaderState, link: int) -> None:

@@ -10,31 +10,18 @@ from collections.abc import Sequence
 from dataclasses import replace
 from heapq import nsmallest
 
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.completion import Response, Route, choose_route
+from dsdproto._scheduler.estimates import DrafterCosts, Finding
+from dsdproto._scheduler.planner import Mode, Option
 from dsdproto.effects import LOCAL_NEAR
-from dsdproto.policy._completion import Response, Route, choose_route
-from dsdproto.policy._estimates import DrafterCosts, Finding
-from dsdproto.policy._planner import Mode, Option
 from dsdproto.policy.batching import PREFILL_CHUNK
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.leader.session import Session
 from dsdproto.roles.leader.state import LeaderState
 
-EXPECTED_TOKENS = 128
-"""Assumed length of a new response, if its limit allows."""
-MIN_TOKENS_LEFT = 64
-"""A running response is assumed to be half done, with at least this many tokens left."""
-LATER_TURNS_SHARE, MAX_LATER_TOKENS = 0.125, 256
-"""Tokens expected in later turns, per uncached prompt token and in total. They will run where the KV cache is."""
-MIN_FOREIGN_LOAD_S = 5.0
-"""Time for which other leaders must have used this node's verifier before sessions avoid it. A probe ends sooner."""
-LATE_FACTOR = 2.5
-"""Multiple of the expected time after which a missing response counts as a measurement."""
 PROGRESS_INTERVAL_S = 1.0
 """A verifier reports its prefill at most this often (clause V-18)."""
-MIN_LATE_S = 0.25
-"""Shorter delays are hiccups of the network or the operating system."""
-MAX_COMPARED = 3
-"""Sessions of one verifier that a check estimates, so that its cost does not grow with the number of users."""
 
 
 def scheduled_links(leader: LeaderState) -> list[int]:
@@ -65,14 +52,14 @@ def choose(leader: LeaderState, session: Session, targets: Sequence[tuple[int, s
             return targets[uncached.index(min(uncached))][0]
         routes = [replace(route, sessions=0, queued=0) for route in routes]
     response = response_of(session, routes)
-    later = min(int(LATER_TURNS_SHARE * min([route.uncached for route in routes])), MAX_LATER_TOKENS)
+    later = min(int(tuning.LATER_TURNS_SHARE * min([route.uncached for route in routes])), tuning.HORIZON_TOKENS)
     return targets[choose_route(routes, replace(response, tokens=response.tokens + later))][0]
 
 
 def response_of(session: Session, routes: Sequence[Route]) -> Response:
     """Return the work that is left of a session, for a comparison of ``routes``."""
     generated = session.chain.position - len(session.contract.prompt)
-    expected = max(generated, MIN_TOKENS_LEFT) if generated else EXPECTED_TOKENS
+    expected = max(generated, tuning.EXPECTED_TOKENS // 2) if generated else tuning.EXPECTED_TOKENS
     reference = max([route.planner.forward for route in routes], key=lambda forward: forward.context)
     return Response(session.chain.position, max(min(session.contract.max_tokens - generated, expected), 1), reference)
 
@@ -94,7 +81,7 @@ def route_of(leader: LeaderState, session: Session, link: int, model: str) -> Ro
 
 def _foreign_sessions(leader: LeaderState, link: int) -> int:
     neighbour = leader.links[link]
-    if link == LOCAL_NEAR and leader.now < neighbour.foreign_since + MIN_FOREIGN_LOAD_S:
+    if link == LOCAL_NEAR and leader.now < neighbour.foreign_since + tuning.MIN_FOREIGN_LOAD_S:
         return 0
     return neighbour.foreign_sessions
 
@@ -135,14 +122,14 @@ def note_lateness(leader: LeaderState, link: int, now: float) -> None:
         for session in leader.served_at(link)
         if (seat := session.verifier) is not None and not seat.place and session.in_flight is not None
     ]
-    for since, session in nsmallest(MAX_COMPARED, waiting, key=lambda each: each[0]):
+    for since, session in nsmallest(tuning.MAX_COMPARED, waiting, key=lambda each: each[0]):
         _note_wait(leader, session, since, now)
 
 
 def _note_wait(leader: LeaderState, session: Session, since: float, now: float) -> None:
     seat = session.verifier
     assert seat is not None and session.in_flight is not None
-    if now < since + MIN_LATE_S:
+    if now < since + tuning.TICK_S:
         return
     route = route_of(leader, session, seat.key[0], session.model)
     times = route.planner.times
@@ -158,7 +145,7 @@ def _note_wait(leader: LeaderState, session: Session, since: float, now: float) 
     lateness = (now - since) / expected_s
     if route.uncached and not route.sessions:
         lateness = max(lateness, seat.position_s / position_s)
-    if lateness > LATE_FACTOR:
+    if lateness > tuning.CHANGE_FACTOR:
         times.lateness = max(times.lateness, lateness)
 
 

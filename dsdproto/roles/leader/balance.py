@@ -13,6 +13,7 @@ from __future__ import annotations
 from dataclasses import replace
 from heapq import nsmallest
 
+from dsdproto._scheduler import tuning
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.placement import Stay
 from dsdproto.policy.transfer import Transferring
@@ -29,10 +30,6 @@ WHOLE = 1 << 16
 """The value of ``busy`` in a verifier's load report that means 100% utilization."""
 LONGEST = 30.0
 """Seconds after which a migration is canceled, so that another session can migrate."""
-_URGENT_RATIO = 2.0
-"""Expected speedup at which a session moves to an idle scheduled verifier after two checks; at twice that, at once."""
-_PRIOR_TRANSFER = 0.25
-"""Assumed time of a migration with a KV cache transfer, as a fraction of the prefill, until one has been timed."""
 
 
 def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
@@ -77,7 +74,7 @@ def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
         since, _ = balance.uneven.get(link, (now, now))
         balance.uneven[link] = since, now
         estimate = _estimate(leader, session, to)
-        ratio = _URGENT_RATIO if now >= since + LOOK_EVERY else 2.0 * _URGENT_RATIO
+        ratio = tuning.URGENT_RATIO if now >= since + LOOK_EVERY else 2.0 * tuning.URGENT_RATIO
         if not session.rounds:  # Its prefill is overdue, and the estimate only a lower bound.
             ratio = 1.0
         urgent = estimate is not None and estimate.here > ratio * estimate.there and not leader.served_at(to)
@@ -96,7 +93,7 @@ def _cheapest_to_move(sessions: list[Session], moved_before: float) -> list[Sess
     """Return the few movable sessions that have the least to prefill."""
     movable = [each for each in sessions if each.max_followers and each.moved_at <= moved_before]
     movable = [each for each in movable if each.rounds or _is_overdue(each)]
-    return nsmallest(_scheduling.MAX_COMPARED, movable, key=lambda each: each.chain.position)
+    return nsmallest(tuning.MAX_COMPARED, movable, key=lambda each: each.chain.position)
 
 
 def arrive(leader: LeaderState, session: Session, now: float) -> None:
@@ -206,7 +203,7 @@ def _best_scheduled(leader: LeaderState, session: Session, links: list[int]) -> 
         neighbour = leader.links[link]
         transfers = neighbour.has(Feature.STATE) and Transferring().pays(_scheduling.uncached(leader, session, link))
         if transfers and session.rounds:
-            stay = replace(stay, reading=stay.reading * min(neighbour.migration.estimate(_PRIOR_TRANSFER), 1.0))
+            stay = replace(stay, reading=stay.reading * min(neighbour.migration.estimate(tuning.PRIOR_TRANSFER), 1.0))
         # On an idle machine the prefill delays nobody, so any saving is enough.
         idle = not leader.served_at(link) and not neighbour.foreign_sessions
         if placement.pays(stay) or (idle and placement.uneven(stay.here, stay.there + stay.reading / stay.left)):

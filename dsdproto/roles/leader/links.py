@@ -6,9 +6,9 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from math import inf
 
+from dsdproto._scheduler.draft_head import DraftHeadStats
+from dsdproto._scheduler.estimates import Ratio
 from dsdproto.effects import LinkUp
-from dsdproto.policy._draft_head import DraftHeadStats
-from dsdproto.policy._estimates import Ratio
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.pace import Pace
 from dsdproto.policy.worth import Worth

@@ -27,6 +27,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from dsdproto._scheduler import tuning
 from dsdproto.effects import (
     LOCAL_FAR,
     LOCAL_NEAR,
@@ -89,7 +90,6 @@ LAST = (Role.CLIENT, Role.VOTER, Role.DRAFTER, Role.VERIFIER)
 the next verifier depends on which peers remain."""
 _SCHEDULE = ("schedule", b"")
 """Timer: look for overdue verifiers, migrations and probes."""
-_SCHEDULE_INTERVAL_S = 0.25
 
 
 @dataclass(slots=True)
@@ -149,7 +149,7 @@ class Leader(OldNames):
             _scheduling.note_lateness(self, link, now)
         balance.look(self, now, if_overdue=True)
         if _probing.start_due(self, links, now) and (links or self.probes):
-            self.out.append(SetTimer(_SCHEDULE, now + _SCHEDULE_INTERVAL_S))
+            self.out.append(SetTimer(_SCHEDULE, now + tuning.TICK_S))
 
     # ------------------------------------------------------------ links
 

@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
+from dsdproto._scheduler.planner import BASELINE
+from dsdproto._scheduler.speedup import plan_sequential
+from dsdproto._scheduler.tuning import MAX_DEPTH, PRIOR_SECOND
 from dsdproto.errors import PeerError
-from dsdproto.policy._estimates import PRIOR_SECOND
-from dsdproto.policy._planner import BASELINE
-from dsdproto.policy._speedup import MAX_DEPTH, plan_sequential
 from dsdproto.policy.acceptance import UNSCORED, probability_of
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.lag import GIVE_UP

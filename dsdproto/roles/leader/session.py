@@ -10,12 +10,12 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from math import inf
 
+from dsdproto._scheduler.estimates import DrafterCosts
+from dsdproto._scheduler.forward_time import Contender
+from dsdproto._scheduler.lookup import Lookup
+from dsdproto._scheduler.planner import Decision, DraftPlanner, Mode
 from dsdproto.commit.ballot import Ballot
 from dsdproto.effects import Key
-from dsdproto.policy._estimates import DrafterCosts
-from dsdproto.policy._forward_time import Contender
-from dsdproto.policy._lookup import Lookup
-from dsdproto.policy._planner import Decision, DraftPlanner, Mode
 from dsdproto.policy.acceptance import AcceptanceEstimator
 from dsdproto.policy.lag import LagEstimator
 from dsdproto.policy.windows import Adaptive, WindowPolicy

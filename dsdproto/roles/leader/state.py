@@ -7,11 +7,12 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
 
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.autoscaling import CapacityModel
+from dsdproto._scheduler.estimates import DrafterCosts
+from dsdproto._scheduler.planner import DraftPlanner
 from dsdproto.effects import Deliver, Key, Speaker
 from dsdproto.errors import PeerError
-from dsdproto.policy._autoscaling import CapacityModel
-from dsdproto.policy._estimates import DrafterCosts
-from dsdproto.policy._planner import DraftPlanner
 from dsdproto.policy.admission import Turnover
 from dsdproto.policy.shared_prefixes import SharedPrefixes
 from dsdproto.prefix import PrefixChain
@@ -23,9 +24,6 @@ from dsdproto.roles.leader.session import Note, Session
 from dsdproto.roles.leader.totals import Totals
 from dsdproto.trie import DraftTrie, Subtree
 from dsdproto.wire.messages import Assigned, Attach, Contract, Hello
-
-_MAX_PLANNERS = 256
-"""Pairs of verifier and target whose measurements are kept."""
 
 
 class Seat(NamedTuple):
@@ -142,7 +140,7 @@ class LeaderState(Speaker):
         """Return the measurements of a target on the verifier behind ``link``."""
         key = self.links[link].node_id, model
         planner = self.planners[key] = self.planners.pop(key) if key in self.planners else DraftPlanner()
-        if len(self.planners) > _MAX_PLANNERS:
+        if len(self.planners) > tuning.MAX_VERIFIERS:
             del self.planners[next(iter(self.planners))]
         return planner
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from dsdproto._scheduler.tuning import SESSIONS_PER_DRAFTER
 from dsdproto.effects import LOCAL_NEAR, CancelTimer, Key, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
-from dsdproto.policy._autoscaling import SESSIONS_PER_DRAFTER
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Feature, Role, Scope
 from dsdproto.roles.leader import _local_drafts, changing_over, ending, shared_prefixes
 from dsdproto.roles.leader._context_limits import is_outgrowing

@@ -17,11 +17,12 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any
 
+from dsdproto._scheduler.estimates import Ratio
+from dsdproto._scheduler.forward_time import ChunkTime
+from dsdproto._scheduler.pipelining import Helper, HelperCosts, PrefillCosts, PrefillPlan
+from dsdproto._scheduler.tuning import CHUNK_SIZES
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Key, LinkUp, Received, Refuse, Send, SetTimer, Speaker
 from dsdproto.errors import PeerError
-from dsdproto.policy._estimates import Ratio
-from dsdproto.policy._forward_time import ChunkTime
-from dsdproto.policy._pipelining import CHUNK_SIZES, Helper, HelperCosts, PrefillCosts, PrefillPlan
 from dsdproto.registry import ErrorCode, Feature, Role, Scope
 from dsdproto.roles.layout import fits
 from dsdproto.roles.stage_seat import Piece, StageSeat

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
+from dsdproto._scheduler.tuning import CHUNK_SIZES, TAIL_ROWS
 from dsdproto.effects import Key
-from dsdproto.policy._pipelining import CHUNK_SIZES, TAIL_ROWS
 from dsdproto.registry import MAX_ROWS, UNANSWERED_ROWS
 from dsdproto.roles.stage_seat import Piece, StageSeat
 from dsdproto.roles.verifier.session import Session

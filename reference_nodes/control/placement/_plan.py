@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from enum import Enum
 from math import inf
 
-from dsdproto.policy._completion import ROUTING_MARGIN
+from dsdproto._scheduler.tuning import ROUTING_MARGIN
 from reference_nodes.control.placement._layer_split import fill
 from reference_nodes.control.placement._machines import Machine, Room, Span, answers, copies
 from reference_nodes.control.placement._speed import would_get_sessions

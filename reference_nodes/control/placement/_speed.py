@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import lru_cache
 
-from dsdproto.policy._completion import Response, Route, choose_route
-from dsdproto.policy._planner import DraftPlanner
+from dsdproto._scheduler.completion import Response, Route, choose_route
+from dsdproto._scheduler.planner import DraftPlanner
 
 PEAK_SESSIONS = 4
 PROMPT_TOKENS = 2000

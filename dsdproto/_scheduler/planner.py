@@ -12,39 +12,10 @@ from dataclasses import dataclass, field
 from enum import Enum
 from math import prod
 
-from dsdproto.policy._estimates import (
-    PRIOR_SECOND,
-    DrafterCosts,
-    ExplorationBudget,
-    MeasuredGain,
-    RoundTimes,
-    UniqueTokens,
-)
-from dsdproto.policy._forward_time import Contender, ForwardTime
-from dsdproto.policy._speedup import MAX_DEPTH, plan_concurrent, plan_sequential
-
-MAX_DRAFTERS = 64
-"""Maximum number of drafters whose measurements are stored for one target."""
-HORIZON_TOKENS = 256
-"""Expected remaining length of a response, over which a drafter's prefill has to pay off."""
-SWITCH_MARGIN = 1.02
-"""Speedup over the current mode that justifies a change."""
-CONCURRENT_MARGIN = 1.1
-"""Speedup over taking turns that justifies running side by side, which keeps more cores busy."""
-NEAR_MARGIN = 1.05
-"""Speedup over a nearby drafter that justifies drafting on the target's cores."""
-NEAR_RTT_S = 0.01
-"""Round-trip time below which a remote drafter always counts as nearby."""
-TRIAL_ROUNDS = 4
-TRIAL_MARGIN = 1.08
-"""Speedup over the current mode that another must be able to reach to get a trial."""
-MIN_TRIAL_COST = 0.5
-"""Minimum charge for a trial against the exploration budget, in forward passes."""
-MAX_BASELINE_AGE = 48
-"""Forward passes after which the target alone is timed again, unless drafts gain at least CLEAR_SPEEDUP."""
-CLEAR_SPEEDUP = 1.5
-PREFILL_ROWS = 12
-"""Rows from which a pass's time per row stands for that of a prefill."""
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.estimates import DrafterCosts, ExplorationBudget, MeasuredGain, RoundTimes, UniqueTokens
+from dsdproto._scheduler.forward_time import Contender, ForwardTime
+from dsdproto._scheduler.speedup import plan_concurrent, plan_sequential
 
 DrafterId = tuple[bytes, str]
 """Node id and draft model."""
@@ -78,7 +49,7 @@ class Decision:
     speedup: float = 1.0
     """expected speedup over the target alone"""
     trial: bool = False
-    """whether the mode was chosen only to measure it, for :data:`TRIAL_ROUNDS` rounds"""
+    """whether the mode was chosen only to measure it, for :data:`tuning.TRIAL_ROUNDS` rounds"""
 
 
 BASELINE = Decision(Mode.NONE, trial=True)
@@ -105,7 +76,7 @@ class DraftPlanner:
         """Return a drafter's measurements, evicting those of the least recently used one if necessary."""
         costs = self.drafters.pop(drafter) if drafter in self.drafters else DrafterCosts()
         self.drafters[drafter] = costs
-        if len(self.drafters) > MAX_DRAFTERS:
+        if len(self.drafters) > tuning.MAX_DRAFTERS:
             del self.drafters[next(iter(self.drafters))]
         return costs
 
@@ -114,25 +85,25 @@ class DraftPlanner:
     ) -> None:
         """Record a forward pass of ``compute_s`` whose verdict came after ``seconds``, not counting queueing."""
         forward = self.forward
-        if rows >= PREFILL_ROWS and forward.passes:
+        if rows >= tuning.PREFILL_ROWS and forward.passes:
             self.times.prefill.observe(min(compute_s / rows / forward.single_row, 1.0))
         forward.observe(rows, compute_s, running)
         usual_s = forward.seconds(rows) * prod([forward.slowdown(each) for each in running])
         self.times.observe(seconds - usual_s, max(seconds - compute_s, 0.0), forward.without_context, now)
 
-    def rounds(self, max_drafts: int = MAX_DEPTH, sessions: int = 1) -> list[float]:
+    def rounds(self, max_drafts: int = tuning.MAX_DEPTH, sessions: int = 1) -> list[float]:
         """Return the durations of rounds with 0 to ``max_drafts`` drafts for each of ``sessions``, in seconds."""
         return [seconds + self.overhead for seconds in self.forward.curve(1 + max_drafts, sessions)]
 
     def speedup(self, option: Option, rounds: Sequence[float], sigmas: float = 0.0, sessions: int = 1) -> float:
         """Return an option's speedup over the target alone, with all estimates moved by ``sigmas`` in its favour."""
         costs, forward = option.costs, self.forward.single_row
-        acceptance, second = costs.acceptance.estimate(sigmas=sigmas), costs.second.estimate(PRIOR_SECOND)
+        acceptance, second = costs.acceptance.estimate(sigmas=sigmas), costs.second.estimate(tuning.PRIOR_SECOND)
         step = costs.step_seconds(forward) * 0.5 ** (sigmas / (1.0 + costs.acceptance.trials) ** 0.5)
         if option.mode is not Mode.REMOTE:
             step += costs.prefill_seconds(forward, sessions - 1)
         if option.mode is Mode.TURNS:
-            return plan_sequential(rounds, [acceptance] * MAX_DEPTH, step, second).speedup
+            return plan_sequential(rounds, [acceptance] * tuning.MAX_DEPTH, step, second).speedup
         # Only a drafter that has time to spare during a pass prepares other outcomes.
         spare = max(1.0 - (costs.rtt + 2.0 * step) / rounds[0], 0.0)
         prepared = min(costs.prepared.estimate(0.0), spare)
@@ -162,19 +133,19 @@ class DraftPlanner:
             if option is None:
                 return 1.0
             speedup = self.net_speedup(option, rounds, tokens, sigmas, sessions)
-            return speedup / CONCURRENT_MARGIN if option.mode is Mode.CONCURRENT else speedup
+            return speedup / tuning.CONCURRENT_MARGIN if option.mode is Mode.CONCURRENT else speedup
 
         def rank(scored: tuple[Option | None, float]) -> float:
             option, speedup = scored
-            if option is None or speedup < SWITCH_MARGIN:
+            if option is None or speedup < tuning.SWITCH_MARGIN:
                 return float(option is None)
             if option.mode is Mode.REMOTE and (own := [each for each in options if each.mode is Mode.TURNS]):
                 # Uncertainty favors a nearby drafter, which frees the target's cores, and counts against a far one.
                 if _is_near(option, rounds):
                     common = score(own[0], 1.5) / score(own[0], 0.0)
-                    return max(score(option, 1.5) / common, speedup) * NEAR_MARGIN
-                return speedup if score(option, -1.0) > score(own[0], 1.5) else SWITCH_MARGIN
-            return speedup * SWITCH_MARGIN if option.mode is self.mode else speedup
+                    return max(score(option, 1.5) / common, speedup) * tuning.NEAR_MARGIN
+                return speedup if score(option, -1.0) > score(own[0], 1.5) else tuning.SWITCH_MARGIN
+            return speedup * tuning.SWITCH_MARGIN if option.mode is self.mode else speedup
 
         scores = [(option, score(option, 0.0)) for option in (None, *options)]
         best, speedup = max(scores, key=rank)
@@ -189,10 +160,10 @@ class DraftPlanner:
                 continue
             if option.mode is Mode.REMOTE and best is not None and not _is_near(option, rounds):
                 continue  # Its trial would pause the node's own drafter for several rounds without drafts.
-            loss = TRIAL_ROUNDS * max(1.0 - expected / speedup, self._worst_loss(option, rounds))
-            loss = max(loss + self._prefill(option) / rounds[0], MIN_TRIAL_COST)
+            loss = tuning.TRIAL_ROUNDS * max(1.0 - expected / speedup, self._worst_loss(option, rounds))
+            loss = max(loss + self._prefill(option) / rounds[0], tuning.MIN_TRIAL_COST)
             # Half a pass stays in reserve for timing the target alone.
-            if loss + 0.5 <= self.budget.balance and score(option, 1.0) > TRIAL_MARGIN * bar:
+            if loss + 0.5 <= self.budget.balance and score(option, 1.0) > tuning.TRIAL_MARGIN * bar:
                 self.budget.spend(loss)
                 return Decision(option.mode, max(expected, 1.0), trial=True)
         return Decision(self.mode, speedup)
@@ -201,7 +172,9 @@ class DraftPlanner:
         forward = self.forward
         if not forward.baselines:
             return True
-        if speedup >= CLEAR_SPEEDUP or forward.since_baseline < min(4**forward.baselines, MAX_BASELINE_AGE):
+        if speedup >= tuning.CLEAR_SPEEDUP or forward.since_baseline < min(
+            4**forward.baselines, tuning.MAX_BASELINE_AGE
+        ):
             return False
         # A drafter that runs concurrently needs a round to stop, and one to catch up.
         return self.budget.spend((1 if self.mode in (Mode.NONE, Mode.TURNS) else 3) * max(1.0 - 1.0 / speedup, 0.0))
@@ -214,7 +187,7 @@ class DraftPlanner:
 
 
 def _is_near(option: Option, rounds: Sequence[float]) -> bool:
-    return option.costs.rtt < max(NEAR_RTT_S, 0.15 * rounds[0])
+    return option.costs.rtt < max(tuning.NEAR_RTT_S, 0.15 * rounds[0])
 
 
 def update_redundancy(active: Sequence[tuple[DrafterCosts, int]], paused: Sequence[DrafterCosts]) -> None:

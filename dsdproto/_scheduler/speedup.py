@@ -10,11 +10,7 @@ from collections.abc import Iterator, Sequence
 from math import ceil
 from typing import NamedTuple
 
-MAX_DEPTH = 15
-MIN_REACH = 0.05
-"""A chain is not extended once the probability that all of its drafts are accepted (its *reach*) is below this."""
-MAX_ROUNDS_BEHIND = 32
-"""Decoding alone while a drafter catches up is considered only if it can do so within this many rounds."""
+from dsdproto._scheduler import tuning
 
 
 class Plan(NamedTuple):
@@ -40,7 +36,7 @@ def _trees(rounds: Sequence[float], acceptance: Sequence[float], second: float) 
                 break
             more, count = more + sibling, count + 1
         yield depth, more, rounds[count]
-        if reach < MIN_REACH:
+        if reach < tuning.MIN_REACH:
             return
 
 
@@ -74,12 +70,12 @@ def plan_concurrent(
     :param prepared: probability that it has drafts for the outcome of a rejection too.
     """
     best, alone = NO_DRAFTS, rounds[0]
-    for depth, tokens, seconds in _trees(rounds, [acceptance] * MAX_DEPTH, second):
+    for depth, tokens, seconds in _trees(rounds, [acceptance] * tuning.MAX_DEPTH, second):
         missed = (1.0 - acceptance ** (depth + 1)) * (1.0 - prepared)
         restart = rtt + depth * step
         steady = max(seconds, (depth + 1) * step)
         rate = tokens / ((1.0 - missed) * steady + missed * (restart + seconds))
-        if 0.01 < acceptance < 1.0 and restart < MAX_ROUNDS_BEHIND * (alone - step):
+        if 0.01 < acceptance < 1.0 and restart < tuning.MAX_ROUNDS_BEHIND * (alone - step):
             # Expected rounds until the drafter has been right for as long as it needs to get ahead.
             plain = missed * (acceptance ** -max(ceil(restart / (alone - step)), 1) - 1.0) / (1.0 - acceptance)
             rate = max(rate, (tokens + plain) / (steady + plain * alone))
@@ -108,7 +104,7 @@ def value_after_drafting(
     :param leaf: probability that the draft which the next step extends is accepted; 1 for the verified prefix.
     """
     extended, values = list(reach), []
-    for steps in range(1, MAX_DEPTH + 1):
+    for steps in range(1, tuning.MAX_DEPTH + 1):
         leaf *= acceptance
         extended = sorted([*extended, leaf], reverse=True)
         values.append(round_value(rounds, extended, rate) - steps * step * rate)

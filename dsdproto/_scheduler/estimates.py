@@ -6,41 +6,8 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from math import hypot, inf, sqrt
 
+from dsdproto._scheduler import tuning
 from dsdproto.policy.lag import LagEstimator
-
-PRIOR_ACCEPTANCE = 0.7
-"""Assumed probability that a drafter's first choice is the target's token, until it is measured."""
-PRIOR_SECOND = 0.3
-"""Assumed probability that its second choice is right when the first is wrong."""
-PRIOR_TRIALS = 3.0
-"""Weight of a prior, as a number of trials."""
-TEXT_SPREAD = 0.16
-"""By how much the acceptance of one draft model differs between texts."""
-MIN_POOLED_TRIALS = 40
-PRIOR_STEP = 0.1
-"""Assumed time of a draft step until one is measured, as a fraction of the target's forward pass."""
-PRIOR_PREFILL = 0.25
-"""Assumed time for a drafter to prefill one token until it is measured, as a fraction of its draft step."""
-PRIOR_UNIQUE = 0.5
-"""Assumed accepted tokens per round that only this drafter proposed (*unique* tokens)."""
-MIN_UNIQUE, RETRY_UNIQUE = 0.12, 0.3
-"""Unique tokens per round below which a drafter pauses, and the value at which its aging estimate resumes it."""
-EXPLORATION_SHARE = 0.01
-"""Fraction of the generation time that is credited to the exploration budget."""
-INITIAL_BUDGET, MAX_BUDGET = 2.0, 8.0
-"""Initial and maximum exploration budget, in forward passes of the target."""
-CHANGE_FACTOR, CHANGE_SAMPLES = 2.5, 3
-"""A duration starts over after this many samples in a row that differ from it by this factor."""
-MIN_GAIN = 1.05
-"""The smallest speedup that is reported as one."""
-MIN_GAIN_ROUNDS = 24
-"""Rounds before a speedup is reported."""
-BUSY_FACTORS = 2.5, 1.5
-"""Multiples of its best pass time above which a machine counts as busy, and below which it no longer does."""
-SLOW_LINK_FACTORS = 1.0, 0.5
-"""The same for a link's round trip, in forward passes."""
-MIN_BUSY_PASS_S, MIN_SLOW_RTT_S = 0.02, 0.05
-"""Lower bounds of the times that these factors apply to. Nobody notices shorter delays."""
 
 
 @dataclass(slots=True)
@@ -60,10 +27,10 @@ class HitRate:
         """Give past trials less weight."""
         self.hits, self.trials = self.hits * decay, self.trials * decay
 
-    def estimate(self, prior: float = PRIOR_ACCEPTANCE, sigmas: float = 0.0) -> float:
+    def estimate(self, prior: float = tuning.PRIOR_ACCEPTANCE, sigmas: float = 0.0) -> float:
         """Return the posterior mean plus ``sigmas`` standard deviations, clamped to 0..0.99."""
-        count = self.trials + PRIOR_TRIALS
-        mean = min((self.hits + PRIOR_TRIALS * prior) / count, 1.0)
+        count = self.trials + tuning.PRIOR_TRIALS
+        mean = min((self.hits + tuning.PRIOR_TRIALS * prior) / count, 1.0)
         return min(max(mean + sigmas * sqrt(mean * (1.0 - mean) / count), 0.0), 0.99)
 
 
@@ -79,26 +46,26 @@ class Duration:
     """consecutive samples far above the average; negative if far below"""
 
     def observe(self, seconds: float) -> None:
-        if seconds > CHANGE_FACTOR * self.seconds + 0.005:
+        if seconds > tuning.CHANGE_FACTOR * self.seconds + 0.005:
             self._deviating = max(self._deviating, 0) + 1
-        elif CHANGE_FACTOR * seconds + 0.005 < self.seconds:
+        elif tuning.CHANGE_FACTOR * seconds + 0.005 < self.seconds:
             self._deviating = min(self._deviating, 0) - 1
         else:
             self._deviating = 0
-        if abs(self._deviating) >= CHANGE_SAMPLES:
+        if abs(self._deviating) >= tuning.CHANGE_SAMPLES:
             self.samples = self._deviating = 0
         if self.samples:
             seconds = min(seconds, 3.0 * self.seconds + 0.005)
         self.samples += 1
         self.seconds += max(0.025, 1.0 / self.samples) * (seconds - self.seconds)
-        if self.samples > CHANGE_SAMPLES:
+        if self.samples > tuning.CHANGE_SAMPLES:
             self.best = min(self.best, self.seconds)
 
     def age(self) -> None:
         """Drift back toward the best value while no samples arrive, so that a machine that was busy is tried again."""
         if self.seconds > self.best:
             self.seconds *= 0.995
-            self.samples = min(self.samples, CHANGE_SAMPLES - 1)
+            self.samples = min(self.samples, tuning.CHANGE_SAMPLES - 1)
 
     def estimate(self, prior: float) -> float:
         return self.seconds if self.samples else prior
@@ -128,9 +95,9 @@ class Finding(Enum):
 
     def updated(self, speedup: float, error: float) -> Finding:
         """Return the finding after a new estimate. It changes only if two standard errors could not explain that."""
-        if speedup - 2.0 * error > MIN_GAIN:
+        if speedup - 2.0 * error > tuning.MIN_GAIN:
             return Finding.FASTER
-        return Finding.NO_GAIN if speedup + 2.0 * error < MIN_GAIN else self
+        return Finding.NO_GAIN if speedup + 2.0 * error < tuning.MIN_GAIN else self
 
 
 @dataclass(slots=True)
@@ -161,7 +128,7 @@ class MeasuredGain:
     @property
     def error(self) -> float:
         """The standard error of :attr:`speedup`; infinite until there are enough rounds."""
-        return sqrt(self._squares) / self.seconds if self.rounds >= MIN_GAIN_ROUNDS else inf
+        return sqrt(self._squares) / self.seconds if self.rounds >= tuning.MIN_GAIN_ROUNDS else inf
 
 
 @dataclass(slots=True)
@@ -191,11 +158,13 @@ class RoundTimes:
         self.rtt.observe(rtt)
         self.lateness = 1.0
         self.measured_at = now
-        if self.rtt.samples >= CHANGE_SAMPLES:
+        if self.rtt.samples >= tuning.CHANGE_SAMPLES:
             # The best time fades, because a machine can also become slower for good.
             self.best_pass = min(1.0002 * self.best_pass, single_row)
-            self.busy = single_row > BUSY_FACTORS[self.busy] * max(self.best_pass, MIN_BUSY_PASS_S)
-            self.slow_link = self.rtt.seconds > SLOW_LINK_FACTORS[self.slow_link] * max(single_row, MIN_SLOW_RTT_S)
+            self.busy = single_row > tuning.BUSY_FACTORS[self.busy] * max(self.best_pass, tuning.MIN_BUSY_PASS_S)
+            self.slow_link = self.rtt.seconds > tuning.SLOW_LINK_FACTORS[self.slow_link] * max(
+                single_row, tuning.MIN_SLOW_RTT_S
+            )
 
 
 @dataclass(slots=True)
@@ -207,12 +176,12 @@ class UniqueTokens:
     def observe(self, tokens: int) -> bool:
         """Record a round shared with other drafters. Return whether this drafter adds too little to keep running."""
         self.rate.observe(tokens, decay=0.97)
-        return self.rate.estimate(PRIOR_UNIQUE) < MIN_UNIQUE
+        return self.rate.estimate(tuning.PRIOR_UNIQUE) < tuning.MIN_UNIQUE
 
     def skip_round(self) -> bool:
         """Record a round for which the drafter was paused. Return whether it is due for another trial."""
         self.rate.age(0.985)
-        return self.rate.estimate(PRIOR_UNIQUE) >= RETRY_UNIQUE
+        return self.rate.estimate(tuning.PRIOR_UNIQUE) >= tuning.RETRY_UNIQUE
 
 
 @dataclass(slots=True)
@@ -255,31 +224,31 @@ class DrafterCosts:
         rates = self.acceptance, other.acceptance
         low, high = sorted(rates, key=HitRate.estimate)
         error = hypot(*[rate.estimate(sigmas=1.0) - rate.estimate() for rate in rates])
-        if high.estimate() - low.estimate() > TEXT_SPREAD + error:
+        if high.estimate() - low.estimate() > tuning.TEXT_SPREAD + error:
             return self
-        if high is self.acceptance and high.trials < MIN_POOLED_TRIALS:
+        if high is self.acceptance and high.trials < tuning.MIN_POOLED_TRIALS:
             return self
         return replace(self, acceptance=self.acceptance + other.acceptance, second=self.second + other.second)
 
     def step_seconds(self, forward: float) -> float:
         """Return the time of a draft step. ``forward`` is the target's, and scales the prior."""
-        return self.step.estimate(PRIOR_STEP * forward)
+        return self.step.estimate(tuning.PRIOR_STEP * forward)
 
     def prefill_seconds(self, forward: float, tokens: int) -> float:
         """Return the time to prefill. A token costs at most a step, so one stall cannot pause a drafter for good."""
         step = self.step_seconds(forward)
-        return tokens * min(self.prefill.estimate(PRIOR_PREFILL * step), step)
+        return tokens * min(self.prefill.estimate(tuning.PRIOR_PREFILL * step), step)
 
 
 @dataclass(slots=True)
 class ExplorationBudget:
     """Time that may be lost on settings that are not expected to be the best, in forward passes of the target."""
 
-    balance: float = INITIAL_BUDGET
+    balance: float = tuning.INITIAL_BUDGET
 
     def earn(self, passes: float) -> None:
         """Credit a fraction of the time spent on generating responses."""
-        self.balance = min(self.balance + EXPLORATION_SHARE * passes, MAX_BUDGET)
+        self.balance = min(self.balance + tuning.EXPLORATION_SHARE * passes, tuning.MAX_BUDGET)
 
     def spend(self, passes: float) -> bool:
         """Debit the expected loss of an experiment. Return False, and debit nothing, if it is not affordable."""

@@ -8,14 +8,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from dsdproto.policy._estimates import PRIOR_ACCEPTANCE, PRIOR_STEP, Duration, ExplorationBudget, HitRate
-from dsdproto.policy._speedup import plan_sequential
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.estimates import Duration, ExplorationBudget, HitRate
+from dsdproto._scheduler.speedup import plan_sequential
 from dsdproto.policy.acceptance import AcceptanceEstimator
 from dsdproto.registry import MAX_GUESSES
-
-DECAY = 0.99
-CAUTION_SIGMAS = 1.0
-"""Standard deviations subtracted from the acceptance rate, so that a lucky run does not keep a useless head on."""
 
 
 @dataclass(slots=True)
@@ -36,13 +33,13 @@ class DraftHeadStats:
         ``score`` is the head's confidence in it, and ``alone`` is whether no drafter proposed the same token.
         """
         self.acceptance.observe(score, right, first=True)
-        self._by_depth[depth].observe(right, DECAY)
+        self._by_depth[depth].observe(right, tuning.HEAD_DECAY)
         if right:
-            self._unique.observe(alone, DECAY)
+            self._unique.observe(alone, tuning.HEAD_DECAY)
 
     def declined(self) -> None:
         """Record a request that yielded no guess, which is worth as little as a wrong one."""
-        self._by_depth[0].observe(False, DECAY)
+        self._by_depth[0].observe(False, tuning.HEAD_DECAY)
 
     def count(self, rounds: Sequence[float], price: float, budget: ExplorationBudget) -> int:
         """Return the number of guesses to request in this round.
@@ -50,11 +47,11 @@ class DraftHeadStats:
         :param rounds: seconds of a round with 0, 1, 2, ... drafts; its length bounds the count.
         :param price: seconds that one row costs the verifier's other sessions.
         """
-        acceptance = [PRIOR_ACCEPTANCE]
+        acceptance = [tuning.PRIOR_ACCEPTANCE]
         for rate in self._by_depth:
-            acceptance.append(rate.estimate(acceptance[-1], -CAUTION_SIGMAS))
-        step = self.step.estimate(PRIOR_STEP * rounds[0])
+            acceptance.append(rate.estimate(acceptance[-1], -tuning.HEAD_SIGMAS))
+        step = self.step.estimate(tuning.PRIOR_STEP * rounds[0])
         # Only the guesses that no drafter proposes can pay for the head's time.
         depth = plan_sequential(rounds, acceptance[1:], step / self._unique.estimate(1.0) + price).depth
         # A probe costs one step, and one row if its guess looks good enough to be verified.
-        return depth or int(budget.spend(max((step + rounds[1]) / rounds[0] - 1.0, PRIOR_STEP)))
+        return depth or int(budget.spend(max((step + rounds[1]) / rounds[0] - 1.0, tuning.PRIOR_STEP)))

@@ -13,17 +13,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import inf
 
-from dsdproto.policy._forward_time import PRIOR_FREE_ROWS, ForwardTime
-from dsdproto.policy._planner import DraftPlanner, Option
-
-MAX_DRAFTS = 7
-"""Drafts per round that an estimate considers."""
-ROUTING_MARGIN = 1.25
-"""Speedup over the default verifier that justifies another one. It covers the error of the estimates."""
-STALE_MARGIN, STALE_S = 1.1, 15.0
-"""Further speedup that it needs if its measurement is older than this, because it may have become busy."""
-HELPER_EFFICIENCY = 0.4
-"""Share of its own prefill speed that an idle verifier is expected to add to another's."""
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.forward_time import ForwardTime
+from dsdproto._scheduler.planner import DraftPlanner, Option
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +63,9 @@ class Route:
     def position_seconds(self, response: Response) -> float:
         """Return the time to prefill one position."""
         scale = self._scale(response, response.context - self.uncached // 2)
-        return scale * self.planner.forward.single_row * self.planner.times.prefill.estimate(1.0 / PRIOR_FREE_ROWS)
+        return (
+            scale * self.planner.forward.single_row * self.planner.times.prefill.estimate(1.0 / tuning.PRIOR_FREE_ROWS)
+        )
 
     def prefill_seconds(self, response: Response) -> float:
         """Return the time until decoding can begin. Prefills take turns, so a longer one delays it only so much."""
@@ -82,7 +76,10 @@ class Route:
         """Return the time per token with the best drafts, in a batch of ``sessions`` (None: the others and this)."""
         sessions = sessions or self.sessions + 1
         scale = self._scale(response, response.context)
-        rounds = [scale * seconds + self.delay for seconds in self.planner.forward.curve(1 + MAX_DRAFTS, sessions)]
+        rounds = [
+            scale * seconds + self.delay
+            for seconds in self.planner.forward.curve(1 + tuning.MAX_ROUTE_DRAFTS, sessions)
+        ]
         return rounds[0] / max([1.0, *[self.planner.speedup(each, rounds, sessions=sessions) for each in self.drafts]])
 
     def seconds(self, response: Response) -> float:
@@ -110,11 +107,11 @@ def choose_route(routes: Sequence[Route], response: Response) -> int:
     sharing = [index for index, route in enumerate(routes) if route.measured and route.shares_prefill]
     rates = {index: 1.0 / routes[index].position_seconds(response) for index in sharing if not routes[index].sessions}
     for index, own in rates.items():
-        together = own + HELPER_EFFICIENCY * (sum(rates.values()) - own)
+        together = own + tuning.HELPER_EFFICIENCY * (sum(rates.values()) - own)
         costs[index] -= routes[index].uncached * (1.0 / own - 1.0 / together)
     for index, route in enumerate(routes[1:], start=1):
         # The margin does not grow with the load, or the default would always get more sessions than equal machines.
-        margin = ROUTING_MARGIN * (STALE_MARGIN if route.age > STALE_S else 1.0)
+        margin = tuning.ROUTING_MARGIN * (tuning.STALE_MARGIN if route.age > tuning.STALE_S else 1.0)
         loaded = route.measured and route.sessions > 0
         unloaded_s = replace(route, sessions=0, queued=0).seconds(response) if loaded else costs[index]
         costs[index] += (margin - 1.0) * unloaded_s

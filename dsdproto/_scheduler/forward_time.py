@@ -17,33 +17,23 @@ from functools import lru_cache
 from itertools import pairwise
 from math import exp, hypot, log, log1p, sqrt
 
-from dsdproto.policy._estimates import Ratio
-
-KNOTS = (1, 2, 3, 4, 6, 8, 12, 16, 32, 256)
-"""Row counts that have a state variable. Others are interpolated."""
-PRIOR_ROW_COST = 0.1
-"""Assumed time of each additional row until one is measured, as a fraction of the first row's time."""
-NOISE = 0.07**2
-"""Variance of the logarithm of one measurement."""
-OUTLIER_SIGMAS = 2.5
-OPTIMISM_SIGMAS = 0.3
-"""Standard deviations by which row costs are underestimated, so that one unlucky measurement gets a retry."""
-PRIOR_PASS_S, PRIOR_FREE_ROWS = 0.1, 4
-"""Assumed time of a pass until one is measured, and the rows that it computes while it waits for the weights."""
-CONTEXT_SCALE = 2048
-"""A pass takes ``(1 + context / CONTEXT_SCALE) ** exponent`` times as long as without context."""
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.estimates import Ratio
 
 
 class Contender(IntEnum):
     """Drafters that may compete with the target for cores or memory bandwidth. The value is its state variable."""
 
-    COLOCATED = len(KNOTS)
-    REMOTE = len(KNOTS) + 1
+    COLOCATED = len(tuning.KNOTS)
+    REMOTE = len(tuning.KNOTS) + 1
     """drafters on another node, which may still be a process on the same machine"""
 
 
-_SPANS = [log(high / low) for low, high in pairwise(KNOTS)]
-_PRIOR_GROWTH = [log((1 + PRIOR_ROW_COST * (b - 1)) / (1 + PRIOR_ROW_COST * (a - 1))) for a, b in pairwise(KNOTS)]
+_SPANS = [log(high / low) for low, high in pairwise(tuning.KNOTS)]
+_PRIOR_GROWTH = [
+    log((1 + tuning.PRIOR_ROW_COST * (b - 1)) / (1 + tuning.PRIOR_ROW_COST * (a - 1)))
+    for a, b in pairwise(tuning.KNOTS)
+]
 _PRIOR_MEAN = [0.0, *_PRIOR_GROWTH, log(1.5), 0.0, 0.3]
 _PRIOR_VARIANCE = [100.0, *[(0.25 * span) ** 2 for span in _SPANS], 0.4**2, 0.4**2, 0.25**2]
 _DRIFT = [0.02**2, *[(0.004 * span) ** 2 for span in _SPANS], 0.004**2, 0.004**2, 0.002**2]
@@ -62,9 +52,9 @@ def _prior_covariance() -> list[list[float]]:
 @lru_cache(maxsize=512)
 def _segment(rows: int) -> tuple[int, float]:
     """Return the state variable of the last segment that ``rows`` reaches, and the share of it that counts."""
-    rows = min(rows, KNOTS[-1])
-    index = max(bisect_left(KNOTS, rows), 1)
-    return index, log(rows / KNOTS[index - 1]) / _SPANS[index - 1]
+    rows = min(rows, tuning.KNOTS[-1])
+    index = max(bisect_left(tuning.KNOTS, rows), 1)
+    return index, log(rows / tuning.KNOTS[index - 1]) / _SPANS[index - 1]
 
 
 @dataclass(slots=True)
@@ -93,10 +83,10 @@ class ForwardTime:
         error = log(seconds) - project(self.mean)
         shared = [project(row) for row in covariance]
         # A drafter runs for only a part of some passes, so the larger its slowdown, the more that varies.
-        variance = project(shared) + NOISE + sum([0.5 * self.mean[each] ** 2 for each in running])
-        outlier = error * error > OUTLIER_SIGMAS**2 * variance
+        variance = project(shared) + tuning.NOISE + sum([0.5 * self.mean[each] ** 2 for each in running])
+        outlier = error * error > tuning.OUTLIER_SIGMAS**2 * variance
         if outlier:
-            variance = (error / OUTLIER_SIGMAS) ** 2
+            variance = (error / tuning.OUTLIER_SIGMAS) ** 2
         gains = [each / variance for each in shared]
         self.mean = [value + gain * error for value, gain in zip(self.mean, gains)]
         self.covariance = [[c - gain * s for c, s in zip(row, shared)] for row, gain in zip(covariance, gains)]
@@ -113,7 +103,7 @@ class ForwardTime:
 
     def set_context(self, context: int) -> None:
         """Move the level to another context length. The next passes then correct the exponent too."""
-        step = log1p(context / CONTEXT_SCALE) - log1p(self.context / CONTEXT_SCALE)
+        step = log1p(context / tuning.CONTEXT_SCALE) - log1p(self.context / tuning.CONTEXT_SCALE)
         self.context = context
         # A change of load at the same moment can push the exponent out of the physically possible range.
         self.mean[CONTEXT] = self._exponent
@@ -129,13 +119,13 @@ class ForwardTime:
 
     def context_factor(self, context: int) -> float:
         """Return how many times as long a pass takes after ``context`` tokens as after none."""
-        return exp(self._exponent * log1p(context / CONTEXT_SCALE))
+        return exp(self._exponent * log1p(context / tuning.CONTEXT_SCALE))
 
     def seconds(self, rows: int) -> float:
         """Return the expected time of a pass with at least one row, while no drafter runs."""
         last, share = _segment(rows)
         growth = sum(self.mean[1:last]) + share * self.mean[last]
-        return exp(self.mean[0] + max(growth, 0.0)) * max(rows / KNOTS[-1], 1.0)
+        return exp(self.mean[0] + max(growth, 0.0)) * max(rows / tuning.KNOTS[-1], 1.0)
 
     def forget(self, contender: Contender) -> None:
         """Reset a slowdown, because other drafters are involved now."""
@@ -171,7 +161,7 @@ class ForwardTime:
         for index in range(1, _segment(max(sessions * max_rows, 1))[0] + 1):
             row = self.covariance[index]
             level, variance = level + self.mean[index], variance + 2.0 * sum(row[1:index]) + row[index]
-            totals.append(max(level - OPTIMISM_SIGMAS * sqrt(abs(variance)), totals[-1]))
+            totals.append(max(level - tuning.OPTIMISM_SIGMAS * sqrt(abs(variance)), totals[-1]))
         segments = map(_segment, range(sessions, sessions * max_rows + 1, sessions))
         return [exp(totals[last - 1] + share * (totals[last] - totals[last - 1])) for last, share in segments]
 
@@ -189,14 +179,14 @@ class ChunkTime:
 
     def observe(self, rows: int, seconds: float) -> None:
         """Record a pass of at least one row."""
-        if rows < PRIOR_FREE_ROWS:
+        if rows < tuning.PRIOR_FREE_ROWS:
             self.weights.observe(seconds)
-        elif rows >= 2 * PRIOR_FREE_ROWS:
+        elif rows >= 2 * tuning.PRIOR_FREE_ROWS:
             hidden = min(self.weights.estimate(0.0) / seconds, 0.99)
             self.row.observe(seconds * (1.0 - hidden**4) ** 0.25, rows, decay=0.8)
 
     def seconds(self, rows: int) -> float:
         """Return the expected time of a pass: a smooth maximum of the two bounds."""
-        row_s = self.row.estimate(self.weights.estimate(PRIOR_PASS_S) / PRIOR_FREE_ROWS)
-        weights_s = self.weights.estimate(PRIOR_FREE_ROWS * row_s)
+        row_s = self.row.estimate(self.weights.estimate(tuning.PRIOR_PASS_S) / tuning.PRIOR_FREE_ROWS)
+        weights_s = self.weights.estimate(tuning.PRIOR_FREE_ROWS * row_s)
         return sqrt(hypot(weights_s**2, (rows * row_s) ** 2))

@@ -10,21 +10,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf
 
-from dsdproto.policy._estimates import Ratio
-from dsdproto.policy._forward_time import ChunkTime
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.estimates import Ratio
+from dsdproto._scheduler.forward_time import ChunkTime
 from dsdproto.policy.splitting import Holding
 from dsdproto.registry import UNANSWERED_ROWS
-
-CHUNK_SIZES = (4, 8, 16, 32)
-"""Rows per chunk. Small chunks fill the pipeline sooner, but each of them streams all weights."""
-TAIL_ROWS = 3
-"""Last positions of a prompt, which the verifier computes in the pass that checks the helpers' state (clause PF-4)."""
-CHUNK_OVERHEAD_S = 0.003
-"""Processor time to schedule a chunk, and to send and receive it."""
-MIN_BYTE_S = 8e-9
-"""Time per byte on a gigabit link. Copying and encrypting a KV cache takes about as long, even on a faster one."""
-MAX_TIME_RATIO = 0.9
-"""Maximum expected time of a pipelined prefill, as a fraction of the time without help."""
 
 
 @dataclass(slots=True)
@@ -45,7 +35,7 @@ class HelperCosts:
 
     def transfer_seconds(self, size: int) -> float:
         """Return the time for which ``size`` bytes occupy the link."""
-        return size * max(self.transfer.estimate(0.0), MIN_BYTE_S)
+        return size * max(self.transfer.estimate(0.0), tuning.MIN_BYTE_S)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +67,7 @@ class PrefillCosts:
 
     def alone(self, positions: int) -> float:
         """Return the verifier's time for all layers of at least one position."""
-        rows = min(positions, CHUNK_SIZES[-1])
+        rows = min(positions, tuning.CHUNK_SIZES[-1])
         return self.forward.seconds(rows) * positions / rows
 
     def layer(self, rows: int) -> float:
@@ -86,7 +76,7 @@ class PrefillCosts:
 
     def link_pace(self, costs: HelperCosts) -> float:
         """Return the time to transfer a KV cache over the time to compute it."""
-        return costs.transfer_seconds(CHUNK_SIZES[-1] * self.state_bytes) / self.layer(CHUNK_SIZES[-1])
+        return costs.transfer_seconds(tuning.CHUNK_SIZES[-1] * self.state_bytes) / self.layer(tuning.CHUNK_SIZES[-1])
 
     def latency(self, costs: HelperCosts, rows: int, layers: int) -> float:
         """Return the time from sending a chunk to an idle helper until its response has arrived."""
@@ -103,25 +93,25 @@ class PrefillCosts:
         """Return the fastest way to prefill ``positions`` after ``cached`` ones, or None if helpers save too little."""
         plans = []
         # A distant helper adds its latency to every chunk, so the nearest few may be faster than all.
-        nearest = sorted(helpers, key=lambda each: self.latency(each.costs, CHUNK_SIZES[0], self.layers))
+        nearest = sorted(helpers, key=lambda each: self.latency(each.costs, tuning.CHUNK_SIZES[0], self.layers))
         for count in range(1, len(nearest) + 1):
-            for chunk in CHUNK_SIZES:
-                if 2 * chunk <= positions - TAIL_ROWS:
+            for chunk in tuning.CHUNK_SIZES:
+                if 2 * chunk <= positions - tuning.TAIL_ROWS:
                     plans.append(self._with_chunk(nearest[:count], positions, cached, chunk))
         best = min([plan for plan in plans if plan.holdings], key=lambda plan: plan.seconds, default=None)
-        return best if best is not None and best.seconds <= MAX_TIME_RATIO * self.alone(positions) else None
+        return best if best is not None and best.seconds <= tuning.MAX_TIME_RATIO * self.alone(positions) else None
 
     def _with_chunk(self, helpers: Sequence[Helper], positions: int, cached: int, chunk: int) -> PrefillPlan:
         layer_s = self.layer(chunk)
         share = max(self.layers // (1 + len(helpers)), 1)
-        chunks = (positions - TAIL_ROWS) / chunk
+        chunks = (positions - tuning.TAIL_ROWS) / chunk
         offered = []
         for each in helpers:
             upload_s = each.costs.transfer_seconds(cached * self.state_bytes)
             seconds = self.interval(each.costs, chunk, share) / share + upload_s / chunks
             offered.append(Holding(each.machine, each.first, each.last, seconds / layer_s))
         slowest, holdings = balance_layers(self.layers, offered)
-        seconds = chunks * (slowest * layer_s + CHUNK_OVERHEAD_S) + self.forward.seconds(1 + TAIL_ROWS)
+        seconds = chunks * (slowest * layer_s + tuning.CHUNK_OVERHEAD_S) + self.forward.seconds(1 + tuning.TAIL_ROWS)
         costs = {each.machine: each.costs for each in helpers}
         for holding in holdings:
             link = costs[holding.machine]

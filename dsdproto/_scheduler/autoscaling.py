@@ -1,7 +1,7 @@
 """Estimate how many verifiers and drafters the current load needs. An autoscaler rounds the result up.
 
 Utilization is no guide, because a batching verifier is as busy with one session as with twenty. Instead, a verifier
-counts as full when a round takes :data:`MAX_ROUND_SLOWDOWN` times as long as for a single session.
+counts as full when a round takes :data:`tuning.MAX_ROUND_SLOWDOWN` times as long as for a single session.
 
 Suppose a forward pass takes a + b * rows seconds, N verifiers share sessions with R rows in total, and prefill takes U
 seconds per second. A round then takes (a + b R / N) / (1 - U / N), which is at most L seconds for
@@ -19,16 +19,9 @@ from itertools import combinations
 from math import exp
 from statistics import median
 
+from dsdproto._scheduler import tuning
 from dsdproto.policy.batching import PREFILL_CHUNK
 
-MAX_ROUND_SLOWDOWN = 1.25
-"""Maximum duration of a round, as a multiple of its duration for a single session."""
-MIN_VERIFIERS = 0.01
-"""Minimum estimate. A leader with no verifier refuses all sessions, so it would never observe any load."""
-SESSIONS_PER_DRAFTER = 8
-"""Sessions that share one forward pass of a drafter. Additional sessions have to take turns."""
-PREFILL_WINDOW_S = 30.0
-"""Seconds over which the prefill rate is averaged."""
 SAMPLES_PER_BUCKET = 15
 """Forward pass timings stored for each batch size bucket."""
 MIN_SIZE_RATIO = 1.5
@@ -73,23 +66,23 @@ class CapacityModel:
 
     def read(self, positions: int, now: float) -> None:
         """Record that ``positions`` prompt positions were prefilled."""
-        self._positions, self._at = self._reading(now) + positions / PREFILL_WINDOW_S, now
+        self._positions, self._at = self._reading(now) + positions / tuning.PREFILL_WINDOW_S, now
 
     def verifiers(self, load: Load, now: float) -> float:
-        """Return the verifiers needed to meet :data:`MAX_ROUND_SLOWDOWN` without queueing, at most one per session."""
+        """Return the verifiers needed for short enough rounds without queueing, at most one per session."""
         needed = load.sessions / self.places
         if self.full is not None:
             # It is unknown whether session slots or the KV cache ran out. The next wait corrects a low estimate.
             needed = max(needed, min(load.sessions / self.full.sessions, load.tokens / self.full.tokens))
         if self.forwards:
             a, b = self._line()
-            longest, rows = MAX_ROUND_SLOWDOWN * (a + b * load.rows), load.sessions * load.rows
+            longest, rows = tuning.MAX_ROUND_SLOWDOWN * (a + b * load.rows), load.sessions * load.rows
             prompts = self._reading(now) * (a / PREFILL_CHUNK + b)
             needed = max(needed, rows / self.widest, (b * rows + longest * prompts) / (longest - a))
         return min(needed, load.sessions)
 
     def _reading(self, now: float) -> float:
-        return self._positions * exp(min(self._at - now, 0.0) / PREFILL_WINDOW_S)
+        return self._positions * exp(min(self._at - now, 0.0) / tuning.PREFILL_WINDOW_S)
 
     def _line(self) -> tuple[float, float]:
         """Return the fixed and per-row seconds of a forward pass. The fit uses medians (Theil-Sen), so that a warm-up
