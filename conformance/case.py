@@ -65,7 +65,7 @@ _EXTENSIONS: dict[str | Role | None, str] = {
     "LOGPROBS": "parameters", "RECEIPTS": "receipts", "RENEWAL": "cluster", TOKEN_COMMAND: "cluster",
     JOIN_COMMAND: "cluster", "ROLES": "roles", WELCOME: "guests", Role.VOTER: "quorum", Role.STAGE: "layers",
     "REMEMBERING": "remembering", "PREFILL": "prefill", "GUESSES": "guesses", "PLACEMENT": "placement",
-    "ASSIST": "prefill", "RETENTION": "retention", "RESTORE": "prefill", "WEIGHTS": "weights",
+    "ASSIST": "prefill", "RETENTION": "retention", "RESTORE": "prefill", "WEIGHTS": "weights", "PROBES": "probes",
 }  # fmt: skip
 """The document that a need or a role belongs to, where that is not the core."""
 

@@ -41,6 +41,7 @@ _SECTIONS = {
     "guesses": "14.12",
     "retention": "14.13",
     "weights": "5.6",
+    "probes": "14.14",
     ADVICE: "15.4 17.7",
 }
 """The sections with clauses of each document in spec/; a test compares this with the files."""

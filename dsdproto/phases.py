@@ -52,11 +52,12 @@ FEATURE_FIELDS: dict[type, tuple[tuple[str, Feature], ...]] = {
         ("receipt", Feature.RECEIPTS),
         ("audit", Feature.AUDITS),
         ("assist", Feature.ASSIST),
+        ("probe", Feature.PROBES),
         ("retention_s", Feature.RETENTION),
     ),
     m.Rows: (("restore", Feature.RESTORE),),
     m.Followed: (("token", Feature.AUDITS), ("margin", Feature.AUDITS)),
-    m.Assigned: (("certificate", Feature.RECEIPTS),),
+    m.Assigned: (("certificate", Feature.RECEIPTS), ("timings", Feature.PROBES)),
     m.End: (("receipt", Feature.RECEIPTS),),
     m.Enlist: (("contract.parameters", Feature.PARAMETERS),),
     m.Verdict: (

@@ -234,6 +234,8 @@ class Feature(IntEnum):
     """Stages import the KV state of a cached prefix: ``restore`` of ROWS."""
     WEIGHTS = 43
     """The sender accepts connections on which peers fetch a model's files."""
+    PROBES = 45
+    """Leaders share the passes that time an idle verifier: ``probe`` of ASSIGN, ``timings`` of ASSIGNED."""
 
 
 class ModelState(IntEnum):

@@ -20,8 +20,7 @@ from dsdproto.roles.group import Group
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.leader._autoscaling import drafters_needed, verifiers_needed
-from dsdproto.roles.leader._gains import contributions, planner_for, speedups_by_node
-from dsdproto.roles.leader._unused_drafters import REASONS, unused_drafters
+from dsdproto.roles.leader._gains import planner_for
 from dsdproto.roles.leader.audit_book import Contradiction
 from dsdproto.roles.leader.opening import sessions_of
 from dsdproto.roles.leader.session import WASTE_CAUSES
@@ -30,6 +29,7 @@ from dsdproto.roles.leader.totals import Totals
 from dsdproto.roles.stage import Stage
 from dsdproto.roles.voter import Seat, Voter
 from reference_nodes._display.names import machine_name
+from reference_nodes._drafter_status import REASONS, contributions, speedups_by_node, unused_drafters
 from reference_nodes.network._status_size import fit, keep_entries
 from reference_nodes.network.link import Link
 from reference_nodes.notices import notices
@@ -246,14 +246,14 @@ def _verifiers(leader: Leader) -> list[dict[str, Any]]:
         {
             "node": node_id_text(each.node_id),
             "forward_ms": round(1000 * planner.forward.without_context, 1),
-            "best_forward_ms": round(1000 * min(planner.times.best_pass, planner.forward.without_context), 1),
-            "rtt_ms": round(1000 * planner.times.rtt.seconds, 1),
-            "age_s": round(leader.now - planner.times.measured_at),
-            "busy": planner.times.busy,
-            "slow_link": planner.times.slow_link,
+            "best_forward_ms": round(1000 * min(planner.best_pass, planner.forward.without_context), 1),
+            "rtt_ms": round(1000 * planner.rtt.seconds, 1),
+            "age_s": round(leader.now - planner.measured_at),
+            "busy": planner.busy,
+            "slow_link": planner.slow_link,
         }
         for each, planner in planners
-        if planner.times.rtt.samples
+        if planner.rtt.samples
     ]
 
 

@@ -74,7 +74,7 @@ dsdpmodels
 
 reference_nodes.control.placement reference_nodes.plain reference_nodes.up
 reference_nodes._moved reference_nodes.about reference_nodes.addresses reference_nodes.errors
-reference_nodes._polling reference_nodes._problems reference_nodes.locks
+reference_nodes._drafter_status reference_nodes._polling reference_nodes._problems reference_nodes.locks
 reference_nodes.paths reference_nodes.process_file reference_nodes.textfiles
 reference_nodes._display reference_nodes.trust reference_nodes.votes
 reference_nodes.runtime
@@ -128,7 +128,7 @@ conformance.mutants._drafts conformance.mutants._entrance conformance.mutants._l
     conformance.mutants.broken_receipts conformance.mutants.broken_stages conformance.mutants.broken_state
     conformance.mutants.broken_workers conformance.mutants.odd_nodes
 conformance.mutants._bytes conformance.mutants._guests conformance.mutants._prefill conformance.mutants._remembering
-    conformance.mutants._retention conformance.mutants._weights
+    conformance.mutants._probes conformance.mutants._retention conformance.mutants._weights
 conformance.mutants.table
 conformance.requirements
 conformance.referee

@@ -51,8 +51,8 @@ class VerifySeat(Seat):
     def begin(self, told: Told) -> None:
         message, lead = self.opening, self.lead
         assert lead is not None
-        if message.audit is not None:
-            self.void = True  # An audit is not part of the session, which may already be complete (clause V-25).
+        if message.audit is not None or message.probe:
+            self.void = True  # Audits and probes are not part of a client's session (clauses V-25, PB-1).
             return
         lead.goes_to(told)
         contract = message.contract

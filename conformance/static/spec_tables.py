@@ -13,8 +13,10 @@ ROW = re.compile(r"\| (?P<key>\d+) \| (?P<name>\w+) \| (?P<type>[^|]+?) \|")
 TYPE = re.compile(r"(?P<kind>uint|bstr|tstr|tokens) (?P<low>\d+)(?:\.\.(?P<high>\d+))?\Z")
 LATER = {
     "ERROR": ("retry_ms",),
-    "ASSIGN": ("age_ms", "domain", "follow", "sources", "logprobs", "receipt", "audit", "assist", "retention_s"),
-    "ASSIGNED": ("computed", "certificate"),
+    "ASSIGN": (
+        "age_ms", "domain", "follow", "sources", "logprobs", "receipt", "audit", "assist", "retention_s", "probe",
+    ),
+    "ASSIGNED": ("computed", "certificate", "timings"),
     "BLOCK": ("logprobs",),
     "Contract": ("parameters",),
     "ENLIST": ("followers",),

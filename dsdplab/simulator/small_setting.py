@@ -9,6 +9,7 @@ from typing import Any
 
 from dsdproto.effects import Compute, Computed, Effect, Received, Send
 from dsdproto.madeup import contract, hello
+from dsdproto.policy.routing import ShortestQueue
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.roles.leader import Leader, LeaderConfig
@@ -86,7 +87,7 @@ def hello_of(number: int, models: tuple[ModelOffer, ...] = ()) -> Hello:
 
 
 GROUP = tuple(hello_of(number).node_id for number in range(NODES))
-LEADER_CONFIG = LeaderConfig(group_size=NODES, never_slower=False)
+LEADER_CONFIG = LeaderConfig(group_size=NODES, never_slower=False, router=ShortestQueue())
 VOTER_CONFIG = VoterConfig()
 
 

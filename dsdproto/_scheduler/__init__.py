@@ -1,1 +1,6 @@
-"""The scheduler: what a leader has measured, and every decision that depends on it. It sends no messages."""
+"""The scheduler: a leader's measurements, and the decisions that depend on them. It sends no messages.
+
+There is one estimate per ``verifier`` and one per ``drafter``. From these, ``planner`` decides on drafting,
+``completion`` on routing, ``migration`` on moves and ``autoscaling`` on the number of workers. ``tuning`` has the
+constants. The leader's modules feed the estimates and turn decisions into messages.
+"""

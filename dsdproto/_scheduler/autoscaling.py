@@ -13,21 +13,14 @@ no feedback loop, and the estimates of several leaders can be added.
 
 from __future__ import annotations
 
-from collections import deque
-from dataclasses import dataclass, field
-from itertools import combinations
+from collections.abc import Sequence
+from dataclasses import dataclass
 from math import exp
 from statistics import median
 
 from dsdproto._scheduler import tuning
+from dsdproto._scheduler.forward_time import ForwardTime
 from dsdproto.policy.batching import PREFILL_CHUNK
-
-SAMPLES_PER_BUCKET = 15
-"""Forward pass timings stored for each batch size bucket."""
-MIN_SIZE_RATIO = 1.5
-"""Minimum ratio of two batch sizes for their timings to be used in estimating the cost per row."""
-DEFAULT_ROW_COST = 1 / 16
-"""Assumed cost of one row, as a fraction of a forward pass, until two such batch sizes have been observed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,11 +36,8 @@ class Load:
 
 @dataclass(slots=True)
 class CapacityModel:
-    """Capacity model of one verifier of a target. It is learned from all replicas, which are assumed identical."""
+    """The limits of one verifier of a target, whose replicas are assumed identical, and the prefill rate of all."""
 
-    forwards: dict[int, deque[tuple[int, float]]] = field(default_factory=dict)
-    """recent (rows, seconds) samples, bucketed by log2 of rows. Unlike a ``CostModel``, this retains batch sizes that
-    no longer occur: under a steady load all passes have the same size, and the slope would be lost."""
     widest: int = 64
     """maximum rows in a forward pass"""
     places: int = 64
@@ -58,40 +48,32 @@ class CapacityModel:
     """prompt positions prefilled per second, as of :attr:`_at`"""
     _at: float = 0.0
 
-    def forward(self, rows: int, seconds: float) -> None:
-        """Record a forward pass that a verdict reported."""
-        seen = self.forwards.setdefault(rows.bit_length(), deque(maxlen=SAMPLES_PER_BUCKET))
-        if not seen or seen[-1] != (rows, seconds):  # Every session in a batch reports the same pass.
-            seen.append((rows, seconds))
-
     def read(self, positions: int, now: float) -> None:
         """Record that ``positions`` prompt positions were prefilled."""
         self._positions, self._at = self._reading(now) + positions / tuning.PREFILL_WINDOW_S, now
 
-    def verifiers(self, load: Load, now: float) -> float:
+    def verifiers(self, load: Load, now: float, replicas: Sequence[ForwardTime]) -> float:
         """Return the verifiers needed for short enough rounds without queueing, at most one per session."""
         needed = load.sessions / self.places
         if self.full is not None:
             # It is unknown whether session slots or the KV cache ran out. The next wait corrects a low estimate.
             needed = max(needed, min(load.sessions / self.full.sessions, load.tokens / self.full.tokens))
-        if self.forwards:
-            a, b = self._line()
-            longest, rows = tuning.MAX_ROUND_SLOWDOWN * (a + b * load.rows), load.sessions * load.rows
-            prompts = self._reading(now) * (a / PREFILL_CHUNK + b)
-            needed = max(needed, rows / self.widest, (b * rows + longest * prompts) / (longest - a))
+        if replicas:
+            for_speed = median([self._for_speed(load, now, each) for each in replicas])
+            needed = max(needed, load.sessions * load.rows / self.widest, for_speed)
         return min(needed, load.sessions)
 
     def _reading(self, now: float) -> float:
         return self._positions * exp(min(self._at - now, 0.0) / tuning.PREFILL_WINDOW_S)
 
-    def _line(self) -> tuple[float, float]:
-        """Return the fixed and per-row seconds of a forward pass. The fit uses medians (Theil-Sen), so that a warm-up
-        pass that compiles kernels, or a burst of unrelated load, does not skew it.
-        """
-        points = sorted(
-            (median([rows for rows, _ in seen]), median([seconds for _, seconds in seen]))
-            for seen in self.forwards.values()
-        )
-        slopes = [(y1 - y0) / (x1 - x0) for (x0, y0), (x1, y1) in combinations(points, 2) if x1 >= MIN_SIZE_RATIO * x0]
-        b = max(median(slopes), 0.0) if slopes else points[0][1] / (points[0][0] - 1 + 1 / DEFAULT_ROW_COST)
-        return max(median([y - b * x for x, y in points]), 1e-9), b
+    def _for_speed(self, load: Load, now: float, forward: ForwardTime) -> float:
+        # The line runs from one session's rows to those of a full verifier, whatever the current batch size is.
+        low = round(load.rows)
+        high = low + 1
+        while high < self.widest and forward.seconds(high) < tuning.MAX_ROUND_SLOWDOWN * forward.seconds(low):
+            high += 1 + high // 8
+        b = max(forward.seconds(high) - forward.seconds(low), 0.0) / (high - low)
+        a = max(forward.seconds(low) - b * low, 1e-9)
+        longest = tuning.MAX_ROUND_SLOWDOWN * (a + b * load.rows)
+        prompts = self._reading(now) * (a / PREFILL_CHUNK + b)
+        return (b * load.sessions * load.rows + longest * prompts) / (longest - a)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from math import inf
+from math import exp, hypot, inf
 
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.forward_time import ForwardTime
@@ -49,23 +49,20 @@ class Route:
 
     @property
     def measured(self) -> bool:
-        return self.planner.times.measured_at > -inf
+        return self.planner.measured_at > -inf
 
     @property
     def delay(self) -> float:
-        return max(self.planner.times.delay.estimate(0.0), 0.0)
+        return max(self.planner.delay.estimate(0.0), 0.0)
 
     def _scale(self, response: Response, context: int) -> float:
         forward = self.planner.forward
         growth = response.reference.context_factor(context) / forward.context_factor(forward.context)
-        return growth * self.planner.times.lateness
+        return growth * self.planner.lateness
 
     def position_seconds(self, response: Response) -> float:
         """Return the time to prefill one position."""
-        scale = self._scale(response, response.context - self.uncached // 2)
-        return (
-            scale * self.planner.forward.single_row * self.planner.times.prefill.estimate(1.0 / tuning.PRIOR_FREE_ROWS)
-        )
+        return self._scale(response, response.context - self.uncached // 2) * self.planner.position_s
 
     def prefill_seconds(self, response: Response) -> float:
         """Return the time until decoding can begin. Prefills take turns, so a longer one delays it only so much."""
@@ -76,10 +73,8 @@ class Route:
         """Return the time per token with the best drafts, in a batch of ``sessions`` (None: the others and this)."""
         sessions = sessions or self.sessions + 1
         scale = self._scale(response, response.context)
-        rounds = [
-            scale * seconds + self.delay
-            for seconds in self.planner.forward.curve(1 + tuning.MAX_ROUTE_DRAFTS, sessions)
-        ]
+        passes = self.planner.forward.curve(1 + tuning.MAX_ROUTE_DRAFTS, sessions)
+        rounds = [scale * seconds + self.delay for seconds in passes]
         return rounds[0] / max([1.0, *[self.planner.speedup(each, rounds, sessions=sessions) for each in self.drafts]])
 
     def seconds(self, response: Response) -> float:
@@ -111,7 +106,8 @@ def choose_route(routes: Sequence[Route], response: Response) -> int:
         costs[index] -= routes[index].uncached * (1.0 / own - 1.0 / together)
     for index, route in enumerate(routes[1:], start=1):
         # The margin does not grow with the load, or the default would always get more sessions than equal machines.
-        margin = tuning.ROUTING_MARGIN * (tuning.STALE_MARGIN if route.age > tuning.STALE_S else 1.0)
+        drift = tuning.LOAD_SIGMA * min(route.age / tuning.LOAD_CHANGE_S, 1.0)
+        margin = exp(tuning.ROUTING_SIGMAS * hypot(routes[0].planner.forward.error, route.planner.forward.error, drift))
         loaded = route.measured and route.sessions > 0
         unloaded_s = replace(route, sessions=0, queued=0).seconds(response) if loaded else costs[index]
         costs[index] += (margin - 1.0) * unloaded_s

@@ -30,10 +30,7 @@ class Contender(IntEnum):
 
 
 _SPANS = [log(high / low) for low, high in pairwise(tuning.KNOTS)]
-_PRIOR_GROWTH = [
-    log((1 + tuning.PRIOR_ROW_COST * (b - 1)) / (1 + tuning.PRIOR_ROW_COST * (a - 1)))
-    for a, b in pairwise(tuning.KNOTS)
-]
+_PRIOR_GROWTH = [log(b / a) for a, b in pairwise([1 + tuning.PRIOR_ROW_COST * (rows - 1) for rows in tuning.KNOTS])]
 _PRIOR_MEAN = [0.0, *_PRIOR_GROWTH, log(1.5), 0.0, 0.3]
 _PRIOR_VARIANCE = [100.0, *[(0.25 * span) ** 2 for span in _SPANS], 0.4**2, 0.4**2, 0.25**2]
 _DRIFT = [0.02**2, *[(0.004 * span) ** 2 for span in _SPANS], 0.004**2, 0.004**2, 0.002**2]
@@ -69,6 +66,8 @@ class ForwardTime:
     since_baseline: int = 0
     context: int = 0
     """context length, in tokens, to which the level refers"""
+    error: float = sqrt(tuning.NOISE)
+    """standard deviation of the logarithm of a pass time, as of the last measurement"""
 
     def observe(self, rows: int, seconds: float, running: tuple[Contender, ...] = ()) -> None:
         """Record a pass of at least one row, during which the ``running`` drafters had credit."""
@@ -90,6 +89,9 @@ class ForwardTime:
         gains = [each / variance for each in shared]
         self.mean = [value + gain * error for value, gain in zip(self.mean, gains)]
         self.covariance = [[c - gain * s for c, s in zip(row, shared)] for row, gain in zip(covariance, gains)]
+        # While drafters run, the time of a whole pass is known better than its level.
+        remaining = min(self.covariance[0][0], project(shared) * (1.0 - project(gains)))
+        self.error = sqrt(abs(remaining) + tuning.NOISE)
         if outlier:  # If it happens again, the machine's load has changed.
             self.covariance[0][0] += variance
         self.passes += 1

@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from math import prod
+from math import exp
 
 from dsdproto._scheduler import tuning
-from dsdproto._scheduler.estimates import DrafterCosts, ExplorationBudget, MeasuredGain, RoundTimes, UniqueTokens
-from dsdproto._scheduler.forward_time import Contender, ForwardTime
+from dsdproto._scheduler.drafter import DrafterEstimate, DrafterId, Pairing
+from dsdproto._scheduler.estimates import ExplorationBudget, MeasuredGain
+from dsdproto._scheduler.forward_time import Contender
 from dsdproto._scheduler.speedup import plan_concurrent, plan_sequential
-
-DrafterId = tuple[bytes, str]
-"""Node id and draft model."""
+from dsdproto._scheduler.verifier import VerifierEstimate
+from dsdproto.policy._bounds import touch
 
 
 class Mode(Enum):
@@ -38,7 +38,7 @@ class Option:
     """One drafter in one mode."""
 
     mode: Mode
-    costs: DrafterCosts
+    costs: DrafterEstimate
     unread: int = 0
     """tokens that it must prefill on the target's cores first"""
 
@@ -57,43 +57,25 @@ BASELINE = Decision(Mode.NONE, trial=True)
 
 
 @dataclass(slots=True)
-class DraftPlanner:
-    """Measurements and decisions for one target on one verifier. They outlive sessions, links and drafters."""
+class DraftPlanner(VerifierEstimate):
+    """A verifier's estimate with the drafting decisions for it. It outlives sessions, links and drafters."""
 
-    forward: ForwardTime = field(default_factory=ForwardTime)
-    drafters: dict[DrafterId, DrafterCosts] = field(default_factory=dict)
-    """measurements by drafter, the most recently used last"""
+    drafters: dict[DrafterId, DrafterEstimate] = field(default_factory=dict)
+    """the most recently used last. All verifiers of a target share this table"""
+    pairings: dict[DrafterId, Pairing] = field(default_factory=dict)
     budget: ExplorationBudget = field(default_factory=ExplorationBudget)
-    overhead: float = 0.0
-    """seconds of a round besides the forward pass"""
     mode: Mode = Mode.NONE
     """the best mode at the last decision"""
-    times: RoundTimes = field(default_factory=RoundTimes)
     gain: MeasuredGain = field(default_factory=MeasuredGain)
     """of all rounds of sessions that had drafters, and the verifier to themselves"""
 
-    def costs_of(self, drafter: DrafterId) -> DrafterCosts:
-        """Return a drafter's measurements, evicting those of the least recently used one if necessary."""
-        costs = self.drafters.pop(drafter) if drafter in self.drafters else DrafterCosts()
-        self.drafters[drafter] = costs
-        if len(self.drafters) > tuning.MAX_DRAFTERS:
-            del self.drafters[next(iter(self.drafters))]
-        return costs
-
-    def observe_round(
-        self, rows: int, compute_s: float, seconds: float, now: float, running: tuple[Contender, ...] = ()
-    ) -> None:
-        """Record a forward pass of ``compute_s`` whose verdict came after ``seconds``, not counting queueing."""
-        forward = self.forward
-        if rows >= tuning.PREFILL_ROWS and forward.passes:
-            self.times.prefill.observe(min(compute_s / rows / forward.single_row, 1.0))
-        forward.observe(rows, compute_s, running)
-        usual_s = forward.seconds(rows) * prod([forward.slowdown(each) for each in running])
-        self.times.observe(seconds - usual_s, max(seconds - compute_s, 0.0), forward.without_context, now)
-
-    def rounds(self, max_drafts: int = tuning.MAX_DEPTH, sessions: int = 1) -> list[float]:
-        """Return the durations of rounds with 0 to ``max_drafts`` drafts for each of ``sessions``, in seconds."""
-        return [seconds + self.overhead for seconds in self.forward.curve(1 + max_drafts, sessions)]
+    def pair(self, drafter: DrafterId, contender: Contender) -> Pairing:
+        """Return what is known of a drafter that is about to work with this verifier."""
+        if drafter not in self.pairings:
+            self.forward.forget(contender)
+        pairing = touch(self.pairings, drafter, Pairing, tuning.MAX_DRAFTERS)
+        pairing.drafter = touch(self.drafters, drafter, DrafterEstimate, tuning.MAX_DRAFTERS)
+        return pairing
 
     def speedup(self, option: Option, rounds: Sequence[float], sigmas: float = 0.0, sessions: int = 1) -> float:
         """Return an option's speedup over the target alone, with all estimates moved by ``sigmas`` in its favour."""
@@ -162,8 +144,8 @@ class DraftPlanner:
                 continue  # Its trial would pause the node's own drafter for several rounds without drafts.
             loss = tuning.TRIAL_ROUNDS * max(1.0 - expected / speedup, self._worst_loss(option, rounds))
             loss = max(loss + self._prefill(option) / rounds[0], tuning.MIN_TRIAL_COST)
-            # Half a pass stays in reserve for timing the target alone.
-            if loss + 0.5 <= self.budget.balance and score(option, 1.0) > tuning.TRIAL_MARGIN * bar:
+            # Half a pass stays in reserve for timing the target alone. A gain within the error would not show.
+            if loss + 0.5 <= self.budget.balance and score(option, 1.0) > exp(self.forward.error) * bar:
                 self.budget.spend(loss)
                 return Decision(option.mode, max(expected, 1.0), trial=True)
         return Decision(self.mode, speedup)
@@ -172,9 +154,8 @@ class DraftPlanner:
         forward = self.forward
         if not forward.baselines:
             return True
-        if speedup >= tuning.CLEAR_SPEEDUP or forward.since_baseline < min(
-            4**forward.baselines, tuning.MAX_BASELINE_AGE
-        ):
+        max_age = min(4**forward.baselines, tuning.MAX_BASELINE_AGE)
+        if speedup >= tuning.CLEAR_SPEEDUP or forward.since_baseline < max_age:
             return False
         # A drafter that runs concurrently needs a round to stop, and one to catch up.
         return self.budget.spend((1 if self.mode in (Mode.NONE, Mode.TURNS) else 3) * max(1.0 - 1.0 / speedup, 0.0))
@@ -186,22 +167,14 @@ class DraftPlanner:
         return self.forward.slowdown(Contender.REMOTE if option.mode is Mode.REMOTE else Contender.COLOCATED) - 1.0
 
 
+def find_planner(planners: dict[tuple[bytes, str], DraftPlanner], verifier: bytes, target: str) -> DraftPlanner:
+    """Return the planner for a node id and a model name, and add it to ``planners`` if it is new."""
+
+    def create() -> DraftPlanner:
+        return DraftPlanner(drafters=next((each.drafters for key, each in planners.items() if key[1] == target), {}))
+
+    return touch(planners, (verifier, target), create, tuning.MAX_VERIFIERS)
+
+
 def _is_near(option: Option, rounds: Sequence[float]) -> bool:
     return option.costs.rtt < max(tuning.NEAR_RTT_S, 0.15 * rounds[0])
-
-
-def update_redundancy(active: Sequence[tuple[DrafterCosts, int]], paused: Sequence[DrafterCosts]) -> None:
-    """Pause a remote drafter whose tokens others propose too, and resume one whose estimate is out of date.
-
-    :param active: each drafter of a round, with the accepted tokens that only it proposed.
-    """
-    for costs in paused:
-        costs.redundant = not costs.unique.skip_round()
-    if len(active) < 2:
-        return
-    if spare := [costs for costs, tokens in active if costs.unique.observe(tokens)]:
-        # One at a time, the slowest first: a token that two drafters proposed was unique to neither.
-        max(spare, key=lambda costs: costs.rtt + costs.step.seconds).redundant = True
-        for costs, _ in active:
-            if not costs.redundant:
-                costs.unique = UniqueTokens()

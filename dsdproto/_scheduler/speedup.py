@@ -16,11 +16,8 @@ from dsdproto._scheduler import tuning
 class Plan(NamedTuple):
     """The best number of draft tokens per round, and its speedup over the target alone."""
 
-    speedup: float
-    depth: int
-
-
-NO_DRAFTS = Plan(1.0, 0)
+    speedup: float = 1.0
+    depth: int = 0
 
 
 def _trees(rounds: Sequence[float], acceptance: Sequence[float], second: float) -> Iterator[tuple[int, float, float]]:
@@ -47,7 +44,7 @@ def plan_sequential(rounds: Sequence[float], acceptance: Sequence[float], step: 
     :param step: time to draft one token.
     :param second: probability that its second choice is right where the first is wrong.
     """
-    best = NO_DRAFTS
+    best = Plan()
     for depth, tokens, seconds in _trees(rounds, acceptance, second):
         if (speedup := tokens * rounds[0] / (seconds + depth * step)) > best.speedup:
             best = Plan(speedup, depth)
@@ -69,7 +66,7 @@ def plan_concurrent(
 
     :param prepared: probability that it has drafts for the outcome of a rejection too.
     """
-    best, alone = NO_DRAFTS, rounds[0]
+    best, alone = Plan(), rounds[0]
     for depth, tokens, seconds in _trees(rounds, [acceptance] * tuning.MAX_DEPTH, second):
         missed = (1.0 - acceptance ** (depth + 1)) * (1.0 - prepared)
         restart = rtt + depth * step

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable, MutableMapping
+from collections.abc import Callable, Container, Iterable, MutableMapping
 from typing import Any, TypeVar
 
 K = TypeVar("K")
+V = TypeVar("V")
 
 MAX_DEPARTED = 64
 """Maximum number of disconnected peers whose entries a table retains."""
@@ -35,3 +36,11 @@ def forget_departed(table: MutableMapping[K, Any], present: Container[K], keep: 
     departed = [key for key in table if key not in present]
     for key in departed[: max(len(departed) - keep, 0)]:
         del table[key]
+
+
+def touch(table: dict[K, V], key: K, create: Callable[[], V], limit: int) -> V:
+    """Return an entry, created if necessary, and evict the least recently used one beyond ``limit``."""
+    value = table[key] = table.pop(key) if key in table else create()
+    if len(table) > limit:
+        del table[next(iter(table))]
+    return value

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from dataclasses import dataclass, field, replace
 
-from dsdproto._scheduler.estimates import DrafterCosts
+from dsdproto._scheduler.drafter import DrafterEstimate
 from dsdproto._scheduler.forward_time import Contender
 from dsdproto._scheduler.planner import BASELINE, DraftPlanner, Mode, Option
 from dsdproto._scheduler.tuning import HORIZON_TOKENS, MAX_DEPTH, MIN_PASS_S, TRIAL_ROUNDS
@@ -74,7 +74,7 @@ class Pace:
     """the drafters seen so far"""
     appeals: int = APPEALS
     _planner: DraftPlanner = field(default_factory=DraftPlanner, init=False, repr=False)
-    _costs: DrafterCosts = field(default_factory=DrafterCosts, init=False, repr=False)
+    _costs: DrafterEstimate = field(default_factory=DrafterEstimate, init=False, repr=False)
 
     def for_other_drafters(self) -> Pace:
         """Return a copy with only what is known about the target."""
@@ -115,7 +115,7 @@ class Pace:
         self.fresh = 0 if drafts else max(self.fresh - working, 0)
         if not drafters <= self.met or crowd > CROWD or forward < QUICK:
             planner.forward.forget(Contender.REMOTE)
-            self.met, self._costs, self.drafted = self.met | drafters, DrafterCosts(), None
+            self.met, self._costs, self.drafted = self.met | drafters, DrafterEstimate(), None
             self.resting, self.judged, self.left, self.fresh = False, False, TRIAL_ROUNDS, READY
             return
         # A paused drafter finishes its step first, and one that resumes has tokens to prefill.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from dsdproto._scheduler.estimates import UniqueTokens
+from dsdproto._scheduler.drafter import Pairing
 
 TRIAL, LITTLE, LEAST_REST, LONGEST_REST = 12, 0.1, 48, 768
 """Unused, and kept for programs that import them."""
@@ -28,16 +28,16 @@ class Worth:
     rest: int = LEAST_REST
     surplus: float = 0.0
     """these three are unused, and kept for programs written against 0.4.0"""
-    _unique: UniqueTokens = field(default_factory=UniqueTokens, init=False, repr=False)
+    _pairing: Pairing = field(default_factory=Pairing, init=False, repr=False)
 
     def observe(self, added: int) -> bool:
         """Record a round with ``added`` tokens that only this drafter proposed. If True, call :meth:`sleep`."""
         self.rounds, self.added = self.rounds + 1, self.added + added
-        return self._unique.observe(added)
+        return self._pairing.observe(added)
 
     def begin(self) -> None:
         """Resume the drafter and forget its record, as when other drafters join or leave."""
-        self.resting, self.rounds, self.added, self._unique = False, 0, 0, UniqueTokens()
+        self.resting, self.rounds, self.added, self._pairing = False, 0, 0, Pairing()
 
     def sleep(self) -> None:
         """Pause the drafter."""
@@ -45,5 +45,5 @@ class Worth:
 
     def rested(self) -> None:
         """Record a round without the drafter, and resume it once its estimate is out of date."""
-        if self._unique.skip_round():
+        if self._pairing.skip_round():
             self.resting, self.rounds, self.added = False, 0, 0

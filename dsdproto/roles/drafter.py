@@ -21,7 +21,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from math import inf
 
-from dsdproto._scheduler.estimates import DrafterCosts, Duration
+from dsdproto._scheduler.drafter import DrafterEstimate
+from dsdproto._scheduler.estimates import Duration
 from dsdproto.effects import (
     LOCAL_FAR,
     LOCAL_NEAR,
@@ -144,7 +145,7 @@ class Drafter(Speaker):
     remembered: ResponseHistory = field(default_factory=ResponseHistory)
     _leaders: dict[int, bytes] = field(default_factory=dict)
     """node ids by link"""
-    remote_costs: DrafterCosts = field(default_factory=DrafterCosts)
+    remote_costs: DrafterEstimate = field(default_factory=DrafterEstimate)
     """acceptance and step time of the current model in the sessions of other nodes"""
     remote_round: Duration = field(default_factory=Duration)
     """time between two ADVANCE messages of those sessions"""
@@ -215,7 +216,7 @@ class Drafter(Speaker):
         self.cache.clear()
         self.admission, self.acceptance = Admission(self.config.max_sessions, positions), AcceptanceEstimator()
         self.remembered = ResponseHistory()
-        self.remote_costs = DrafterCosts()
+        self.remote_costs = DrafterEstimate()
         return self.taken()
 
     # ------------------------------------------------------------ messages

@@ -605,6 +605,8 @@ class Assign:
     """whether other machines may help with the prefill; absent: only stages may (clause PF-5)"""
     retention_s: int | None = uint(25, min=DEFAULT_RETENTION_S + 1, max=MAX_RETENTION_S, default=None)
     """at most that of OPEN (clause RT-1)"""
+    probe: int | None = uint(27, max=1, default=None)
+    """1: the leader only wants to time the verifier (clause PB-1)"""
 
 
 @message(MessageType.ASSIGNED, plane="verify", senders=(Role.VERIFIER,))
@@ -619,6 +621,8 @@ class Assigned:
     """leading positions of the prefix that it has computed already"""
     certificate: bytes | None = bstr(11, min=1, max=MAX_CERTIFICATE, default=None)
     """its own, DER, where it signs its verdicts (clause V-24)"""
+    timings: tuple[int, ...] | None = uints(13, max=U32, max_items=64, default=None)
+    """rows and microseconds of each pass of a recent probe, in place of a new one; empty: ask later (clause PB-2)"""
 
 
 @message(MessageType.VERIFY, plane="verify", senders=(Role.LEADER,))

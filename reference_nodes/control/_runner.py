@@ -107,9 +107,9 @@ class Runner:
         # The scheduler avoids a busy machine within seconds. Placement must not also move gigabytes for that.
         # Rounding hides the estimate's drift, which would start a reconciliation at every poll.
         return {
-            name: float(f"{planner.times.best_pass:.2g}")
+            name: float(f"{planner.best_pass:.2g}")
             for (node, name), planner in planners.items()
-            if node == self._node.node_id and name in self.models.verifiers and planner.times.best_pass < inf
+            if node == self._node.node_id and name in self.models.verifiers and planner.best_pass < inf
         }
 
     def describe(self, loaded: Loaded, location: str) -> e.Model:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from dsdproto._scheduler.estimates import DrafterCosts, Duration, HitRate
+from dsdproto._scheduler.drafter import DrafterEstimate
+from dsdproto._scheduler.estimates import Duration, HitRate
 from dsdproto._scheduler.planner import DraftPlanner, Mode, Option
 from reference_nodes.draft_models.candidates import Candidate
 from reference_nodes.draft_models.estimates import WRITING
@@ -30,7 +31,7 @@ def remote_planner(forward_us: Sequence[int], round_s: float) -> DraftPlanner:
 
 
 def speedups(
-    planner: DraftPlanner, costs: DrafterCosts, current: str, known: Sequence[Candidate], mode: Mode = Mode.TURNS
+    planner: DraftPlanner, costs: DrafterEstimate, current: str, known: Sequence[Candidate], mode: Mode = Mode.TURNS
 ) -> dict[str, float]:
     """Return the speedup of the ``current`` model, which has these ``costs``, and estimates for the other candidates.
 

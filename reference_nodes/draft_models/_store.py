@@ -14,9 +14,10 @@ from typing import Any
 
 import trio
 
-from dsdproto._scheduler.estimates import DrafterCosts, Duration, HitRate
+from dsdproto._scheduler.drafter import DrafterEstimate, Pairing
+from dsdproto._scheduler.estimates import Duration, HitRate
 from dsdproto._scheduler.forward_time import CONTEXT, ForwardTime
-from dsdproto._scheduler.planner import DraftPlanner
+from dsdproto._scheduler.planner import DraftPlanner, find_planner
 from dsdproto.node import NodeMachine
 from dsdproto.policy.pace import QUICK
 from dsdproto.registry import Role
@@ -84,6 +85,7 @@ def encode(planners: Planners) -> bytes:
                     "prefill_s": costs.prefill.seconds,
                 }
                 for (node, name), costs in planner.drafters.items()
+                if (node, name) in planner.pairings
             ],
         }
         for (verifier, model), planner in planners.items()
@@ -97,7 +99,10 @@ def load(path: Path) -> Planners:
     try:
         stored = json.loads(path.read_bytes())
         targets = stored["targets"] if stored["v"] == VERSION else []
-        return {(bytes.fromhex(each["verifier"]), str(each["model"])): _planner(each) for each in targets}
+        planners: Planners = {}
+        for each in targets:
+            _restore(find_planner(planners, bytes.fromhex(each["verifier"]), str(each["model"])), each)
+        return planners
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, LookupError, TypeError, OverflowError, RecursionError) as error:
@@ -105,15 +110,17 @@ def load(path: Path) -> Planners:
         return {}
 
 
-def _planner(stored: dict[str, Any]) -> DraftPlanner:
-    planner = DraftPlanner(ForwardTime.restored(_numbers(stored["log_seconds"], CONTEXT, -20.0, 20.0)))
+def _restore(planner: DraftPlanner, stored: dict[str, Any]) -> None:
+    planner.forward = ForwardTime.restored(_numbers(stored["log_seconds"], CONTEXT, -20.0, 20.0))
     for each in stored["drafters"]:
         acceptance, second = (HitRate(*_numbers(each[name], 2)) for name in ("acceptance", "second"))
         times = _numbers([each["step_s"], each["prefill_s"]], 2)
         step, prefill = (Duration(seconds, RESTORED_SAMPLES if seconds else 0) for seconds in times)
         name = bytes.fromhex(each["node"]), str(each["model"])
-        planner.drafters[name] = DrafterCosts(acceptance, second, step, prefill)
-    return planner
+        # Up to 0.6.0, a drafter was measured separately with each verifier. The longest record counts.
+        if name not in planner.drafters or acceptance.trials > planner.drafters[name].acceptance.trials:
+            planner.drafters[name] = DrafterEstimate(acceptance, second, step, prefill)
+        planner.pairings[name] = Pairing(planner.drafters[name])
 
 
 def _numbers(values: Iterable[Any], count: int, low: float = 0.0, high: float = 1e4) -> list[float]:

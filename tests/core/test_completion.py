@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdproto._scheduler.completion import Response, Route, choose_route
-from dsdproto._scheduler.estimates import DrafterCosts, Duration, Finding, HitRate, MeasuredGain, Ratio
+from dsdproto._scheduler.drafter import DrafterEstimate, by_model
+from dsdproto._scheduler.estimates import Duration, Finding, HitRate, MeasuredGain, Ratio
 from dsdproto._scheduler.forward_time import ChunkTime, ForwardTime
 from dsdproto._scheduler.pipelining import Helper, HelperCosts, PrefillCosts
 from dsdproto._scheduler.planner import DraftPlanner, Mode, Option
@@ -72,7 +73,7 @@ ROUTES = {
     "much slower than a batch": ({"sessions": 2}, {"slowdown": 5}, 0),
     "unmeasured": ({"slowdown": 50, "sessions": 6}, {"slowdown": None}, 0),
     "default is unmeasured": ({"slowdown": None}, {"slowdown": 0.1}, 0),
-    "faster without drafts": ({"drafts": [Option(Mode.TURNS, DrafterCosts())]}, {"slowdown": 0.7}, 0),
+    "faster without drafts": ({"drafts": [Option(Mode.TURNS, DrafterEstimate())]}, {"slowdown": 0.7}, 0),
 }
 
 
@@ -83,6 +84,21 @@ def test_choose_route(name):
     assert choose_route(routes, Response(max(each.uncached for each in routes), 64, ForwardTime())) == chosen
 
 
+def test_an_uncertain_estimate_needs_a_larger_lead():
+    routes = [route(), route(0.7)]
+    response = Response(50, 64, ForwardTime())
+    assert choose_route(routes, response) == 1
+    assert routes[1].planner.forward.error < measured(rows=[1]).forward.error
+    routes[1].planner.forward.error *= 4
+    assert choose_route(routes, response) == 0
+
+
+def test_a_new_drafter_starts_with_the_acceptance_of_its_model():
+    known = {(b"a", "small"): DrafterEstimate(HitRate(180, 200)), (b"a", "other"): DrafterEstimate(HitRate(160, 200))}
+    rates = [by_model(known, model, DrafterEstimate()).acceptance.estimate() for model in ("small", "other", "new")]
+    assert rates == pytest.approx([0.9, 0.8, 0.7], abs=0.01)
+
+
 def test_completion_time_adds_prefill_rounds_and_link():
     seconds = route(rtt=0.05, uncached=40).seconds(Response(40, 100, ForwardTime()))
     assert seconds == pytest.approx(40 * 0.025 + 100 * 0.15, rel=0.1)
@@ -91,7 +107,7 @@ def test_completion_time_adds_prefill_rounds_and_link():
 @pytest.mark.parametrize(("rtt", "least", "most"), [(0.001, 1.8, 3.0), (0.3, 1.0, 1.25)])
 def test_latency_lowers_the_speedup_of_a_remote_drafter(rtt, least, most):
     planner = measured()
-    assert least <= planner.speedup(Option(Mode.REMOTE, DrafterCosts(rtt=rtt)), planner.rounds()) <= most
+    assert least <= planner.speedup(Option(Mode.REMOTE, DrafterEstimate(rtt=rtt)), planner.rounds()) <= most
 
 
 @given(st.lists(st.tuples(st.integers(1, 300), st.floats(1e-6, 4000), st.integers(0, 1 << 18)), min_size=1, max_size=9))
@@ -169,8 +185,8 @@ def test_noise_does_not_reverse_a_finding(speedup):
 
 def test_busy_machines_and_slow_links_are_flagged_with_hysteresis():
     planner = measured()
-    assert [measured(load, planner=planner).times.busy for load in (2, 4, 2, 1)] == [False, True, True, False]
-    assert [measured(rtt=rtt, planner=planner).times.slow_link for rtt in (0.08, 0.25, 0.08, 0)] == [0, 1, 1, 0]
+    assert [measured(load, planner=planner).busy for load in (2, 4, 2, 1)] == [False, True, True, False]
+    assert [measured(rtt=rtt, planner=planner).slow_link for rtt in (0.08, 0.25, 0.08, 0)] == [0, 1, 1, 0]
 
 
 def test_a_duration_follows_a_lasting_change_and_drifts_back():
@@ -189,7 +205,7 @@ def test_a_duration_follows_a_lasting_change_and_drifts_back():
     ids=["one unlucky draft", "another text", "a broken node"],
 )
 def test_nodes_with_the_same_draft_model_share_its_acceptance(remote, own, pooled):
-    remote, own = DrafterCosts(HitRate(*remote)), DrafterCosts(HitRate(*own))
+    remote, own = DrafterEstimate(HitRate(*remote)), DrafterEstimate(HitRate(*own))
     assert (remote.pooled_with(own).acceptance == own.pooled_with(remote).acceptance) == pooled
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from dsdproto._scheduler.autoscaling import CapacityModel, Load
+from dsdproto._scheduler.forward_time import ForwardTime
 from dsdproto._scheduler.tuning import MAX_ROUND_SLOWDOWN, MIN_VERIFIERS, PREFILL_WINDOW_S, SESSIONS_PER_DRAFTER
 from dsdproto.registry import Role
 from dsdproto.roles.leader._autoscaling import drafters_needed, verifiers_needed
@@ -24,8 +25,9 @@ ENDLESS = contract((3,), max_tokens=4000)
 class Fleet(Cluster):
     """A leader without a model, and verifiers that are alike."""
 
-    def __init__(self, verifiers: int, **config: Any) -> None:
+    def __init__(self, verifiers: int, row: float = ROW, **config: Any) -> None:
         super().__init__()
+        self.row = row
         self.world.observe = None
         self.leader = self.leader_node()
         for number in range(verifiers):
@@ -37,7 +39,7 @@ class Fleet(Cluster):
 
         def took(work: Any) -> float:
             rows = sum(1 + len(item.tokens) for item in work.score)
-            return FORWARD + ROW * rows if rows else 0.0
+            return FORWARD + self.row * rows if rows else 0.0
 
         self.world.nodes[name].run[Role.VERIFIER] = lambda work: replace(run(work), seconds=took(work)), took
         self.world.connect("leader", name, 0.001)
@@ -60,11 +62,11 @@ class Fleet(Cluster):
         return verifiers_needed(self.leader, self.world.now)
 
 
-def measured(forward: float = FORWARD, row: float = ROW) -> CapacityModel:
-    need = CapacityModel()
-    for rows in (1, 2, 4, 8):
-        need.forward(rows, forward + row * rows)
-    return need
+def measured(forward: float = FORWARD, row: float = ROW) -> list[ForwardTime]:
+    times = ForwardTime()
+    for rows in (1, 2, 3, 4, 6, 8, 16, 64) * 40:
+        times.observe(rows, forward + row * rows)
+    return [times]
 
 
 @pytest.mark.parametrize("verifiers", [1, 3, 6])
@@ -83,7 +85,7 @@ def test_so_many_verifiers_keep_rounds_within_the_slack_and_one_fewer_does_not()
         fleet.wait(5.0)
         return max(session.pace for session in fleet.leader.sessions.values()) / (FORWARD + ROW)
 
-    needed = ceil(measured().verifiers(Load(12, 60), 0.0))
+    needed = ceil(CapacityModel().verifiers(Load(12, 60), 0.0, measured()))
     assert slowdown(needed) <= MAX_ROUND_SLOWDOWN < slowdown(needed - 1)
 
 
@@ -106,14 +108,13 @@ def test_sessions_that_wait_for_room_count_and_still_do_when_they_have_it(room: 
     for _ in range(6):
         fleet.open(contract(tuple(range(30)), max_tokens=30), leader="leader", drafters=0)
     fleet.wait(6.0)
-    need = fleet.leader.needs[next(iter(fleet.leader.needs))]
-    need.forwards.clear()  # Room alone is to decide.
+    fleet.leader.planners.clear()  # Room alone is to decide.
     assert sum(session.rounds > 0 for session in fleet.leader.sessions.values()) == 2
     assert 2.5 < fleet.needed <= 3
     for name in ("v1", "v2"):
         fleet.verifier(name, max_waiting=16, max_wait=1e6, **room)
     fleet.wait(6.0)
-    need.forwards.clear()
+    fleet.leader.planners.clear()
     assert all(session.rounds for session in fleet.leader.sessions.values()) and 2.5 < fleet.needed <= 3
 
 
@@ -127,32 +128,44 @@ def test_drafts_are_rows_too_and_only_who_allows_them_needs_drafters() -> None:
 
 
 def test_the_needs_of_two_leaders_add_up() -> None:
-    whole, one, other = measured(), measured(), measured()
+    whole, one, other = CapacityModel(), CapacityModel(), CapacityModel()
     for need, positions in ((whole, 90), (one, 30), (other, 60)):
         need.read(positions, 0.0)
-    parts = one.verifiers(Load(4, 40), 1.0) + other.verifiers(Load(8, 80), 1.0)
-    assert parts == pytest.approx(whole.verifiers(Load(12, 120), 1.0))
+    parts = one.verifiers(Load(4, 40), 1.0, measured()) + other.verifiers(Load(8, 80), 1.0, measured())
+    assert parts == pytest.approx(whole.verifiers(Load(12, 120), 1.0, measured()))
 
 
 def test_prompts_count_for_a_while_but_one_session_needs_one_verifier_at_most() -> None:
-    need = measured()
+    need = CapacityModel()
     need.read(100, 0.0)
-    quiet = measured().verifiers(Load(7, 70), 0.0)
-    assert quiet == pytest.approx(2) and need.verifiers(Load(7, 70), 0.0) > quiet + 0.5
-    assert need.verifiers(Load(7, 70), 10 * PREFILL_WINDOW_S) == pytest.approx(quiet, abs=0.001)
+    quiet = CapacityModel().verifiers(Load(7, 70), 0.0, measured())
+    assert quiet == pytest.approx(2, rel=0.01) and need.verifiers(Load(7, 70), 0.0, measured()) > quiet + 0.5
+    assert need.verifiers(Load(7, 70), 10 * PREFILL_WINDOW_S, measured()) == pytest.approx(quiet, abs=0.001)
     need.read(10_000, 0.0)
-    assert need.verifiers(Load(1, 10), 0.0) == 1
+    assert need.verifiers(Load(1, 10), 0.0, measured()) == 1
 
 
 def test_where_rows_cost_nothing_the_width_of_a_forward_decides() -> None:
-    assert measured(row=0.0).verifiers(Load(32, 320, rows=6.0), 0.0) == 3
+    assert CapacityModel().verifiers(Load(32, 320, rows=6.0), 0.0, measured(row=0.0)) == 3
 
 
 def test_a_slow_first_forward_does_not_tilt_the_line() -> None:
-    need = CapacityModel()
-    for rows, more in ((1, 20.0), (1, 0.0), (1, 1e-6), (2, 0.0), (4, 0.0)):
-        need.forward(rows, FORWARD + ROW * rows + more)
-    assert need.verifiers(Load(7, 70), 0.0) == pytest.approx(2, rel=0.01)
+    times = ForwardTime()
+    for rows, more in ((1, 20.0), *[(1, 0.0)] * 20, (2, 0.0), (4, 0.0)):
+        times.observe(rows, FORWARD + ROW * rows + more)
+    assert CapacityModel().verifiers(Load(7, 70), 0.0, [times]) == pytest.approx(2, rel=0.01)
+
+
+@pytest.mark.parametrize("row", [0.02, 0.2])
+def test_the_cost_of_a_row_is_learned_and_survives_a_steady_load(row: float) -> None:
+    fleet = Fleet(1, row)
+    for count in (1, 1, 8):
+        for _ in range(count):
+            fleet.open(ENDLESS, leader="leader", drafters=0)
+        fleet.wait(10.0)
+    fleet.wait(200.0)
+    per_verifier = (MAX_ROUND_SLOWDOWN * (FORWARD + row) - FORWARD) / row
+    assert fleet.needed == pytest.approx(10 / per_verifier, rel=0.1)
 
 
 @pytest.mark.parametrize("followers", [0, 1])

@@ -2,6 +2,7 @@
 
 import random
 import statistics
+import sys
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -13,12 +14,14 @@ from dsdproto._scheduler.estimates import Finding, HitRate, MeasuredGain
 from dsdproto._scheduler.planner import DraftPlanner
 from dsdproto._scheduler.tuning import LATER_ROWS
 from dsdproto.effects import LOCAL_NEAR
+from dsdproto.policy.routing import ShortestQueue
 from dsdproto.registry import Role
-from dsdproto.roles.leader import _scheduling, shared_prefixes
+from dsdproto.roles.leader import Leader, LeaderConfig, _scheduling, shared_prefixes
 from dsdproto.roles.leader._context_limits import is_outgrowing, reachable_position
-from dsdproto.roles.leader._gains import contributions, planner_for
+from dsdproto.roles.leader._gains import planner_for
 from dsdproto.roles.leader.following import load_told
 from dsdproto.wire.messages import Capacity
+from reference_nodes._drafter_status import contributions
 
 FIRST = Machine()
 REQUESTS = [Request(tokens=32)] * 6
@@ -92,12 +95,11 @@ def test_a_slow_machine_only_stands_by(speeds):
     assert counters.verdicts <= probes + len(LATER_ROWS)
 
 
-@pytest.mark.parametrize(("seconds", "verifier"), [(2.0, 0), (8.0, 1)], ids=["probe", "session"])
-def test_only_lasting_load_from_another_leader_diverts_a_session(seconds, verifier):
+def test_load_from_another_leader_diverts_a_session():
     network = HomeNetwork([FIRST, Machine()])
     network.wait(20.0)
     load_told(network.leader, LOCAL_NEAR, Capacity(role=int(Role.VERIFIER), sessions=2, room=6), network.now)
-    assert verifier_of(network, Request(tokens=16, pause=seconds)) == verifier
+    assert verifier_of(network, Request(tokens=16, pause=2.0)) == 1
 
 
 def test_a_long_conversation_begins_on_the_faster_machine():
@@ -130,10 +132,10 @@ def test_status_does_not_credit_a_remote_drafter_for_easier_text():
     network = HomeNetwork([replace(FIRST, drafts=True), Machine(rtt=0.0005, drafts=True)])
     network.ask(Request(tokens=16))
     verifier = network.leader.links[LOCAL_NEAR]
-    for (node, _), costs in planner_for(network.leader, verifier).drafters.items():
-        costs.acceptance = HitRate(100 if node == verifier.node_id else 160, 200)
-        costs.gain = MeasuredGain(alone_s=1.3 if node == verifier.node_id else 2.2, seconds=1.0)
-        costs.added = Finding.FASTER
+    for (node, _), pairing in planner_for(network.leader, verifier).pairings.items():
+        pairing.drafter.acceptance = HitRate(100 if node == verifier.node_id else 160, 200)
+        pairing.gain = MeasuredGain(alone_s=1.3 if node == verifier.node_id else 2.2, seconds=1.0)
+        pairing.added = Finding.FASTER
     (remote,) = contributions(network.leader, verifier).values()
     assert remote.speedup < 1.3
 
@@ -226,3 +228,47 @@ def test_users_of_one_machine_get_the_throughput_of_all(machines, users, share):
         return users / network.ask(Request(20, 24, pause=8.0), users)
 
     assert throughput(machines, users) >= share * machines * throughput(1, users // machines)
+
+
+def test_the_leaders_work_per_token_does_not_grow_with_the_users(monkeypatch):
+    handle = Leader.handle
+    lines = [0]
+
+    def count(frame, event, argument):
+        lines[0] += 1
+        return count
+
+    def traced(*arguments):
+        before = sys.gettrace()
+        sys.settrace(count)
+        try:
+            return handle(*arguments)
+        finally:
+            sys.settrace(before)
+
+    def per_user(users):
+        network = HomeNetwork([Machine(8.0)] * 3)
+        network.wait(5.0)
+        lines[0] = 0
+        network.ask(Request(8, 24), users)
+        return lines[0] / users
+
+    monkeypatch.setattr(Leader, "handle", traced)
+    assert per_user(96) < 1.2 * per_user(12)
+
+
+@pytest.mark.parametrize(
+    ("config", "verifier"), [(LeaderConfig(), 1), (LeaderConfig(router=ShortestQueue()), 0)], ids=["default", "router"]
+)
+def test_a_leader_without_a_control_plane_finds_the_faster_machine(config, verifier):
+    network = HomeNetwork([FIRST, Machine(2.0)])
+    network.leader.config = config
+    network.leader.preferred = ()
+    assert [verifier_of(network, request) for request in REQUESTS][-1] == verifier
+
+
+def test_verifiers_share_the_estimate_of_a_drafter():
+    network = HomeNetwork([FIRST, FIRST, Machine(0.5, drafts=True)])
+    network.ask(Request(pause=10.0), users=4)
+    first, second = [pairing for each in network.leader.planners.values() for pairing in each.pairings.values()]
+    assert first.drafter is second.drafter and first.drafter.acceptance.trials > 0

@@ -13,8 +13,8 @@ from dsdproto._scheduler.planner import Mode
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import LOOKAHEAD
-from dsdproto.roles.leader._unused_drafters import REASONS
 from reference_nodes._display.overview import Overview
+from reference_nodes._drafter_status import REASONS
 from reference_nodes.draft_models import Candidate, Size
 from reference_nodes.draft_models._comparing import remote_planner, speedups
 from reference_nodes.draft_models._store import encode, load

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 import pytest
 
 from dsdpmodels.files.models_store import home
-from dsdproto.roles.leader._unused_drafters import REASONS
+from reference_nodes._drafter_status import REASONS
 from tests.support.printed import BLOCK, ROOT
 
 TEXT = (ROOT / "conformance" / "TUTORIAL.md").read_text("utf-8")

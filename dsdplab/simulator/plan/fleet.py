@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsdplab.simulator.cluster import LIMITS, node_id
 from dsdplab.simulator.network import Conditions
+from dsdplab.simulator.plan import _round_balancing
 from dsdplab.simulator.plan.acceptance import process_of
 from dsdplab.simulator.plan.contracts import Contracts, Planned, asked_of
 from dsdplab.simulator.plan.devices import DeviceModel, device_model
@@ -261,6 +262,9 @@ class Fleet:
                 if self.scenario.drafting.scheduler:
                     groups = [each.name for each in self.scenario.group if "verifier" in each.roles]
                     leader.preferred = tuple([node_id(node) for each in groups for node in self._names(each)])
+                else:
+                    leader.balance.propose = _round_balancing.propose
+                    leader.balance.confirm = _round_balancing.confirm
                 return leader
 
     def _leader_config(self) -> LeaderConfig:

@@ -107,6 +107,7 @@ def leader_config(scenario: Scenario) -> LeaderConfig:
         max_ahead=drafting.max_ahead,
         window_policy=window_policy(scenario.window),
         never_slower=drafting.scheduler,
+        router=routing.ShortestQueue(),
         group_size=max(1, min(3, voters - 1 + voters % 2)),
         max_followers=scenario.following.count,
         following=following(scenario.following),

@@ -280,7 +280,7 @@ class Placement:
     """Whether running sessions move to less loaded verifiers."""
 
     kind: Literal["stay", "even"] = "stay"
-    """stay: only when their verifier fails or leaves; even: rebalance as live leaders do"""
+    """stay: only when their verifier fails or leaves; even: also to a verifier with clearly shorter rounds"""
     gain: Positive = 1.25
     """factor by which a session's rounds must be slower than they would be on another verifier"""
     patience: Seconds = 5.0

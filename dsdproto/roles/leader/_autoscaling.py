@@ -8,12 +8,10 @@ from __future__ import annotations
 
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.autoscaling import CapacityModel, Load
+from dsdproto.policy._bounds import touch
 from dsdproto.roles.leader.session import Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Verdict
-
-MAX_TARGETS = 64
-"""Maximum number of targets with stored measurements. The limit is needed because peers choose the names."""
 
 
 def verifiers_needed(leader: LeaderState, now: float) -> float:
@@ -21,8 +19,15 @@ def verifiers_needed(leader: LeaderState, now: float) -> float:
     by_target: dict[str, list[Session]] = {}
     for session in leader.sessions.values():
         by_target.setdefault(_target(leader, session), []).append(session)
-    needs = [leader.needs.get(name, CapacityModel()).verifiers(_load(each), now) for name, each in by_target.items()]
-    return max(sum(needs), tuning.MIN_VERIFIERS)
+    linked = {each.node_id for each in leader.verifiers.values()}
+    needed = 0.0
+    for name, sessions in by_target.items():
+        known = {key[0]: each.forward for key, each in leader.planners.items() if key[1] == name and each.rtt.samples}
+        replicas = [each for node, each in known.items() if node in linked] or [*known.values()]
+        rows = 1 + sum([each.verified for each in sessions]) / max(sum([each.rounds for each in sessions]), 1)
+        load = Load(len(sessions), sum([each.chain.position for each in sessions]), rows)
+        needed += leader.needs.get(name, CapacityModel()).verifiers(load, now, replicas)
+    return max(needed, tuning.MIN_VERIFIERS)
 
 
 def drafters_needed(leader: LeaderState) -> float:
@@ -31,15 +36,13 @@ def drafters_needed(leader: LeaderState) -> float:
 
 
 def computed(leader: LeaderState, session: Session, seat: VerifierSeat, verdict: Verdict, now: float) -> None:
-    """Record the timing of a verdict whose rows were all computed, not served from a cache."""
+    """Record the limits and the prefill that a verdict shows."""
     need, said = _need(leader, session), leader.links[seat.key[0]].load
     if said is not None and said.room:
         need.places = said.sessions + said.room
     if session.rounds == 1 and not session.view:  # After a takeover, the prompt is not new load.
         need.read(len(session.contract.prompt) - session.cached, now)
-    if verdict.rows and verdict.compute_us:
-        need.forward(verdict.rows, verdict.compute_us / 1e6)
-        need.widest = max(seat.max_nodes + 1, verdict.rows, need.widest)
+    need.widest = max(seat.max_nodes + 1, verdict.rows or 0, need.widest)
 
 
 def waits(leader: LeaderState, session: Session, link: int) -> None:
@@ -55,19 +58,9 @@ def waits(leader: LeaderState, session: Session, link: int) -> None:
 
 def _need(leader: LeaderState, session: Session) -> CapacityModel:
     """Return the capacity model of the session's target, creating it if needed."""
-    name = _target(leader, session)
-    if name not in leader.needs:
-        if len(leader.needs) >= MAX_TARGETS:
-            del leader.needs[next(iter(leader.needs))]
-        leader.needs[name] = CapacityModel()
-    return leader.needs[name]
+    return touch(leader.needs, _target(leader, session), CapacityModel, tuning.MAX_VERIFIERS)
 
 
 def _target(leader: LeaderState, session: Session) -> str:
     """Return the session's target name. An unassigned session that accepts any target counts toward the newest."""
     return session.model or session.contract.model or next(reversed(leader.needs), "")
-
-
-def _load(sessions: list[Session]) -> Load:
-    rounds, drafts = sum([each.rounds for each in sessions]), sum([each.verified for each in sessions])
-    return Load(len(sessions), sum([each.chain.position for each in sessions]), 1 + drafts / max(rounds, 1))

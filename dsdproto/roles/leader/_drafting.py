@@ -9,11 +9,12 @@ mode for a few rounds only to measure it. Targets faster than ``tuning.MIN_PASS_
 from __future__ import annotations
 
 from collections import Counter
+from itertools import islice
 
 from dsdproto._scheduler import tuning
-from dsdproto._scheduler.estimates import DrafterCosts
+from dsdproto._scheduler.drafter import by_model, update_redundancy
 from dsdproto._scheduler.forward_time import Contender
-from dsdproto._scheduler.planner import BASELINE, Decision, DraftPlanner, Mode, Option, update_redundancy
+from dsdproto._scheduler.planner import BASELINE, DraftPlanner, Mode, Option
 from dsdproto.effects import LOCAL_NEAR, Key
 from dsdproto.policy._draft_context import tokens_to_prefill
 from dsdproto.policy.lag import GIVE_UP
@@ -31,7 +32,6 @@ def planner_of(leader: LeaderState, session: Session) -> DraftPlanner:
     if session.verifier is None or (link := session.verifier.key[0]) not in leader.links:
         return session.drafting.planner or DraftPlanner()
     planner = leader.planner_at(link, session.model or session.contract.model or leader.links[link].default_target)
-    session.drafting.planned = leader.config.never_slower and planner.forward.passes > 0
     if planner is not session.drafting.planner:
         session.drafting.planner = planner
         for drafter in session.drafters.values():
@@ -40,16 +40,14 @@ def planner_of(leader: LeaderState, session: Session) -> DraftPlanner:
 
 
 def _bind(planner: DraftPlanner, session: Session, drafter: DrafterSeat) -> None:
-    name = drafter.entry.node_id, drafter.entry.model
-    if name not in planner.drafters:
-        planner.forward.forget(_contender(session, drafter))
-    drafter.costs = planner.costs_of(name)
+    drafter.pairing = planner.pair((drafter.entry.node_id, drafter.entry.model), _contender(session, drafter))
+    drafter.costs = drafter.pairing.drafter
 
 
 def recall_lag(leader: LeaderState, session: Session, drafter: DrafterSeat) -> None:
     """Start a newly attached drafter from what was measured in earlier sessions."""
     _bind(planner_of(leader, session), session, drafter)
-    drafter.lag = drafter.costs.lag.for_next_session()
+    drafter.lag = drafter.pairing.lag.for_next_session()
     # A drafter does not report its prefix cache, which follows the same policy as a verifier's.
     drafter.unread = session.chain.position - max([session.cached, *session.held.values()])
 
@@ -57,7 +55,7 @@ def recall_lag(leader: LeaderState, session: Session, drafter: DrafterSeat) -> N
 def keep_lags(session: Session) -> None:
     """Keep the drafters' response times of a finished session for the next one."""
     for drafter in session.drafters.values():
-        drafter.costs.lag = drafter.lag
+        drafter.pairing.lag = drafter.lag
 
 
 def give_way(leader: LeaderState, session: Session) -> None:
@@ -80,8 +78,8 @@ def give_way(leader: LeaderState, session: Session) -> None:
 def _competes(leader: LeaderState, session: Session, drafter: DrafterSeat) -> bool:
     link = drafter.key[0]
     if _contender(session, drafter) is Contender.REMOTE:
-        return bool(leader.served_at(link)) or link in leader.probes
-    if link == LOCAL_NEAR or len(leader.served_at(link)) < 2:
+        return bool(leader.links[link].served) or link in leader.probes
+    if link == LOCAL_NEAR or len(leader.links[link].served) < 2:
         return False
     return planner_of(leader, session).forward.slowdown(Contender.COLOCATED) > tuning.MAX_SHARED_SLOWDOWN
 
@@ -106,12 +104,15 @@ def time_forward(leader: LeaderState, session: Session, seat: VerifierSeat, verd
     running = tuple(sorted({_contender(session, each) for each in drafters}))
     # A paused drafter finishes its step first, and a verifier's first pass includes the end of the prefill.
     settled, state.running = set(state.running) <= set(running), running
-    if seat.round % tuning.CONTEXT_ROUNDS == 2:
-        contexts = [each.chain.position for each in leader.served_at(seat.key[0])]
+    served = leader.links[seat.key[0]].served
+    if seat.round % tuning.CONTEXT_ROUNDS == 2:  # A sample keeps the work per round constant.
+        contexts = [each.chain.position for each in islice(served.values(), tuning.CONTEXT_ROUNDS)]
         planner.forward.set_context(sum(contexts) // len(contexts))
     if seat.round == 1:
-        planner.forward.expect_new_level()
-    elif settled and verdict.rows and verdict.compute_us:
+        if len(served) == 1:  # Otherwise there was no pause, and a longer pass shows the cost of the new rows.
+            planner.forward.expect_new_level()
+    # Every session in a batch reports the same pass, which counts once.
+    elif settled and verdict.rows and verdict.compute_us and leader.now - seconds / 2 >= planner.measured_at:
         seconds -= ((verdict.queue_us or 0) + (verdict.guess_us or 0)) / 1e6
         planner.observe_round(verdict.rows, verdict.compute_us / 1e6, max(seconds, 0.0), leader.now, running)
         planner.overhead = session.overhead
@@ -121,12 +122,11 @@ def time_forward(leader: LeaderState, session: Session, seat: VerifierSeat, verd
 
 def weigh(leader: LeaderState, session: Session, seat: VerifierSeat, added: Counter[int]) -> None:
     """Record what each drafter adds to the others (L-21). ``added``: tokens that it alone proposed, by its number."""
-    planner = session.drafting.planner
-    remote = _remote(session) if planner is not None and planner.forward.single_row >= tuning.MIN_PASS_S else []
+    remote = _remote(session) if planner_of(leader, session).forward.single_row >= tuning.MIN_PASS_S else []
     active = [each for each in remote if not each.rests and each.rounds and each.lag.missed < GIVE_UP]
     update_redundancy(
-        [(each.costs, added[each.entry.number]) for each in active if not each.costs.redundant],
-        [each.costs for each in remote if each.costs.redundant],
+        [(each.pairing, added[each.entry.number]) for each in active if not each.pairing.redundant],
+        [each.pairing for each in remote if each.pairing.redundant],
     )
     for drafter in session.drafters.values():
         drafter.costs.behind |= len(drafter.lag.unanswered) >= tuning.REPLAN_ROUNDS
@@ -144,29 +144,22 @@ def weigh(leader: LeaderState, session: Session, seat: VerifierSeat, added: Coun
 def after_round(leader: LeaderState, session: Session) -> None:
     """Continue a trial, or plan again if that is due."""
     state = session.drafting
-    if state.decision is BASELINE and state.planner is not None:
+    forward = planner_of(leader, session).forward
+    if state.decision is BASELINE:
         state.trial_rounds += 1
-        if state.planner.forward.since_baseline and state.trial_rounds < tuning.TRIAL_ROUNDS:
+        if forward.since_baseline and state.trial_rounds < tuning.TRIAL_ROUNDS:
             return
         # Grammars and other leaders can add rows to every pass. The attempt counts, or it would never end.
-        state.planner.forward.baselines, state.planner.forward.since_baseline = state.planner.forward.baselines or 1, 0
+        forward.baselines, forward.since_baseline = forward.baselines or 1, 0
     elif state.decision is not None and state.decision.trial:
-        reading = state.decision.mode is Mode.REMOTE and all(each.lag.reading for each in _remote(session))
-        state.trial_rounds += tuning.TRIAL_ROUNDS / tuning.MAX_TRIAL_ROUNDS if reading and not _slowed(session) else 1
+        prefilling = state.decision.mode is Mode.REMOTE and all(each.lag.reading for each in _remote(session))
+        free = prefilling and forward.slowdown(Contender.REMOTE) <= tuning.MIN_GAIN
+        state.trial_rounds += tuning.TRIAL_ROUNDS / tuning.MAX_TRIAL_ROUNDS if free else 1
         if state.trial_rounds < tuning.TRIAL_ROUNDS:
             return
-    elif (
-        state.planner
-        and state.planner.forward.passes > tuning.WARM_UP_PASSES
-        and session.rounds % tuning.REPLAN_ROUNDS != 1
-    ):
+    elif forward.passes > tuning.WARM_UP_PASSES and session.rounds % tuning.REPLAN_ROUNDS != 1:
         return
     plan(leader, session)
-
-
-def _slowed(session: Session) -> bool:
-    planner = session.drafting.planner
-    return planner is not None and planner.forward.slowdown(Contender.REMOTE) > 1.05
 
 
 def plan(leader: LeaderState, session: Session) -> None:
@@ -175,24 +168,30 @@ def plan(leader: LeaderState, session: Session) -> None:
     state.decision, state.trial_rounds = None, 0.0
     if not leader.config.never_slower or session.verifier is None or planner.forward.single_row < tuning.MIN_PASS_S:
         return
-    state.sessions = len(leader.served_at(session.verifier.key[0])) or 1
+    verifier = leader.links.get(session.verifier.key[0])  # Its link may be going down.
+    state.sessions = len(verifier.served) if verifier else 1
     if session.drafters or session.heads:
         end = len(session.contract.prompt) + session.contract.max_tokens
         left = min(max(end - session.chain.position, 1), tuning.HORIZON_TOKENS)
         explore = session.rounds > 0 and state.sessions == 1 and left > 2 * tuning.TRIAL_ROUNDS
-        state.decision = planner.decide(_options(session), left, state.sessions, explore)
-        state.stands_in = _needs_stand_in(session, planner, state.decision, left)
+        options = _options(session, planner)
+        state.decision = planner.decide(options, left, state.sessions, explore)
+        # The node's own drafter takes turns while the remote ones are prefilling, or silent.
+        waiting = state.mode is Mode.REMOTE and all(each.costs.behind for each in _working(session))
+        turns = [each for each in options if waiting and each.mode is Mode.TURNS]
+        state.stands_in = any(planner.net_speedup(each, planner.rounds(), left) > 1.0 for each in turns)
 
 
-def _options(session: Session) -> list[Option]:
+def _options(session: Session, planner: DraftPlanner) -> list[Option]:
+    known = planner.drafters
     # A redundant drafter stays paused in any mode, so what it might gain says nothing about the mode.
-    options = [Option(Mode.REMOTE, _pooled(session, each)) for each in _working(session)]
+    options = [Option(Mode.REMOTE, by_model(known, each.entry.model, each.costs)) for each in _working(session)]
     for drafter in session.drafters.values():
         if _contender(session, drafter) is Contender.COLOCATED and not drafter.gives_way:
             unread = drafter.unread if drafter.rests else 0
             if drafter.key[0] == LOCAL_NEAR:
                 unread = tokens_to_prefill(unread)
-            costs = _pooled(session, drafter)
+            costs = by_model(known, drafter.entry.model, drafter.costs)
             # Turns are scheduled inside a node. A fixed window is the user's own schedule.
             if drafter.key[0] == LOCAL_NEAR and isinstance(session.window, Adaptive):
                 options.append(Option(Mode.TURNS, costs, unread))
@@ -200,25 +199,8 @@ def _options(session: Session) -> list[Option]:
     return options
 
 
-def _pooled(session: Session, drafter: DrafterSeat) -> DrafterCosts:
-    """Return a drafter's costs, with what was measured of its model on the other side of the network."""
-    side = _contender(session, drafter)
-    for other in session.drafters.values():
-        if other.entry.model == drafter.entry.model and _contender(session, other) is not side:
-            return drafter.costs.pooled_with(other.costs)
-    return drafter.costs
-
-
-def _needs_stand_in(session: Session, planner: DraftPlanner, decision: Decision, tokens: int) -> bool:
-    """Return whether the node's own drafter should take turns while the remote ones are prefilling, or silent."""
-    if decision.mode is not Mode.REMOTE or not all(each.costs.behind for each in _working(session)):
-        return False
-    turns = [option for option in _options(session) if option.mode is Mode.TURNS]
-    return any(planner.net_speedup(option, planner.rounds(), tokens) > 1.0 for option in turns)
-
-
 def _working(session: Session) -> list[DrafterSeat]:
-    return [each for each in _remote(session) if not each.costs.redundant] or _remote(session)
+    return [each for each in _remote(session) if not each.pairing.redundant] or _remote(session)
 
 
 def resting(leader: LeaderState, session: Session) -> bool:
@@ -246,5 +228,6 @@ def limits(leader: LeaderState, session: Session, key: Key) -> tuple[int, int]:
         # Drafting would take the cores that compute the target's prefill.
         assert session.verifier is not None
         credit = min(credit, int(uncached(leader, session, session.verifier.key[0]) <= tuning.SHORT_PREFILL))
-    spare = drafter.costs.redundant and any(not each.costs.redundant and each.lag.keeps_up for each in _remote(session))
+    others = _remote(session) if drafter.pairing.redundant else []
+    spare = any(not each.pairing.redundant and each.lag.keeps_up for each in others)
     return credit if mode in (None, Mode.REMOTE) and not drafter.gives_way and not spare else 0, window

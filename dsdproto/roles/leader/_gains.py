@@ -1,26 +1,19 @@
-"""Measure what drafts gain, for status. No decision depends on it."""
+"""Measure what drafts gain, mainly for status."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 from math import hypot, inf
-from typing import NamedTuple
 
 from dsdproto._scheduler import tuning
-from dsdproto._scheduler.estimates import DrafterCosts, Finding
+from dsdproto._scheduler.drafter import Pairing
+from dsdproto._scheduler.estimates import Finding
 from dsdproto._scheduler.planner import DraftPlanner, Mode, Option
 from dsdproto.policy.pace import Mean, Pace
 from dsdproto.registry import Role
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
-
-
-class Contribution(NamedTuple):
-    """What a drafter on another node adds to the speed that the verifier reaches by itself."""
-
-    finding: Finding
-    speedup: float
 
 
 def compare(
@@ -35,12 +28,8 @@ def compare(
     verifier = leader.links[seat.key[0]]
     planner = session.drafting.planner
     pace = verifier.pace = verifier.pace or Pace()
-    if (
-        planner is None
-        or planner.forward.single_row < tuning.MIN_PASS_S
-        or seat.round == 1
-        or session.drafting.sessions > 1
-    ):
+    shared = session.drafting.sessions > 1
+    if planner is None or planner.forward.single_row < tuning.MIN_PASS_S or seat.round == 1 or shared:
         return
     token_s = planner.forward.single_row + planner.overhead
     gain = planner.gain
@@ -52,31 +41,31 @@ def compare(
         active = [each for each in session.drafters.values() if not each.rests]
         # While the verifier's own drafter stands in for a remote one, the round is its work.
         for drafter in [each for each in active if each.key[0] == seat.key[0] or each.takes_turns] or active:
-            drafter.costs.gain.observe(tokens, token_s, seconds)
+            drafter.pairing.gain.observe(tokens, token_s, seconds)
         for drafter in [each for each in session.drafters.values() if each.key[0] != seat.key[0]]:
-            costs = drafter.costs
-            costs.added = costs.added.updated(*_over_own(planner, verifier, drafter.entry.model, costs))
+            pairing = drafter.pairing
+            pairing.added = pairing.added.updated(*over_own(planner, verifier, drafter.entry.model, pairing))
             # A paused drafter has no rounds of its own, only a measured acceptance rate and step time.
-            measured = gain.error < inf and round(costs.acceptance.trials) >= tuning.TRIAL_ROUNDS
-            if drafter.rests and measured and costs.added is Finding.UNKNOWN:
-                expected = planner.speedup(Option(Mode.REMOTE, costs), planner.rounds())
+            measured = gain.error < inf and round(drafter.costs.acceptance.trials) >= tuning.TRIAL_ROUNDS
+            if drafter.rests and measured and pairing.added is Finding.UNKNOWN:
+                expected = planner.speedup(Option(Mode.REMOTE, drafter.costs), planner.rounds())
                 if expected < gain.speedup - 2.0 * gain.error or gain.finding is Finding.NO_GAIN:
-                    costs.added = Finding.NO_GAIN
+                    pairing.added = Finding.NO_GAIN
     # Both speeds cover the same rounds, so a change of load or context length does not look like a gain.
     pace.alone = Mean(gain.alone_s / gain.tokens if gain.tokens else token_s, 1.0, planner.forward.passes)
 
 
-def _over_own(planner: DraftPlanner, verifier: Neighbour, model: str, costs: DrafterCosts) -> tuple[float, float]:
+def over_own(planner: DraftPlanner, verifier: Neighbour, model: str, pairing: Pairing) -> tuple[float, float]:
     """Return a drafter's measured speedup over the verifier with its own drafts, if any, and the standard error."""
-    gain = costs.gain
+    gain = pairing.gain
     if not verifier.offers(Role.DRAFTER):
         return gain.speedup, gain.error
-    known = [(name, each) for (node, name), each in planner.drafters.items() if node == verifier.node_id]
-    own_model, own = known[-1] if known else (None, DrafterCosts())
+    known = [(name, each) for (node, name), each in planner.pairings.items() if node == verifier.node_id]
+    own_model, own = known[-1] if known else (None, Pairing())
     baseline = max(own.gain.speedup, 1.0)
     if own_model == model:
         # The two were timed on different responses. On easier ones, the verifier's own drafter would gain more too.
-        same_text = replace(own, acceptance=costs.acceptance, second=costs.second)
+        same_text = replace(own.drafter, acceptance=pairing.drafter.acceptance, second=pairing.drafter.second)
         baseline = max(baseline, planner.speedup(Option(Mode.TURNS, same_text), planner.rounds()))
     speedup = gain.speedup / baseline
     return speedup, speedup * hypot(gain.error / gain.speedup, own.gain.error / own.gain.speedup)
@@ -85,28 +74,3 @@ def _over_own(planner: DraftPlanner, verifier: Neighbour, model: str, costs: Dra
 def planner_for(leader: LeaderState, verifier: Neighbour) -> DraftPlanner:
     """Return the measurements of a verifier's current target. They are empty if there are none."""
     return leader.planners.get((verifier.node_id, verifier.default_target)) or DraftPlanner()
-
-
-def contributions(leader: LeaderState, verifier: Neighbour) -> dict[bytes, Contribution]:
-    """Return the measured contribution of each other node to a verifier, where it is known."""
-    planner = planner_for(leader, verifier)
-    return {
-        node: Contribution(costs.added, _over_own(planner, verifier, model, costs)[0])
-        for (node, model), costs in planner.drafters.items()
-        if node != verifier.node_id and costs.added is not Finding.UNKNOWN
-    }
-
-
-def speedups_by_node(leader: LeaderState, verifier: Neighbour) -> dict[bytes, float]:
-    """Return, for each linked drafter that has been measured, the expected speedup if only it drafted."""
-    planner = planner_for(leader, verifier)
-    if planner.forward.single_row < tuning.MIN_PASS_S:
-        return {}
-    linked = {each.node_id for each in leader.links.values()}
-    rounds = planner.rounds()
-    found = {}
-    for (node, _), costs in planner.drafters.items():
-        if node in linked and costs.acceptance.trials >= tuning.TRIAL_ROUNDS:
-            modes = (Mode.TURNS, Mode.CONCURRENT) if node == verifier.node_id else (Mode.REMOTE,)
-            found[node] = max(1.0, *[planner.speedup(Option(mode, costs), rounds) for mode in modes])
-    return found

@@ -65,10 +65,8 @@ def received(leader: LeaderState, replay: Replay, message: object, now: float) -
             if replay.scored:
                 replay.costs.step.observe(now - replay.asked)
             else:  # A burst of other work may have paused it, so the old times get little weight.
-                replay.costs.replayed, replay.costs.step.samples = (
-                    True,
-                    min(replay.costs.step.samples, tuning.MIN_REPLAY_TOKENS),
-                )
+                replay.costs.replayed = True
+                replay.costs.step.samples = min(replay.costs.step.samples, tuning.MIN_REPLAY_TOKENS)
             replay.scored, replay.asked = replay.scored + 1, now
             if replay.scored < len(replay.tokens):
                 advance = Advance(position=message.position + 1, ref=0, tokens=(token,))

@@ -43,9 +43,8 @@ def take_turn(leader: LeaderState, session: Session, seat: VerifierSeat, now: fl
         forward, costs = planner.forward.single_row, drafter.costs
         if nodes := _nodes_worth_expanding(session, seat, drafter):
             expected = costs.step_seconds(forward) + costs.prefill_seconds(forward, drafter.unread)
-            drafter.step = Step(
-                now, now + max(tuning.STEP_TIMEOUT_FACTOR * expected, tuning.MIN_STEP_TIMEOUT_S), drafter.sent
-            )
+            timeout_s = max(tuning.STEP_TIMEOUT_FACTOR * expected, tuning.MIN_STEP_TIMEOUT_S)
+            drafter.step = Step(now, now + timeout_s, drafter.sent)
             leader.out.append(Tell(Role.DRAFTER, Turn(drafter.key[1], nodes)))
     return drafter.step.deadline if drafter.step is not None and now < drafter.step.deadline else None
 

@@ -1,7 +1,7 @@
-"""Time idle verifiers with a few rounds of a made-up session, so that no user's response is the experiment.
+"""Time idle verifiers with a few made-up rounds, so that no user's response is the experiment (spec/probes.md).
 
-A verifier is probed when it appears. It is probed again only while this leader has users, if their sessions have not
-measured it for a while. That is how work returns to a machine that has recovered.
+`dsdp up` probes a verifier when it appears. Other probes run only while this leader has users, if their sessions have
+not measured the verifier for a while. That is how work returns to a machine that has recovered.
 """
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ from math import inf
 
 from dsdproto import madeup
 from dsdproto._scheduler import tuning
-from dsdproto._scheduler.estimates import Duration, Ratio
+from dsdproto._scheduler.estimates import Duration
 from dsdproto._scheduler.planner import DraftPlanner
+from dsdproto._scheduler.verifier import probe_interval
 from dsdproto.effects import LOCAL_NEAR, Key, Send
 from dsdproto.prefix import short_digest
-from dsdproto.registry import SESSION_ID_BYTES, Role
+from dsdproto.registry import SESSION_ID_BYTES, Feature, Role
 from dsdproto.roles.leader.session import Session
 from dsdproto.roles.leader.state import LeaderState, Probe, unexpected
 from dsdproto.roles.verdict_check import check_verdict
@@ -40,21 +41,22 @@ def start_due(leader: LeaderState, links: Sequence[int], now: float) -> bool:
         offer = next((each for each in offers if each.name == leader.latest_target), offers[0])
         if link not in leader.probes and _is_due(leader, link, offer.name, now):
             _start(leader, link, offer, now)
-    return bool(leader.probes or leader.sessions or leader.replay)
+    retrying = any(0.0 < leader.links[link].probe_after - now <= tuning.IDLE_DELAY_S for link in links)
+    return bool(leader.probes or leader.sessions or leader.replay or retrying)
 
 
 def _is_due(leader: LeaderState, link: int, model: str, now: float) -> bool:
     neighbour = leader.links[link]
-    if now < neighbour.probe_after or neighbour.leaves or (link == LOCAL_NEAR and leader.replay is not None):
+    full = neighbour.leaves or (neighbour.load is not None and not neighbour.load.room)
+    if now < neighbour.probe_after or full or (link == LOCAL_NEAR and leader.replay is not None):
         return False
     planner = leader.planner_at(link, model)
-    age = leader.active_at - planner.times.measured_at if planner.times.measured_at > -inf else inf
-    if not planner.times.knows_prefill and neighbour.probe_after == -inf:
-        age = inf
-    if age < max(
-        tuning.PROBE_INTERVAL_S,
-        min(tuning.PROBE_INTERVAL_PASSES * planner.forward.single_row, tuning.MAX_PROBE_INTERVAL_S),
-    ):
+    new = not planner.knows_prefill and neighbour.probed_s == inf
+    age = inf if new or planner.measured_at == -inf else leader.active_at - planner.measured_at
+    if age < probe_interval(planner.forward.single_row) or neighbour.served:
+        return False
+    # Outside `dsdp up`, sessions go to unmeasured verifiers anyway. Probes begin once they have earned their cost.
+    if not leader.preferred and not (neighbour.has(Feature.PROBES) and _has_earned_probes(leader, model)):
         return False
     seats = leader.seats_at(link)
     if any(seat.role is Role.VERIFIER for _, seat in seats):
@@ -65,6 +67,12 @@ def _is_due(leader: LeaderState, link: int, model: str, now: float) -> bool:
     return not drafting or age >= tuning.MAX_PROBE_INTERVAL_S
 
 
+def _has_earned_probes(leader: LeaderState, model: str) -> bool:
+    known = [each.forward for (_, target), each in leader.planners.items() if target == model]
+    spent_s = sum([each.passes * each.single_row for each in known if each.single_row >= tuning.MIN_PASS_S])
+    return spent_s > tuning.PROBE_INTERVAL_S
+
+
 def _is_needed(session: Session, drafter: Key) -> bool:
     """Return whether a drafter is running, or paused only for a trial of another mode."""
     decision = session.drafting.decision
@@ -73,12 +81,13 @@ def _is_needed(session: Session, drafter: Key) -> bool:
 
 def _start(leader: LeaderState, link: int, offer: ModelOffer, now: float) -> None:
     planner = leader.planner_at(link, offer.name)
-    rows = tuning.LATER_ROWS if planner.times.knows_prefill else tuning.FIRST_ROWS
+    rows = tuning.LATER_ROWS if planner.knows_prefill else tuning.FIRST_ROWS
     contract = madeup.contract((0,), sum(rows) + 1, (offer.vocabulary_size, offer.vocabulary_digest), model=offer.name)
     key = link, leader.open_channel(link)
     seed = leader.config.secret + leader.links[LOCAL_NEAR].node_id + repr((key, now)).encode()
     leader.probes[link] = Probe(key, contract, chain_of(contract), planner, rows, now)
-    assign = Assign(session=sha256(seed).digest()[:SESSION_ID_BYTES], contract=contract, committed=())
+    marked = 1 if leader.links[link].has(Feature.PROBES) else None
+    assign = Assign(session=sha256(seed).digest()[:SESSION_ID_BYTES], contract=contract, committed=(), probe=marked)
     leader.out.append(Send(*key, assign))
 
 
@@ -86,6 +95,14 @@ def received(leader: LeaderState, probe: Probe, message: object, now: float) -> 
     """Handle a message on a probe's channel. Raises PeerError for a protocol violation."""
     link = probe.key[0]
     match message:
+        case Assigned(timings=()) if probe.limits is None:  # Another leader's probe is running.
+            leader.links[link].probe_after = now + tuning.IDLE_DELAY_S
+            _release(leader, link)
+        case Assigned(timings=tuple() as timings) if probe.limits is None:
+            probe.planner.begin_probe()
+            for rows, compute_us in filter(all, zip(timings[::2], timings[1::2])):
+                probe.planner.observe_round(rows, compute_us / 1e6, compute_us / 1e6 + now - probe.asked, now)
+            _finish(leader, link, probe.planner)
         case Assigned() if probe.limits is None:
             probe.limits = message
             _ask(leader, probe, now)
@@ -93,14 +110,16 @@ def received(leader: LeaderState, probe: Probe, message: object, now: float) -> 
             longest = probe.limits.max_context
             _, tokens = check_verdict(probe.contract, probe.chain, longest, probe.round, probe.subtree, message)
             probe.chain.extend(tokens)
+            if probe.round == 2:
+                probe.planner.begin_probe()
             if probe.round > 1:
-                _measure(probe, message, 1 + len(probe.subtree.tokens), now)
+                seconds = max(now - probe.asked - (message.queue_us or 0) / 1e6, 1e-6)
+                compute_s = (message.compute_us or 0) / 1e6 or seconds
+                probe.planner.observe_round(message.rows or 1 + len(probe.subtree.tokens), compute_s, seconds, now)
             if probe.round < len(probe.rows) and message.finish is None:
                 _ask(leader, probe, now)
             else:
-                leader.links[link].probe_after = now + tuning.PROBE_INTERVAL_S
-                _retry_drafter(leader, link, probe.planner)
-                _release(leader, link)
+                _finish(leader, link, probe.planner)
         case Progress():
             pass
         case Error():
@@ -121,30 +140,16 @@ def _ask(leader: LeaderState, probe: Probe, now: float) -> None:
     leader.out.append(Send(*probe.key, verify))
 
 
-def _measure(probe: Probe, verdict: Verdict, rows: int, now: float) -> None:
-    planner = probe.planner
-    if probe.round == 2:  # Earlier measurements are out of date, which is why there is a probe.
-        planner.forward.set_context(0)
-        planner.forward.expect_new_level(1.0)
-        planner.times.delay = Ratio()
-        planner.times.rtt = Duration()
-    seconds = max(now - probe.asked - (verdict.queue_us or 0) / 1e6, 1e-6)
-    planner.observe_round(verdict.rows or rows, (verdict.compute_us or 0) / 1e6 or seconds, seconds, now)
-
-
-def _retry_drafter(leader: LeaderState, link: int, probed: DraftPlanner) -> None:
-    """Forget the step time of a machine's drafter if the machine is now clearly faster than when that was measured.
-
-    A paused drafter has no steps to time, and a new machine's first ones compete with loading the target.
-    """
+def _finish(leader: LeaderState, link: int, probed: DraftPlanner) -> None:
     neighbour = leader.links[link]
-    seconds = probed.forward.without_context
-    recovered = tuning.RECOVERY_FACTOR * seconds < neighbour.probed_s
-    neighbour.probed_s = seconds
-    for (verifier, _), planner in leader.planners.items() if recovered else ():
-        for (node, _), costs in planner.drafters.items():
-            if node == neighbour.node_id != verifier:
+    # If the machine is clearly faster now, its drafter's step time is out of date too, and a paused one has no steps.
+    if link != LOCAL_NEAR and tuning.RECOVERY_FACTOR * probed.forward.without_context < neighbour.probed_s:
+        for (node, _), costs in probed.drafters.items():
+            if node == neighbour.node_id:
                 costs.step = Duration()
+    neighbour.probed_s = probed.forward.without_context
+    neighbour.probe_after = leader.now + tuning.PROBE_INTERVAL_S
+    _release(leader, link)
 
 
 def cancel_all(leader: LeaderState) -> None:

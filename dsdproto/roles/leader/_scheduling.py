@@ -1,7 +1,8 @@
-"""Apply the completion time estimate to the verifiers that the leader schedules (``LeaderState.preferred``).
+"""Describe verifiers and sessions to the scheduler, and route sessions by its completion times.
 
+`dsdp up` names the verifiers to schedule (``leader.preferred``). Otherwise all are, unless a router is configured.
 ``session.held`` gives the prompt positions that each verifier had cached when the session opened. A *seat* is one
-verifier's state in one session. A client that allows no followers (standby verifiers) allows only one verifier.
+verifier's state in one session.
 """
 
 from __future__ import annotations
@@ -12,48 +13,48 @@ from heapq import nsmallest
 
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.completion import Response, Route, choose_route
-from dsdproto._scheduler.estimates import DrafterCosts, Finding
-from dsdproto._scheduler.planner import Mode, Option
+from dsdproto._scheduler.drafter import DrafterEstimate, by_model
+from dsdproto._scheduler.estimates import Finding
+from dsdproto._scheduler.planner import DraftPlanner, Mode, Option
 from dsdproto.effects import LOCAL_NEAR
 from dsdproto.policy.batching import PREFILL_CHUNK
 from dsdproto.registry import Feature, Role
-from dsdproto.roles.leader.session import Session
+from dsdproto.roles.leader.config import _Scheduled
+from dsdproto.roles.leader.session import Answers, Session
 from dsdproto.roles.leader.state import LeaderState
-
-PROGRESS_INTERVAL_S = 1.0
-"""A verifier reports its prefill at most this often (clause V-18)."""
 
 
 def scheduled_links(leader: LeaderState) -> list[int]:
     """Return the links of the scheduled verifiers, or none if there is no choice between them."""
-    if len(leader.preferred) < 2:
-        return []
-    links = [
-        link
-        for link, each in leader.links.items()
-        if each.node_id in leader.preferred and each.does(Role.VERIFIER) and each.offers(Role.VERIFIER)
-    ]
+    everyone = not leader.preferred and isinstance(leader.config.router, _Scheduled)
+    links = [link for link, each in leader.verifiers.items() if everyone or each.node_id in leader.preferred]
+    links = [link for link in links if leader.links[link].offers(Role.VERIFIER)]
     return links if len(links) > 1 else []
 
 
-def choose(leader: LeaderState, session: Session, targets: Sequence[tuple[int, str]]) -> int:
-    """Return the link of the verifier that is expected to finish ``session`` first.
+def is_private(leader: LeaderState, session: Session) -> bool:
+    """Return whether a session must stay on one machine, as `dsdp up` promises to clients that allow no followers."""
+    return bool(leader.preferred) and not session.max_followers
 
-    :param targets: link and model name of each candidate, in the order of ``leader.preferred``.
-    """
-    if len(targets) == 1:
-        return targets[0][0]
-    # The leader's own verifier is the default: with it, other machines cannot make the response slower.
-    targets = sorted(targets, key=lambda target: target[0] != LOCAL_NEAR)
-    routes = [route_of(leader, session, *target) for target in targets]
-    if not session.max_followers:  # Load must not spread the turns of a private chat over several machines.
-        uncached = [route.uncached for route in routes]
+
+def choose(leader: LeaderState, session: Session, targets: Sequence[tuple[int, Answers]]) -> int:
+    """Return the index of the link and target that should finish ``session`` first. The first is the default."""
+    default = targets[0][0]
+    if len(targets) == 1 or default not in scheduled_links(leader):
+        return 0
+    routes = [route_of(leader, session, link, target.model) for link, target in targets]
+    # A verifier that cannot be probed needs a session now and then, or a bad estimate would last forever.
+    expired = routes[0].age > tuning.MAX_PROBE_INTERVAL_S and not leader.links[default].has(Feature.PROBES)
+    if not leader.preferred and (expired or routes[0].planner.forward.single_row < tuning.MIN_PASS_S):
+        return 0
+    uncached = [route.uncached for route in routes]
+    if is_private(leader, session):  # Load must not spread the turns of a private chat over several machines.
         if min(uncached) < max(uncached):
-            return targets[uncached.index(min(uncached))][0]
+            return uncached.index(min(uncached))
         routes = [replace(route, sessions=0, queued=0) for route in routes]
     response = response_of(session, routes)
-    later = min(int(tuning.LATER_TURNS_SHARE * min([route.uncached for route in routes])), tuning.HORIZON_TOKENS)
-    return targets[choose_route(routes, replace(response, tokens=response.tokens + later))][0]
+    later = min(int(tuning.LATER_TURNS_SHARE * min(uncached)), tuning.HORIZON_TOKENS)
+    return choose_route(routes, replace(response, tokens=response.tokens + later))
 
 
 def response_of(session: Session, routes: Sequence[Route]) -> Response:
@@ -71,19 +72,12 @@ def route_of(leader: LeaderState, session: Session, link: int, model: str) -> Ro
     return Route(
         planner,
         uncached=uncached(leader, session, link),
-        sessions=len(others) + _foreign_sessions(leader, link),
+        sessions=len(others) + leader.links[link].foreign_sessions,
         queued=sum([uncached(leader, each, link) for each in others]),
-        drafts=_draft_options(leader, session, link, model),
+        drafts=_draft_options(leader, session, link, planner),
         shares_prefill=session.max_followers > 0 and leader.links[link].has(Feature.ASSIST),
-        age=leader.now - planner.times.measured_at,
+        age=leader.now - planner.measured_at,
     )
-
-
-def _foreign_sessions(leader: LeaderState, link: int) -> int:
-    neighbour = leader.links[link]
-    if link == LOCAL_NEAR and leader.now < neighbour.foreign_since + tuning.MIN_FOREIGN_LOAD_S:
-        return 0
-    return neighbour.foreign_sessions
 
 
 def uncached(leader: LeaderState, session: Session, link: int) -> int:
@@ -94,23 +88,18 @@ def uncached(leader: LeaderState, session: Session, link: int) -> int:
     return session.chain.position - session.held.get(leader.links[link].node_id, 0)
 
 
-def _draft_options(leader: LeaderState, session: Session, verifier: int, model: str) -> list[Option]:
-    """Return the drafts that a session would have on a verifier, from what was measured with any verifier."""
-    planners = [planner for (_, target), planner in leader.planners.items() if target == model]
-    known = [(name, costs) for planner in planners for name, costs in planner.drafters.items()]
+def _draft_options(leader: LeaderState, session: Session, verifier: int, planner: DraftPlanner) -> list[Option]:
+    """Return the drafts that a session would have on a verifier."""
     options = []
     for link, neighbour in leader.links.items() if session.max_drafters else ():
         offers = neighbour.offers(Role.DRAFTER)
         if not offers or neighbour.up.guest or offers[0].vocabulary_digest != session.contract.vocabulary_digest:
             continue
         name = neighbour.drafts_with or offers[0].name
-        own = [costs for each, costs in known if each == (neighbour.node_id, name)]
-        costs = max(own, key=lambda each: each.step.samples) if own else DrafterCosts()
-        rates = [costs.acceptance, *[other.acceptance for each, other in known if each[1] == name]]
-        costs = replace(costs, acceptance=max(rates, key=lambda rate: rate.trials))
+        costs = by_model(planner.drafters, name, planner.drafters.get((neighbour.node_id, name)) or DrafterEstimate())
         if link == verifier:
             options.append(Option(Mode.TURNS if link == LOCAL_NEAR else Mode.CONCURRENT, costs))
-        elif all(each is session for each in leader.served_at(link)) and (costs.step.samples or link == LOCAL_NEAR):
+        elif neighbour.served.keys() <= {session.id} and (costs.step.samples or link == LOCAL_NEAR):
             options.append(Option(Mode.REMOTE, costs))
     return options
 
@@ -132,13 +121,12 @@ def _note_wait(leader: LeaderState, session: Session, since: float, now: float) 
     if now < since + tuning.TICK_S:
         return
     route = route_of(leader, session, seat.key[0], session.model)
-    times = route.planner.times
-    if not route.measured or (route.uncached and not times.knows_prefill):
+    if not route.measured or (route.uncached and not route.planner.knows_prefill):
         return
-    position_s = route.position_seconds(response_of(session, [route])) / times.lateness
+    position_s = route.position_seconds(response_of(session, [route])) / route.planner.lateness
     rows = (1 + len(session.in_flight.subtree.tokens)) * (1 + route.sessions)
     expected_s = route.planner.forward.seconds(rows) + route.delay
-    reported = PREFILL_CHUNK + PROGRESS_INTERVAL_S / position_s
+    reported = PREFILL_CHUNK + tuning.PROGRESS_INTERVAL_S / position_s
     if not leader.links[seat.key[0]].has(Feature.PROGRESS):
         reported = session.chain.position
     expected_s += min(route.uncached + route.queued + seat.forced, reported) * position_s
@@ -146,12 +134,12 @@ def _note_wait(leader: LeaderState, session: Session, since: float, now: float) 
     if route.uncached and not route.sessions:
         lateness = max(lateness, seat.position_s / position_s)
     if lateness > tuning.CHANGE_FACTOR:
-        times.lateness = max(times.lateness, lateness)
+        route.planner.lateness = max(route.planner.lateness, lateness)
 
 
 def starves_drafter(leader: LeaderState, session: Session, link: int) -> bool:
     """Return whether following a session would take over half of a machine that is drafting for it."""
-    drafting = any(key[0] == link and not seat.costs.redundant for key, seat in session.drafters.items())
+    drafting = any(key[0] == link and not seat.pairing.redundant for key, seat in session.drafters.items())
     if not drafting or session.ballot is not None or link not in scheduled_links(leader):
         return False
     assert session.verifier is not None

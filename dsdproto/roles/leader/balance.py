@@ -3,9 +3,6 @@
 The destination (``session.moves_to``) first joins as a *follower*, a standby verifier that builds the session's KV
 cache, and takes over between two rounds. A *seat* is one verifier's state in one session. ``placement`` holds the
 thresholds, and ``balance.uneven`` the first and latest time at which each link's verifier was found too slow.
-
-Scheduled verifiers are compared by their completion time estimates. Others have no probes, so an idle one is assumed
-to be as fast as the session's.
 """
 
 from __future__ import annotations
@@ -14,7 +11,7 @@ from dataclasses import replace
 from heapq import nsmallest
 
 from dsdproto._scheduler import tuning
-from dsdproto.policy.cost import CostModel
+from dsdproto._scheduler.migration import Move, compare, plan_move
 from dsdproto.policy.placement import Stay
 from dsdproto.policy.transfer import Transferring
 from dsdproto.registry import Feature
@@ -22,14 +19,11 @@ from dsdproto.roles.leader import _scheduling, changing_over, following
 from dsdproto.roles.leader.session import Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
 
-LOOK_EVERY = 1.0
-"""Minimum seconds between two checks, and between two migrations."""
-LEAST_LEFT = 64
-"""Minimum number of remaining tokens expected of a session, if its limit allows."""
-WHOLE = 1 << 16
-"""The value of ``busy`` in a verifier's load report that means 100% utilization."""
-LONGEST = 30.0
-"""Seconds after which a migration is canceled, so that another session can migrate."""
+# Released names.
+LOOK_EVERY = tuning.MIGRATION_INTERVAL_S
+LONGEST = tuning.MIGRATION_TIMEOUT_S
+LEAST_LEFT = tuning.EXPECTED_TOKENS // 2
+WHOLE = following.WHOLE
 
 
 def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
@@ -41,7 +35,7 @@ def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
     overdue = if_overdue and any(_is_overdue(each) for each in leader.sessions.values())
     if placement is None or (now < balance.looked + LOOK_EVERY and not overdue):
         return
-    if sum([neighbour.load is not None for neighbour in leader.links.values()]) < 2:
+    if sum([neighbour.load is not None for neighbour in leader.verifiers.values()]) < 2:
         return
     balance.looked = now
     by_link: dict[int, list[Session]] = {}
@@ -57,43 +51,26 @@ def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
         if session.verifier is not None and session.verifier.ready and session.opened and session.finish is None:
             by_link.setdefault(session.verifier.key[0], []).append(session)
     # Tolerate gaps: a migration briefly makes the loads look equal, because its destination is busy with the prefill.
-    balance.uneven = {
-        link: times
-        for link, times in balance.uneven.items()
-        if link in by_link and now <= times[1] + max(placement.patience, LOOK_EVERY)
-    }
+    gap_s = max(placement.patience, LOOK_EVERY)
+    balance.uneven = {link: seen for link, seen in balance.uneven.items() if link in by_link and now <= seen[1] + gap_s}
     for link, sessions in by_link.items():
-        if link in _scheduling.scheduled_links(leader):
-            sessions = _cheapest_to_move(sessions, now - placement.rest)
-        found = [better for session in sessions if (better := _better(leader, session, now)) is not None]
-        if not found:
+        movable = [each for each in sessions if now >= each.moved_at + placement.rest]
+        if not (found := (balance.propose or _propose)(leader, movable)):
             continue
-        _, session, to = max(found, key=lambda each: each[0])
-        # All leaders see the imbalance at the same time, so add jitter.
-        wait = placement.patience * (1.0 + session.id[-1] / 256)
+        session, move = max(found, key=lambda each: each[1].stay.saves / max(each[1].stay.reading, 1e-9))
         since, _ = balance.uneven.get(link, (now, now))
         balance.uneven[link] = since, now
-        estimate = _estimate(leader, session, to)
-        ratio = tuning.URGENT_RATIO if now >= since + LOOK_EVERY else 2.0 * tuning.URGENT_RATIO
-        if not session.rounds:  # Its prefill is overdue, and the estimate only a lower bound.
-            ratio = 1.0
-        urgent = estimate is not None and estimate.here > ratio * estimate.there and not leader.served_at(to)
-        if now < since + wait and not urgent:
+        # For an overdue prefill, the estimate is only a lower bound.
+        urgent = move.is_urgent(now - since) if session.rounds else move.idle
+        # All leaders see the imbalance at the same time, so add jitter.
+        if now < since + placement.patience * (1.0 + session.id[-1] / 256) and not urgent:
             continue
-        session.moves_to, balance.began = to, now
-        balance.prefill_s = 0.0 if estimate is None else estimate.reading
-        if not any(key[0] == to for key in session.followers):
+        session.moves_to, balance.began = move.link, now
+        balance.prefill_s = move.prefill_s
+        if not any(key[0] == move.link for key in session.followers):
             # Without PROGRESS, a verifier cannot report the end of its prefill. It follows, which is slower (V-16).
-            says = leader.links[to].has(Feature.PROGRESS)
-            following.begin(leader, session, to, now, moving=says)
+            following.begin(leader, session, move.link, now, moving=leader.links[move.link].has(Feature.PROGRESS))
         return
-
-
-def _cheapest_to_move(sessions: list[Session], moved_before: float) -> list[Session]:
-    """Return the few movable sessions that have the least to prefill."""
-    movable = [each for each in sessions if each.max_followers and each.moved_at <= moved_before]
-    movable = [each for each in movable if each.rounds or _is_overdue(each)]
-    return nsmallest(tuning.MAX_COMPARED, movable, key=lambda each: each.chain.position)
 
 
 def arrive(leader: LeaderState, session: Session, now: float) -> None:
@@ -119,7 +96,7 @@ def arrive(leader: LeaderState, session: Session, now: float) -> None:
 
 
 def _is_overdue(session: Session) -> bool:
-    return session.drafting.planner is not None and session.drafting.planner.times.lateness > 1.0
+    return session.drafting.planner is not None and session.drafting.planner.lateness > 1.0
 
 
 def _time_migration(leader: LeaderState, to: int, now: float) -> None:
@@ -136,19 +113,17 @@ def _is_ready(session: Session, follower: VerifierSeat) -> bool:
 
 
 def _still_better(leader: LeaderState, session: Session, here: int, to: int) -> bool:
-    """Return whether the destination is still the better choice. The prefill temporarily lengthened its rounds, so
-    having fewer sessions also qualifies it.
-    """
-    placement, there, load = leader.config.placement, leader.links[to].load, leader.links[here].load
+    """Return whether the destination is still the better choice."""
+    placement, there = leader.config.placement, leader.links[to].load
     assert placement is not None
     if there is not None and (not there.room or there.leaving_ms is not None):
         return False
     if changing_over.leaves(leader, here):
         return True
-    if (estimate := _estimate(leader, session, to)) is not None:
-        return estimate.saves > estimate.reading
-    fewer = there is not None and load is not None and there.sessions < load.sessions
-    return fewer or placement.uneven(_round(leader, here), _round(leader, to, here))
+    if leader.balance.confirm is not None:
+        return leader.balance.confirm(leader, session, to)
+    stay = _estimate(leader, session, to)
+    return stay is not None and (stay.saves > stay.reading or placement.pays(stay))
 
 
 def _stay(leader: LeaderState, session: Session, now: float) -> None:
@@ -162,80 +137,35 @@ def _stay(leader: LeaderState, session: Session, now: float) -> None:
             changing_over.dismiss(leader, session, seat)
 
 
-def _better(leader: LeaderState, session: Session, now: float) -> tuple[float, Session, int] | None:
-    """Return (seconds saved per second of prefill, the session, the destination's link), or None if migrating is not
-    worthwhile.
-    """
-    placement, seat = leader.config.placement, session.verifier
-    assert placement is not None and seat is not None
-    if now < session.moved_at + placement.rest:
-        return None
-    if seat.key[0] in (scheduled := _scheduling.scheduled_links(leader)):
-        links = [link for link in following.destinations(leader, session, now) if link in scheduled]
-        return _best_scheduled(leader, session, links)
-    if not session.rounds:
-        return None
-    to = following.find(leader, session, now, moving=True)
-    if to is None:
-        return None
-    here, grown = seat.key[0], session.chain.position - len(session.contract.prompt)
-    cost = leader.links[here].cost or CostModel()
-    stay = Stay(
-        here=_round(leader, here),
-        there=_round(leader, to, here),
-        tokens=session.tokens / session.rounds,
-        left=min(session.contract.max_tokens - grown, max(grown, LEAST_LEFT)),  # assume that it is half done
-        reading=cost.reading(session.chain.position),
-    )
-    return (stay.saves / max(stay.reading, 1e-9), session, to) if placement.pays(stay) else None
-
-
-def _best_scheduled(leader: LeaderState, session: Session, links: list[int]) -> tuple[float, Session, int] | None:
-    """See :func:`_better`. Of the verifiers on ``links``, choose the one that finishes the session first."""
-    placement = leader.config.placement
-    assert placement is not None
-    if not session.max_followers or not (session.rounds or _is_overdue(session)):
-        return None
+def _propose(leader: LeaderState, sessions: list[Session]) -> list[tuple[Session, Move]]:
+    """Return the best move, if any pays, for each of the few sessions that have the least to prefill."""
+    movable = [each for each in sessions if each.rounds or _is_overdue(each)]
+    movable = [each for each in movable if not _scheduling.is_private(leader, each)]
     found = []
-    for link in links:
-        if (stay := _estimate(leader, session, link)) is None:
-            continue
-        neighbour = leader.links[link]
-        transfers = neighbour.has(Feature.STATE) and Transferring().pays(_scheduling.uncached(leader, session, link))
-        if transfers and session.rounds:
-            stay = replace(stay, reading=stay.reading * min(neighbour.migration.estimate(tuning.PRIOR_TRANSFER), 1.0))
-        # On an idle machine the prefill delays nobody, so any saving is enough.
-        idle = not leader.served_at(link) and not neighbour.foreign_sessions
-        if placement.pays(stay) or (idle and placement.uneven(stay.here, stay.there + stay.reading / stay.left)):
-            found.append((stay.saves - stay.reading, stay.saves / max(stay.reading, 1e-9), link))
-    if not found:
+    for session in nsmallest(tuning.MAX_COMPARED, movable, key=lambda each: each.chain.position):
+        links = following.destinations(leader, session, leader.now)
+        if moves := [move for link in links if (move := _move(leader, session, link))]:
+            found.append((session, max(moves, key=lambda move: move.stay.saves - move.stay.reading)))
+    return found
+
+
+def _move(leader: LeaderState, session: Session, to: int) -> Move | None:
+    if leader.config.placement is None or (stay := _estimate(leader, session, to)) is None:
         return None
-    _, value, link = max(found)
-    return value, session, link
+    there = leader.links[to]
+    transfers = there.has(Feature.STATE) and Transferring().pays(_scheduling.uncached(leader, session, to))
+    transfer = there.migration.estimate(tuning.PRIOR_TRANSFER) if transfers and session.rounds else 1.0
+    return plan_move(leader.config.placement, to, stay, transfer, idle=not there.served and not there.foreign_sessions)
 
 
 def _estimate(leader: LeaderState, session: Session, to: int) -> Stay | None:
-    """Compare the session's verifier with another, in seconds per remaining token. None unless both are measured."""
+    """Compare the session's verifier with the one on link ``to``. Return None if that one is not eligible."""
     assert session.verifier is not None
-    links = session.verifier.key[0], to
-    if not set(links) <= set(_scheduling.scheduled_links(leader)):
+    here, there = [_scheduling.route_of(leader, session, link, session.model) for link in (session.verifier.key[0], to)]
+    if leader.preferred and not (there.measured and leader.links[to].node_id in leader.preferred):
         return None
-    here, there = routes = [_scheduling.route_of(leader, session, link, session.model) for link in links]
-    if not here.measured or not there.measured:
-        return None
-    response = _scheduling.response_of(session, routes)
-    prefill_s = there.prefill_seconds(response)
-    left = response.tokens
-    return Stay(here.cost(response) / left, (there.cost(response) - prefill_s) / left, 1.0, left, prefill_s)
-
-
-def _round(leader: LeaderState, link: int, known: int | None = None) -> float:
-    """Return the seconds per round on a verifier. If this leader has no session there, assume the unloaded speed of
-    the verifier on link ``known``, plus a queueing delay from the reported utilization.
-    """
-    cost, load = leader.links[link].cost, leader.links[link].load
-    if cost is not None and cost.forward and leader.served_at(link):
-        return cost.queue + cost.forward
-    like = leader.links[link if known is None else known].cost
-    busy = 0.0 if load is None else (load.busy or 0) / WHOLE
-    return 0.0 if like is None else like.alone * (1.0 + busy / 2)  # On average a request arrives mid-pass.
+    if not here.measured:  # Only a custom placement moves a session without a known gain.
+        return Stay(here=0.0, there=0.0, tokens=1.0, left=1, reading=0.0)
+    if not there.measured:  # Outside `dsdp up`, a new verifier is usually a replica.
+        there = replace(there, planner=here.planner)
+    return compare(here, there, _scheduling.response_of(session, [here, there]))

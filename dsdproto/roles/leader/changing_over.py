@@ -68,6 +68,8 @@ def unseat_verifier(leader: LeaderState, session: Session) -> None:
     """Detach the session's verifier and discard its pending VERIFY."""
     if session.verifier is not None:
         leader.seats.pop(session.verifier.key, None)
+        if (neighbour := leader.links.get(session.verifier.key[0])) is not None:
+            neighbour.served.pop(session.id, None)
     session.verifier = None
     session.in_flight = None
     session.trie.pinned = frozenset()
@@ -83,6 +85,7 @@ def change_over(leader: LeaderState, session: Session, now: float, seat: Verifie
         return False
     forget(leader, session, seat)
     session.verifier, leader.seats[seat.key] = seat, Seat(Role.VERIFIER, session)
+    leader.links[seat.key[0]].served[session.id] = session
     seat.since, seat.owed, seat.followed, seat.reads = now, 0, True, False
     session.verified_at = now
     leader.changeovers += 1

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Set
 from typing import NamedTuple
 
+from dsdproto.effects import LOCAL_NEAR
 from dsdproto.errors import PeerError
 from dsdproto.policy.routing import Candidate, ShortestQueue
 from dsdproto.policy.transfer import Transferring
@@ -46,7 +47,7 @@ def choose_verifier(
 
     Unless the session is bound to a profile, only verifiers with the :func:`weights_in_use` of their model qualify.
     They are ranked by matching profile, context for the prefix, being neither draining nor contradicted, context for
-    the response, then by the router.
+    the response, then by the scheduler or router.
 
     :param any_profile: allow another numeric profile of the same model, as after a leader takeover (clause Q-45).
     :param without: links of verifiers to exclude. Those that would end the response earlier are then excluded too.
@@ -81,8 +82,7 @@ def choose_verifier(
                 lacking = error
                 continue
             answers = answers_of(offer)
-            began = session.answers
-            if began is not None and not _may_follow(began, answers, any_profile):
+            if (began := session.answers) is not None and not _may_follow(began, answers, any_profile):
                 continue
             other_profile = contract.profile not in (None, offer.profile)
             other_profile |= began is not None and not same_target(began, answers)
@@ -92,13 +92,14 @@ def choose_verifier(
     if not (fit := _best_ranked(session, found, without)):
         raise lacking or refusal
     if preferred := [each for node in leader.preferred for each in fit if leader.links[each[0]].node_id == node]:
-        link = _scheduling.choose(leader, session, [(link, answers.model) for link, answers in preferred])
-        return next(each for each in preferred if each[0] == link)
-    served = [other.verifier.key[0] for other in leader.sessions.values() if other.verifier is not None]
-    candidates = [_candidate(session, leader.links[link], served.count(link)) for link, _ in fit]
-    # A takeover only checks availability here and chooses later. Leave the real router's round-robin state alone.
-    router = ShortestQueue() if any_profile else leader.config.router
-    return fit[router.choose(candidates, _draw(session.id))]
+        # The leader's own verifier is the default: with it, other machines cannot make the response slower.
+        fit = sorted(preferred, key=lambda each: each[0] != LOCAL_NEAR)
+    else:
+        candidates = [_candidate(session, leader.links[link]) for link, _ in fit]
+        # A takeover only checks availability here and chooses later. Leave the real router's round-robin state alone.
+        router = ShortestQueue() if any_profile else leader.config.router
+        fit.insert(0, fit.pop(router.choose(candidates, _draw(session.id))))
+    return fit[_scheduling.choose(leader, session, fit)]
 
 
 def _best_ranked(session: Session, found: list[_Eligible], without: Set[int]) -> list[tuple[int, Answers]]:
@@ -169,11 +170,11 @@ def speaks_of(contract: Contract, features: Collection[int]) -> bool:
     return contract.parameters is None or Feature.PARAMETERS in features
 
 
-def _candidate(session: Session, neighbour: Neighbour, sessions: int) -> Candidate:
+def _candidate(session: Session, neighbour: Neighbour) -> Candidate:
     cost, holds = neighbour.cost, _holds(session, neighbour)
     if cost is None:
-        return Candidate(sessions, holds=holds)
-    return Candidate(sessions, cost.queue, cost.forward, holds=holds, reading=cost.reading(1))
+        return Candidate(len(neighbour.served), holds=holds)
+    return Candidate(len(neighbour.served), cost.queue, cost.forward, holds=holds, reading=cost.reading(1))
 
 
 def _holds(session: Session, neighbour: Neighbour) -> int:

@@ -11,6 +11,10 @@ from dsdproto.policy.routing import Router, ShortestQueue
 from dsdproto.policy.windows import Adaptive, WindowPolicy
 
 
+class _Scheduled(ShortestQueue):
+    """Stands for the scheduler, which leaves the shortest queue only for a verifier that is clearly faster."""
+
+
 @dataclass(frozen=True, slots=True)
 class LeaderConfig:
     """A leader's limits and policies. None of them changes the generated tokens."""
@@ -27,8 +31,8 @@ class LeaderConfig:
     """let the cost model schedule and pause drafters (clause L-19); False: they run all the time"""
     window_policy: Callable[[], WindowPolicy] = Adaptive
     """factory for each session's policy on what to verify, what to wait for, and how far drafters may run ahead"""
-    router: Router = field(default_factory=ShortestQueue)
-    """policy that picks a verifier for a session"""
+    router: Router = field(default_factory=_Scheduled)
+    """policy that picks a verifier for a session; by default, the scheduler's estimate of the completion time"""
     trie_nodes: int = 256
     max_ahead: int = 64
     verifier_patience: float = 10.0

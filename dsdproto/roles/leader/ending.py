@@ -68,10 +68,9 @@ def let_go(leader: LeaderState, session: Session) -> None:
     if session.verifier is not None:
         if session.rounds:
             shared_prefixes.read(leader, session, session.verified_at)
-        leader.seats.pop(session.verifier.key, None)
         if session.verifier.key[0] in leader.links:
             leader.out.append(Send(*session.verifier.key, Release()))
-        session.verifier = None
+        changing_over.unseat_verifier(leader, session)
     for key in list(session.drafters):
         if key[0] in leader.links:
             leader.out.append(Send(*key, Detach(reason=int(DetachReason.SESSION_ENDED))))

@@ -145,8 +145,8 @@ def destinations(leader: LeaderState, session: Session, now: float) -> list[int]
     # Any verifier is better than one that is about to leave.
     needed = 0 if leaves(leader, session.verifier.key[0]) else min(here, last_position(session))
     links = []
-    for link, each in leader.links.items():
-        if link in taken or not each.has(Feature.FOLLOWERS) or not each.does(Role.VERIFIER):
+    for link, each in leader.verifiers.items():
+        if link in taken or not each.has(Feature.FOLLOWERS):
             continue
         if each.leaves or (each.load is not None and not each.load.room):
             continue
@@ -278,9 +278,7 @@ def load_told(leader: LeaderState, link: int, load: Capacity, now: float) -> Non
         return
     arriving = sum([session.moves_to == link for session in leader.sessions.values()])
     neighbour.load = load
-    own = len(leader.served_at(link)) + arriving + (link in leader.probes)
-    if not neighbour.foreign_sessions:
-        neighbour.foreign_since = now
+    own = len(neighbour.served) + arriving + (link in leader.probes and not neighbour.has(Feature.PROBES))
     neighbour.foreign_sessions = max(load.sessions - own, 0)
     here = [(key, seat.session) for key, seat in leader.seats_at(link) if key in seat.session.followers]
     if load.leaving_ms is None:  # A migrating session expects its destination to be busy.

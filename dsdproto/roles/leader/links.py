@@ -13,6 +13,7 @@ from dsdproto.policy.cost import CostModel
 from dsdproto.policy.pace import Pace
 from dsdproto.policy.worth import Worth
 from dsdproto.registry import Role
+from dsdproto.roles.leader.session import Session
 from dsdproto.wire.messages import Capacity, ModelOffer
 
 
@@ -46,7 +47,7 @@ class Neighbour:
     foreign_sessions: int = 0
     """sessions of other leaders at its verifier, as of its last CAPACITY"""
     foreign_since: float = -inf
-    """when the first of them was reported"""
+    """unused, and kept for programs written against 0.6.0"""
     draft_failed: bool = False
     """its latest draft channel ended with ERROR, from either side"""
     probed_s: float = inf
@@ -55,16 +56,18 @@ class Neighbour:
     """earliest time of the next probe of its verifier"""
     migration: Ratio = field(default_factory=Ratio)
     """time that migrations to its verifier took, over that of a prefill; less than 1 if KV cache transfers help"""
+    served: dict[bytes, Session] = field(default_factory=dict, repr=False)
+    """sessions of this leader that it verifies, by id"""
 
-    def cost_of(self, model: str) -> CostModel:
-        """Switch ``cost`` and ``pace`` to the target ``model``, and return its cost model."""
+    def cost_of(self, model: str, scheduled: CostModel | None = None) -> CostModel:
+        """Switch ``cost`` and ``pace`` to the target ``model``, and return its cost model: ``scheduled``, if given."""
         if self.model is not None and self.model != model:
             self.others[self.model] = self.cost, self.pace
             self.cost, self.pace = self.others.pop(model, (None, None))
             offered = {offer.name for offer in self.up.peer.models}
             self.others = {name: known for name, known in self.others.items() if name in offered}
             self.heads = {name: known for name, known in self.heads.items() if name in offered}
-        self.model, self.cost = model, self.cost or CostModel()
+        self.model, self.cost = model, scheduled or self.cost or CostModel()
         return self.cost
 
     @property

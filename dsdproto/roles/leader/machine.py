@@ -155,6 +155,10 @@ class Leader(OldNames):
 
     def _link_up(self, event: LinkUp, now: float) -> None:
         self.links.setdefault(event.link, Neighbour(event)).up = event
+        if self.links[event.link].does(Role.VERIFIER):
+            self.verifiers[event.link] = self.links[event.link]
+        else:
+            self.verifiers.pop(event.link, None)
         if event.guest:
             for own in self.sessions.values():
                 if own.guest == event.peer.node_id and own.wants_workers:
@@ -175,6 +179,7 @@ class Leader(OldNames):
 
     def _link_down(self, event: LinkDown, now: float) -> None:
         lost = self.links.pop(event.link, None)
+        self.verifiers.pop(event.link, None)
         self.probes.pop(event.link, None)
         if lost is not None and lost.node_id in self.met:
             commit.meet(self.met, self.met[lost.node_id])
@@ -377,8 +382,9 @@ class Leader(OldNames):
         if workers.move_to_longer_context(self, session, seat, now):
             return
         verifier = self.links[seat.key[0]]
-        cost = verifier.cost_of(session.model)
-        shared = session.guest_seat is not None and len(self.served_at(seat.key[0])) > 1
+        planner = _drafting.planner_of(self, session)
+        cost = verifier.cost_of(session.model, planner.cost if self.config.never_slower else None)
+        shared = session.guest_seat is not None and len(verifier.served) > 1
         if (deadline := _local_drafts.take_turn(self, session, seat, now)) is not None:
             self.out.append(SetTimer(("drafts", session.id), deadline))
             return
@@ -389,7 +395,7 @@ class Leader(OldNames):
             return
         self.out.append(CancelTimer(("drafts", session.id)))
         changing_over.catch_up(self, session, seat)
-        guesses = _draft_head.wanted(verifier, session, seat, _drafting.planner_of(self, session))
+        guesses = _draft_head.wanted(verifier, session, seat, planner)
         self.out.append(Send(*seat.key, ask(session, seat, plan.subtree, now, guesses)))
 
     def _verdict(self, session: Session, seat: VerifierSeat, flight: InFlight, verdict: Verdict, now: float) -> None:

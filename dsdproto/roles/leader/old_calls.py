@@ -69,7 +69,9 @@ def choose_verifier(
 ) -> tuple[int, Answers]:
     """See :func:`dsdproto.roles.leader.choosing.choose_verifier`."""
     leader = _leader(peers, LeaderConfig(router=router))
-    leader.sessions = {each.id: each for each in sessions}
+    for each in sessions:
+        if each.verifier is not None and each.verifier.key[0] in peers:
+            leader.links[each.verifier.key[0]].served[each.id] = each
     for link, neighbour in leader.links.items():
         neighbour.cost, neighbour.load = costs.get(link), (capacities or {}).get(link)
     return choosing.choose_verifier(leader, session, any_profile)

@@ -110,7 +110,6 @@ def plan_round(
     :param shared: the verifier has other sessions. Waiting would delay their batch, so the session's guest drafter (a
         user's own device) is not waited for.
     """
-    planner = session.drafting.planner if session.drafting.planned else None
     if (resting and not len(session.trie)) or session.drafting.decision is BASELINE:
         return Plan(session.trie.best_subtree(0), None)
     contract, position = session.contract, session.chain.position
@@ -119,10 +118,9 @@ def plan_round(
     if not trees:
         subtree = likeliest_chain(subtree)
     reach = reach_of(session.trie, subtree)
-    seconds = [0.0, *planner.forward.curve(1 + len(reach))] if planner else cost.curve(1 + len(reach))
     outlook = Outlook(
         reach=reach,
-        seconds=seconds,
+        seconds=cost.curve(1 + len(reach)),
         overhead=session.overhead,
         price=cost.price,
         crowd=cost.crowd,

@@ -10,7 +10,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from math import inf
 
-from dsdproto._scheduler.estimates import DrafterCosts
+from dsdproto._scheduler.drafter import DrafterEstimate, Pairing
 from dsdproto._scheduler.forward_time import Contender
 from dsdproto._scheduler.lookup import Lookup
 from dsdproto._scheduler.planner import Decision, DraftPlanner, Mode
@@ -125,7 +125,7 @@ class DraftingState:
     lookup_number: int = 0
     """drafter number of the n-gram lookup"""
     planned: bool = False
-    """whether the planner's pass times decide how many drafts are verified (``LeaderConfig.never_slower``)"""
+    """unused, and kept for programs written against 0.6.0"""
 
     @property
     def mode(self) -> Mode | None:
@@ -164,7 +164,7 @@ class DrafterSeat:
     """whether it is paused because its drafts would currently slow down other sessions"""
     remembers: bool = False
     """whether it may store the response, because its ATTACH had a domain (clause RM-1)"""
-    costs: DrafterCosts = field(default_factory=DrafterCosts)
+    costs: DrafterEstimate = field(default_factory=DrafterEstimate)
     attached_at: float = 0.0
     """when ATTACH was sent"""
     unread: int = 0
@@ -180,6 +180,7 @@ class DrafterSeat:
     step: Step | None = None
     exhausted_at: int = -1
     """position at which a step yielded no draft"""
+    pairing: Pairing = field(default_factory=Pairing)
 
     @property
     def name(self) -> Hashable:

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
 
-from dsdproto._scheduler import tuning
 from dsdproto._scheduler.autoscaling import CapacityModel
-from dsdproto._scheduler.estimates import DrafterCosts
-from dsdproto._scheduler.planner import DraftPlanner
+from dsdproto._scheduler.drafter import DrafterEstimate
+from dsdproto._scheduler.migration import Move
+from dsdproto._scheduler.planner import DraftPlanner, find_planner
 from dsdproto.effects import Deliver, Key, Speaker
 from dsdproto.errors import PeerError
 from dsdproto.policy.admission import Turnover
@@ -46,6 +46,9 @@ class Balance:
     """start time of the last migration"""
     prefill_s: float = 0.0
     """seconds that its destination was expected to prefill, without a KV cache transfer; 0 if unknown"""
+    propose: Callable[[LeaderState, list[Session]], list[tuple[Session, Move]]] | None = None
+    confirm: Callable[[LeaderState, Session, int], bool] | None = None
+    """a simulator's replacements for the scheduler's decisions to begin and to complete a migration"""
 
 
 @dataclass(slots=True)
@@ -55,7 +58,7 @@ class Replay:
     attach: Attach
     tokens: tuple[int, ...]
     model: str
-    costs: DrafterCosts
+    costs: DrafterEstimate
     key: Key | None = None
     """None until the replay starts"""
     scored: int = 0
@@ -66,7 +69,7 @@ class Replay:
 
 @dataclass(slots=True)
 class Probe:
-    """A made-up session that times an idle verifier."""
+    """A few made-up rounds that time an idle verifier."""
 
     key: Key
     contract: Contract
@@ -135,14 +138,12 @@ class LeaderState(Speaker):
     """latest time at which the scheduler saw a session"""
     latest_target: str = ""
     """model name of the latest session"""
+    verifiers: dict[int, Neighbour] = field(default_factory=dict)
+    """those ``links`` that have the verifier role. Each client has a link too, so rounds must not scan them all"""
 
     def planner_at(self, link: int, model: str) -> DraftPlanner:
         """Return the measurements of a target on the verifier behind ``link``."""
-        key = self.links[link].node_id, model
-        planner = self.planners[key] = self.planners.pop(key) if key in self.planners else DraftPlanner()
-        if len(self.planners) > tuning.MAX_VERIFIERS:
-            del self.planners[next(iter(self.planners))]
-        return planner
+        return find_planner(self.planners, self.links[link].node_id, model)
 
     def seats_at(self, link: int) -> list[tuple[Key, Seat]]:
         """Return the seats on a link, in the order in which their channels were opened."""
@@ -150,8 +151,7 @@ class LeaderState(Speaker):
 
     def served_at(self, link: int) -> list[Session]:
         """Return the sessions that the node on ``link`` verifies, without those that it only follows."""
-        seats = [(key, seat.session) for key, seat in self.seats_at(link) if seat.role is Role.VERIFIER]
-        return [session for key, session in seats if key not in session.followers]
+        return [*self.links[link].served.values()] if link in self.links else []
 
     def mark_due(self, session: Session) -> None:
         """Schedule the session's next round for after the current event, if it is ready by then."""

@@ -68,6 +68,7 @@ def assign(
     key, sources = (link, leader.open_channel(link)), sources_of(session, leader.links, link)
     session.verifier = VerifierSeat(key, now)
     leader.seats[key] = Seat(Role.VERIFIER, session)
+    leader.links[link].served[session.id] = session
     leader.out.append(SetTimer(("answer", session.id), now + patience(leader, session, link)))
     session.since = now if session.since is None else session.since
     assist = leader.links[link].has(Feature.ASSIST)
@@ -128,7 +129,7 @@ def move_to_longer_context(leader: LeaderState, session: Session, seat: Verifier
     if not is_outgrowing(session, seat.max_context):
         return False
     no_better = {seat.key[0]}
-    for link, each in leader.links.items():
+    for link, each in leader.verifiers.items():
         contexts = [offer.max_context for offer in each.offers(Role.VERIFIER) if offer.name == session.model]
         if each.leaves or max(contexts, default=0) <= seat.max_context:
             no_better.add(link)
@@ -291,7 +292,7 @@ def attached(leader: LeaderState, session: Session, seat: DrafterSeat, model: st
     """
     # ATTACH competes with the start of the prefill on both machines. A verifier's rounds time the same link better.
     seconds = leader.now - seat.attached_at
-    verified = planner_for(leader, leader.links[seat.key[0]]).times.rtt
+    verified = planner_for(leader, leader.links[seat.key[0]]).rtt
     seat.costs.observe_rtt(min(seconds, verified.estimate(seconds)))
     leader.links[seat.key[0]].draft_failed = False
     if not model or model == seat.entry.model:

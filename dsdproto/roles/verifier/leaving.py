@@ -23,7 +23,7 @@ def released(verifier: VerifierState, key: Key, now: float) -> None:
     session = verifier.sessions.get(key)
     if session is None:
         return
-    if session.grown and key not in verifier.followers.all:
+    if session.grown and key not in verifier.followers.all and key != verifier.probe.key:
         verifier.queue.ended(session, now)
     if verifier.config.keeps and session.domain is not None:
         seconds = min(session.retention_s or KEPT_SECONDS, verifier.config.max_retention_s)
@@ -35,6 +35,8 @@ def drop(verifier: VerifierState, key: Key) -> None:
     session = verifier.sessions.pop(key, None)
     if session is None:
         return
+    if key == verifier.probe.key:
+        verifier.probe.key = None
     verifier.gathering.came(key)
     verifier.queue.admission.leave(session)
     verifier.followers.all.pop(key, None)

@@ -7,11 +7,14 @@ to a served one. An *audit* recomputes another verifier's output to check it.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from dsdproto.effects import LOCAL_FAR, Computed, Key, Send
 from dsdproto.errors import PeerError
 from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
 from dsdproto.registry import ErrorCode, Method, Scope
 from dsdproto.roles.signing import check_notary
+from dsdproto.roles.verifier._probes import Probe, is_probe
 from dsdproto.roles.verifier.checks import (
     audited_prefix,
     check_follow,
@@ -48,6 +51,12 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
         text = "this verifier's model is not batch-invariant, so it cannot audit other verifiers"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "V-25", text)
     chain = prefix_of(assign, longest) if audit is None else audited_prefix(assign, audit, longest)
+    probing = is_probe(assign)
+    if probing and (timings := _shared_timings(verifier, now)) is not None:
+        verifier.out.append(Send(*key, replace(_assigned(verifier), timings=timings)))
+        return
+    if verifier.probe.key is not None and (probing or count + 1 >= verifier.config.max_sessions):
+        refuse(verifier, verifier.probe.key, PeerError(ErrorCode.OVERLOADED, "V-9", "the probe's slot is needed"))
     since = now - (assign.age_ms or 0) / 1000
     nodes = verifier.config.max_nodes + 1
     session = Session(key, assign.contract, chain, since, nodes, idle_since=now, domain=assign.domain)
@@ -66,6 +75,16 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
         welcome(verifier, session, now)
     verifier.sessions[key] = session
     verifier.out += work
+    if probing:
+        verifier.probe = Probe(key, now)
+
+
+def _shared_timings(verifier: VerifierState, now: float) -> tuple[int, ...] | None:
+    """Return the ``timings`` that answer a probe without a pass, or None if it should run (clause PB-2)."""
+    full = verifier.served >= verifier.config.max_sessions or verifier.queue.admission.waiting
+    if full or verifier.assistant.seats or verifier.probe.key in verifier.computing:
+        return ()
+    return verifier.probe.timings(now)
 
 
 def _check_share(verifier: VerifierState, leader: bytes, follow: bool, now: float) -> None:
@@ -112,20 +131,19 @@ def _accept(verifier: VerifierState, session: Session, now: float) -> None:
         verifier.followers.served = now
     if session.sources is not None:
         verifier.exchange.begin(session, session.sources, now)
+    certificate = None if session.notary is None else session.notary.certificate
+    assigned = replace(_assigned(verifier), computed=session.cached or None, certificate=certificate)
+    verifier.out.append(Send(*session.key, assigned))
+
+
+def _assigned(verifier: VerifierState) -> Assigned:
     offer = verifier.config.offer
-    verifier.out.append(
-        Send(
-            *session.key,
-            Assigned(
-                model=offer.name,
-                profile=offer.profile or bytes(32),
-                profile_text=offer.profile_text or "",
-                max_nodes=verifier.config.max_nodes,
-                max_context=offer.max_context,
-                computed=session.cached or None,
-                certificate=None if session.notary is None else session.notary.certificate,
-            ),
-        )
+    return Assigned(
+        model=offer.name,
+        profile=offer.profile or bytes(32),
+        profile_text=offer.profile_text or "",
+        max_nodes=verifier.config.max_nodes,
+        max_context=offer.max_context,
     )
 
 
@@ -182,6 +200,8 @@ def take_follow(verifier: VerifierState, key: Key, follow: Follow, now: float) -
     if key not in verifier.followers.all:
         verifier.queue.admission.leave(session)
         _begin_to_follow(verifier, session, [])
+        if key == verifier.probe.key:
+            verifier.probe = Probe()
         session.away = False
     follower = verifier.followers.heard(key)
     if len(follower.owed) >= MOST_OWED:

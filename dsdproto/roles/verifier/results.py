@@ -59,9 +59,7 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
         _fail(verifier, job.prefill, str(done.prefilled))  # It is an error text here.
     verifier.counters.prefills += job.prefill is not None
     if job.sessions:
-        verifier.counters.forwards += 1
-        verifier.forward = now - job.started
-        verifier.pipeline.observe(done.rows, done.seconds)
+        _time_pass(verifier, job, done, now)
     verifier.counters.rows += done.rows
     for session, walk in zip(job.sessions, done.walks, strict=True):
         if verifier.sessions.get(session.key) is not session:
@@ -75,6 +73,14 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
             waited += max(0.0, now - job.started - done.seconds) if job.prefill is not None else 0.0
             verifier.out.append(Send(*session.key, _verdict(verifier, session, walk, done, waited)))
             session.answered = None if session.ended else now
+
+
+def _time_pass(verifier: VerifierState, job: Job, done: VerifyDone, now: float) -> None:
+    verifier.counters.forwards += 1
+    verifier.forward = now - job.started
+    verifier.pipeline.observe(done.rows, done.seconds)
+    if any(session.key == verifier.probe.key for session in job.sessions):
+        verifier.probe.record(done.rows, done.seconds, now)
 
 
 def _piped(verifier: VerifierState, job: Job, done: VerifyDone | None, now: float) -> None:

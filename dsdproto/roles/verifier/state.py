@@ -12,6 +12,7 @@ from dsdproto.policy.gathering import Gathering
 from dsdproto.policy.pieces import Pieces
 from dsdproto.roles.verifier._assistant import Assistant
 from dsdproto.roles.verifier._pipeline import Pipeline
+from dsdproto.roles.verifier._probes import Probe
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.config import VerifierConfig, VerifierCounters
 from dsdproto.roles.verifier.exchange import Exchange
@@ -68,6 +69,7 @@ class VerifierState(Speaker):
     """peer's node id, by link"""
     assistant: Assistant = field(default_factory=Assistant)
     """computes layers for another verifier's prefill while this one is idle"""
+    probe: Probe = field(default_factory=Probe)
 
     def __post_init__(self) -> None:
         config = self.config
@@ -90,8 +92,8 @@ class VerifierState(Speaker):
 
     @property
     def served(self) -> int:
-        """Number of sessions being verified, not counting followed ones."""
-        return len(self.sessions) - len(self.followers.all)
+        """Number of sessions being verified, not counting followed ones and probes."""
+        return len(self.sessions) - len(self.followers.all) - (self.probe.key in self.sessions)
 
     @property
     def busy(self) -> bool:

@@ -17,10 +17,12 @@ from dataclasses import dataclass
 from enum import Enum
 from math import inf
 
-from dsdproto._scheduler.tuning import ROUTING_MARGIN
 from reference_nodes.control.placement._layer_split import fill
 from reference_nodes.control.placement._machines import Machine, Room, Span, answers, copies
 from reference_nodes.control.placement._speed import would_get_sessions
+
+DRAFTER_MARGIN = 1.25
+"""How many times as fast a drafting machine must be to become the default verifier."""
 
 MIN_QUORUM_MACHINES = 3
 """Minimum number of machines with which a session can survive the loss of one."""
@@ -82,7 +84,7 @@ def preferred(machines: Iterable[Machine]) -> list[str]:
     def order(each: Machine) -> tuple[float, bool, str]:
         # A drafter is needed for drafting, so it must be clearly faster to be preferred as the verifier.
         own = each.keeps or each.fixed
-        return (each.seconds or (0.0 if own else inf)) * (1.0 if own else ROUTING_MARGIN), not own, each.id
+        return (each.seconds or (0.0 if own else inf)) * (1.0 if own else DRAFTER_MARGIN), not own, each.id
 
     return [each.id for each in sorted(holders, key=order)]
 

@@ -34,7 +34,7 @@ def would_get_sessions(forward_s: float, holder_forward_s: float, sessions: int 
 def _planner(forward_s: float) -> DraftPlanner:
     planner = DraftPlanner()
     planner.forward.observe(1, max(forward_s, MIN_FORWARD_S))
-    planner.times.measured_at = 0.0
+    planner.measured_at = 0.0
     return planner
 
 

@@ -44,6 +44,7 @@ const (
 	FeatureRetention   uint64 = 39
 	FeatureRestore     uint64 = 41
 	FeatureWeights     uint64 = 43
+	FeatureProbes      uint64 = 45
 )
 
 // Verification methods (20.6).
@@ -565,17 +566,19 @@ type Assign struct {
 	Audit      *uint64  `dsdp:"21,1..4294967295,optional"`
 	Assist     *uint64  `dsdp:"23,0..1,optional"`
 	RetentionS *uint64  `dsdp:"25,601..86400,optional"`
+	Probe      *uint64  `dsdp:"27,0..1,optional"`
 }
 
 // Assigned is the message ASSIGNED.
 type Assigned struct {
-	Model       string  `dsdp:"1,0..128"`
-	Profile     []byte  `dsdp:"2,32..32"`
-	ProfileText string  `dsdp:"3,0..512"`
-	MaxNodes    uint64  `dsdp:"4,0..255"`
-	MaxContext  uint64  `dsdp:"5,1..4294967295"`
-	Computed    *uint64 `dsdp:"9,0..4294967295,optional"`
-	Certificate []byte  `dsdp:"11,1..8192,optional"`
+	Model       string   `dsdp:"1,0..128"`
+	Profile     []byte   `dsdp:"2,32..32"`
+	ProfileText string   `dsdp:"3,0..512"`
+	MaxNodes    uint64   `dsdp:"4,0..255"`
+	MaxContext  uint64   `dsdp:"5,1..4294967295"`
+	Computed    *uint64  `dsdp:"9,0..4294967295,optional"`
+	Certificate []byte   `dsdp:"11,1..8192,optional"`
+	Timings     []uint64 `dsdp:"13,0..64,0..4294967295,optional"`
 }
 
 // Verify is the message VERIFY.

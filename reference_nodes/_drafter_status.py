@@ -1,8 +1,14 @@
-"""Explain why a connected drafter contributes nothing, for status output."""
+"""Describe what each drafter contributes, or why it contributes nothing, for status output."""
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.estimates import Finding
+from dsdproto._scheduler.planner import Mode, Option
 from dsdproto.registry import Role
+from dsdproto.roles.leader._gains import over_own, planner_for
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.roles.leader.totals import Share, Totals
@@ -53,3 +59,35 @@ def _reason(peer: Neighbour, share: Share | None, targets: set[tuple[int, bytes]
     if paused:
         return "paused"
     return None if share.drafted else "silent"
+
+
+class Contribution(NamedTuple):
+    """What a drafter on another node adds to the speed that the verifier reaches by itself."""
+
+    finding: Finding
+    speedup: float
+
+
+def contributions(leader: LeaderState, verifier: Neighbour) -> dict[bytes, Contribution]:
+    """Return the measured contribution of each other node to a verifier, where it is known."""
+    planner = planner_for(leader, verifier)
+    return {
+        node: Contribution(pairing.added, over_own(planner, verifier, model, pairing)[0])
+        for (node, model), pairing in planner.pairings.items()
+        if node != verifier.node_id and pairing.added is not Finding.UNKNOWN
+    }
+
+
+def speedups_by_node(leader: LeaderState, verifier: Neighbour) -> dict[bytes, float]:
+    """Return, for each linked drafter that has been measured, the expected speedup if only it drafted."""
+    planner = planner_for(leader, verifier)
+    if planner.forward.single_row < tuning.MIN_PASS_S:
+        return {}
+    linked = {each.node_id for each in leader.links.values()}
+    rounds = planner.rounds()
+    found = {}
+    for (node, _), costs in planner.drafters.items():
+        if node in linked and costs.acceptance.trials >= tuning.TRIAL_ROUNDS:
+            modes = (Mode.TURNS, Mode.CONCURRENT) if node == verifier.node_id else (Mode.REMOTE,)
+            found[node] = max(1.0, *[planner.speedup(Option(mode, costs), rounds) for mode in modes])
+    return found

@@ -3,7 +3,7 @@
 import pytest
 
 from dsdproto.registry import Role
-from dsdproto.roles.leader._unused_drafters import unused_drafters
+from reference_nodes._drafter_status import unused_drafters
 from tests.cluster import Cluster, contract
 
 

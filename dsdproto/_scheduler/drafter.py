@@ -1,0 +1,111 @@
+"""The estimate of one drafter, the acceptance of its draft model, and what it adds to other drafters."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from math import hypot
+
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.estimates import Duration, Finding, HitRate, MeasuredGain
+from dsdproto.policy.lag import LagEstimator
+
+DrafterId = tuple[bytes, str]
+"""Node id and draft model."""
+
+
+@dataclass(slots=True)
+class DrafterEstimate:
+    """Measurements of one draft model on one node, for one target on any verifier."""
+
+    acceptance: HitRate = field(default_factory=HitRate)
+    second: HitRate = field(default_factory=HitRate)
+    """how often the drafter's second choice was right when its first was wrong"""
+    step: Duration = field(default_factory=Duration)
+    """time to draft one token"""
+    prefill: Duration = field(default_factory=Duration)
+    """time to prefill one token that it did not draft"""
+    rtt: float = 0.0
+    replayed: bool = False
+    """whether the latest steps were timed by replaying a response on an idle machine"""
+    behind: bool = False
+    """it has missed several rounds, and has not proposed in time since. That leaves no step to time"""
+    prepared: HitRate = field(default_factory=HitRate)
+    """how often it already had drafts for the next round when its first choice was wrong"""
+
+    def observe_rtt(self, seconds: float) -> None:
+        """Record a round-trip time. Low samples dominate, because the others include time spent on prefill."""
+        self.rtt = min(seconds, 1.2 * self.rtt + 0.0005) if self.rtt else seconds
+
+    def pooled_with(self, other: DrafterEstimate) -> DrafterEstimate:
+        """Return these costs with the acceptance of both nodes, if ``other`` runs the same draft model.
+
+        Measured on different text, one model would seem better on one node than on another. A node that is worse than
+        chance and text can explain keeps its own rate, and does not lower that of a barely measured node.
+        """
+        rates = self.acceptance, other.acceptance
+        low, high = sorted(rates, key=HitRate.estimate)
+        error = hypot(*[rate.estimate(sigmas=1.0) - rate.estimate() for rate in rates])
+        if high.estimate() - low.estimate() > tuning.TEXT_SPREAD + error:
+            return self
+        if high is self.acceptance and high.trials < tuning.MIN_POOLED_TRIALS:
+            return self
+        return replace(self, acceptance=self.acceptance + other.acceptance, second=self.second + other.second)
+
+    def step_seconds(self, forward: float) -> float:
+        """Return the time of a draft step. ``forward`` is the target's, and scales the prior."""
+        return self.step.estimate(tuning.PRIOR_STEP * forward)
+
+    def prefill_seconds(self, forward: float, tokens: int) -> float:
+        """Return the time to prefill. A token costs at most a step, so one stall cannot pause a drafter for good."""
+        step = self.step_seconds(forward)
+        return tokens * min(self.prefill.estimate(tuning.PRIOR_PREFILL * step), step)
+
+
+def by_model(drafters: Mapping[DrafterId, DrafterEstimate], model: str, own: DrafterEstimate) -> DrafterEstimate:
+    """Return the estimate ``own`` with the acceptance of its draft ``model``, on whichever node that was measured."""
+    others = [each for (_, name), each in drafters.items() if name == model and each is not own]
+    return own.pooled_with(max(others, key=lambda each: each.acceptance.trials)) if others else own
+
+
+@dataclass(slots=True)
+class Pairing:
+    """The results of one drafter with one verifier."""
+
+    drafter: DrafterEstimate = field(default_factory=DrafterEstimate)
+    lag: LagEstimator = field(default_factory=LagEstimator)
+    unique: HitRate = field(default_factory=HitRate)
+    """accepted tokens per round that no other drafter proposed"""
+    redundant: bool = False
+    """paused, because other drafters propose the same tokens (clause L-21)"""
+    gain: MeasuredGain = field(default_factory=MeasuredGain)
+    """of the rounds in which it drafted"""
+    added: Finding = Finding.UNKNOWN
+    """whether these were faster than the rounds of the verifier's own drafter"""
+
+    def observe(self, tokens: int) -> bool:
+        """Record a round shared with other drafters. Return whether this drafter adds too little to keep running."""
+        self.unique.observe(tokens, decay=0.97)
+        return self.unique.estimate(tuning.PRIOR_UNIQUE) < tuning.MIN_UNIQUE
+
+    def skip_round(self) -> bool:
+        """Record a round for which the drafter was paused. Return whether it is due for another trial."""
+        self.unique.age(0.985)
+        return self.unique.estimate(tuning.PRIOR_UNIQUE) >= tuning.RETRY_UNIQUE
+
+
+def update_redundancy(active: Sequence[tuple[Pairing, int]], paused: Sequence[Pairing]) -> None:
+    """Pause a remote drafter whose tokens others propose too, and resume one whose estimate is out of date.
+
+    :param active: each drafter of a round, with the accepted tokens that only it proposed.
+    """
+    for each in paused:
+        each.redundant = not each.skip_round()
+    if len(active) < 2:
+        return
+    if spare := [each for each, tokens in active if each.observe(tokens)]:
+        # One at a time, the slowest first: a token that two drafters proposed was unique to neither.
+        max(spare, key=lambda each: each.drafter.rtt + each.drafter.step.seconds).redundant = True
+        for each, _ in active:
+            if not each.redundant:
+                each.unique = HitRate()

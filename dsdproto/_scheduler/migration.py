@@ -1,0 +1,41 @@
+"""Decide whether a running session moves to another verifier (clause L-17). Times are in seconds."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.completion import Response, Route
+from dsdproto.policy.placement import Placement, Stay
+
+
+class Move(NamedTuple):
+    """A migration that is worth its prefill."""
+
+    link: int
+    stay: Stay
+    prefill_s: float = 0.0
+    """without a KV cache transfer"""
+    idle: bool = False
+    """whether the destination has no sessions"""
+
+    def is_urgent(self, waited_s: float) -> bool:
+        """Return whether the gain is too large to wait and see if it lasts."""
+        ratio = tuning.URGENT_RATIO * (1.0 if waited_s >= tuning.MIGRATION_INTERVAL_S else 2.0)
+        return self.idle and self.stay.here > ratio * self.stay.there
+
+
+def compare(here: Route, there: Route, response: Response) -> Stay:
+    """Return the time per remaining token on two verifiers, and that of the prefill on the second."""
+    prefill_s = there.prefill_seconds(response)
+    left = response.tokens
+    return Stay(here.cost(response) / left, (there.cost(response) - prefill_s) / left, 1.0, left, prefill_s)
+
+
+def plan_move(placement: Placement, link: int, stay: Stay, transfer: float, idle: bool) -> Move | None:
+    """Return the move to ``link`` if it pays. ``transfer``: fraction of the prefill that a KV cache transfer leaves."""
+    net = replace(stay, reading=stay.reading * min(transfer, 1.0))
+    # On an idle machine the prefill delays nobody, so any saving is enough.
+    pays = placement.pays(net) or (idle and placement.uneven(net.here, net.there + net.reading / net.left))
+    return Move(link, net, stay.reading, idle) if pays else None

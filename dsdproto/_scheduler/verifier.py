@@ -1,0 +1,94 @@
+"""The estimate of one target on one verifier, which every decision reads. Times are in seconds."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from math import inf, prod
+
+from dsdproto._scheduler import tuning
+from dsdproto._scheduler.estimates import Duration, Ratio
+from dsdproto._scheduler.forward_time import Contender, ForwardTime
+from dsdproto.policy.cost import CostModel
+
+
+@dataclass(slots=True)
+class VerifierEstimate:
+    """A verifier's forward passes, prefills, link and queue, as its leader sees them."""
+
+    forward: ForwardTime = field(default_factory=ForwardTime)
+    prefill: Ratio = field(default_factory=Ratio)
+    """time of one position in a pass as large as a prefill chunk, as a fraction of a pass with one row"""
+    overhead: float = 0.0
+    """time of a round besides the forward pass"""
+    delay: Ratio = field(default_factory=Ratio)
+    """mean time of the network and of stalls"""
+    rtt: Duration = field(default_factory=Duration)
+    lateness: float = 1.0
+    """how many times slower than expected the verifier is, as far as a response that is still missing shows"""
+    measured_at: float = -inf
+    best_pass: float = inf
+    busy: bool = False
+    """whether other programs seem to take most of the machine"""
+    slow_link: bool = False
+    cost: CostModel = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        self.cost = _CostView(estimate=self)
+
+    @property
+    def knows_prefill(self) -> bool:
+        return self.prefill.denominator > 0.0
+
+    @property
+    def position_s(self) -> float:
+        """Time to prefill one position."""
+        return self.forward.single_row * self.prefill.estimate(1.0 / tuning.PRIOR_FREE_ROWS)
+
+    def rounds(self, max_drafts: int = tuning.MAX_DEPTH, sessions: int = 1) -> list[float]:
+        """Return the durations of rounds with 0 to ``max_drafts`` drafts for each of ``sessions``."""
+        return [seconds + self.overhead for seconds in self.forward.curve(1 + max_drafts, sessions)]
+
+    def observe_round(
+        self, rows: int, compute_s: float, seconds: float, now: float, running: tuple[Contender, ...] = ()
+    ) -> None:
+        """Record a forward pass of ``compute_s`` whose verdict came after ``seconds``, not counting queueing."""
+        forward = self.forward
+        if rows >= tuning.PREFILL_ROWS and forward.passes:
+            self.prefill.observe(min(compute_s / rows / forward.single_row, 1.0))
+        forward.observe(rows, compute_s, running)
+        self.delay.observe(seconds - forward.seconds(rows) * prod([forward.slowdown(each) for each in running]))
+        self.rtt.observe(max(seconds - compute_s, 0.0))
+        self.lateness = 1.0
+        self.measured_at = now
+        if self.rtt.samples >= tuning.CHANGE_SAMPLES:
+            pass_s = forward.without_context
+            self.best_pass = min(1.0002 * self.best_pass, pass_s)  # It fades: a machine can become slower for good.
+            self.busy = pass_s > tuning.BUSY_FACTORS[self.busy] * max(self.best_pass, tuning.MIN_BUSY_PASS_S)
+            slow_s = tuning.SLOW_LINK_FACTORS[self.slow_link] * max(pass_s, tuning.MIN_SLOW_RTT_S)
+            self.slow_link = self.rtt.seconds > slow_s
+
+    def begin_probe(self) -> None:
+        """Prepare for a probe's passes. Earlier measurements are out of date, which is why there is one."""
+        self.forward.set_context(0)
+        self.forward.expect_new_level(1.0)
+        self.delay = Ratio()
+        self.rtt = Duration()
+
+
+def probe_interval(pass_s: float) -> float:
+    """Return the age at which an idle verifier with this pass time is measured again."""
+    return max(tuning.PROBE_INTERVAL_S, min(tuning.PROBE_INTERVAL_PASSES * pass_s, tuning.MAX_PROBE_INTERVAL_S))
+
+
+@dataclass(slots=True, kw_only=True)
+class _CostView(CostModel):
+    """The queue price, and the estimate as window policies and routers expect it. The base class gives the priors."""
+
+    estimate: VerifierEstimate
+
+    def reading(self, positions: int) -> float:
+        return positions * self.estimate.position_s or CostModel.reading(self, positions)
+
+    def curve(self, most: int) -> list[float]:
+        forward = self.estimate.forward
+        return [0.0, *forward.curve(most)] if forward.passes else CostModel.curve(self, most)
