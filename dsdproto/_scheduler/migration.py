@@ -28,9 +28,9 @@ class Move(NamedTuple):
 
 def compare(here: Route, there: Route, response: Response) -> Stay:
     """Return the time per remaining token on two verifiers, and that of the prefill on the second."""
-    prefill_s = there.prefill_seconds(response)
+    decode_s = replace(there, uncached=0).cost(response) - there.delay
     left = response.tokens
-    return Stay(here.cost(response) / left, (there.cost(response) - prefill_s) / left, 1.0, left, prefill_s)
+    return Stay(here.cost(response) / left, decode_s / left, 1.0, left, there.prefill_seconds(response))
 
 
 def plan_move(placement: Placement, link: int, stay: Stay, transfer: float, idle: bool) -> Move | None:

@@ -8,6 +8,7 @@ from math import inf, prod
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.estimates import Duration, Ratio
 from dsdproto._scheduler.forward_time import Contender, ForwardTime
+from dsdproto.policy.batching import PREFILL_CHUNK
 from dsdproto.policy.cost import CostModel
 
 
@@ -42,7 +43,8 @@ class VerifierEstimate:
     @property
     def position_s(self) -> float:
         """Time to prefill one position."""
-        return self.forward.single_row * self.prefill.estimate(1.0 / tuning.PRIOR_FREE_ROWS)
+        prior = self.forward.seconds(PREFILL_CHUNK) / self.forward.seconds(1) / PREFILL_CHUNK
+        return self.forward.single_row * self.prefill.estimate(prior)
 
     def rounds(self, max_drafts: int = tuning.MAX_DEPTH, sessions: int = 1) -> list[float]:
         """Return the durations of rounds with 0 to ``max_drafts`` drafts for each of ``sessions``."""

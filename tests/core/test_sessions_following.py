@@ -75,16 +75,18 @@ class Town(Cluster):
 
 def _timed(run: Any) -> tuple[Any, Any]:
     """12 ms for a forward, and 2 ms for each row."""
-    rows = [0]
+    latest: list[Any] = [None, None]
 
     def timed(work: Any) -> Any:
-        done = run(work)
-        if not isinstance(work, VerifyWork):
-            return done  # a grammar was opened
-        rows[0] = done.rows + (0 if work.prefill is None else min(work.prefill.budget, len(work.prefill.prefix)))
-        return replace(done, rows=rows[0])
+        # The simulator asks for the duration first, which depends on the result.
+        if latest[0] is not work:
+            latest[:] = work, run(work)
+        done = latest[1]
+        if not isinstance(work, VerifyWork) or work.prefill is None:
+            return done
+        return replace(done, rows=done.rows + min(work.prefill.budget, len(work.prefill.prefix)))
 
-    return timed, lambda work: 0.012 + 0.002 * rows[0]
+    return timed, lambda work: 0.012 + 0.002 * getattr(timed(work), "rows", 0)
 
 
 def prompt(length: int) -> tuple[int, ...]:
@@ -345,7 +347,7 @@ def placed(town: Town) -> Counter[str]:
 @pytest.mark.slow
 def test_running_sessions_move_to_a_verifier_that_joins_and_then_stay() -> None:
     town = Town("one", leader=LeaderConfig())
-    terms = [contract(prompt(40 + i), max_tokens=4000) for i in range(4)]
+    terms = [contract(prompt(40 + i), max_tokens=4000) for i in range(8)]
     sessions = [town.open(each, leader="leader") for each in terms]
     town.finish(until=lambda: town.world.now > 3.0)
     town.target("two", leads=False)
@@ -353,7 +355,7 @@ def test_running_sessions_move_to_a_verifier_that_joins_and_then_stay() -> None:
     town.join("two")
     town.finish(until=lambda: town.world.now > 25.0)
     settled, moves = placed(town), town.leader.changeovers
-    assert (settled["one"], settled["two"], moves) == (2, 2, 2)
+    assert (settled["one"], settled["two"], moves) == (5, 3, 3)
     town.finish(until=lambda: town.world.now > 32.0)
     assert placed(town) == settled and town.leader.changeovers == moves, "they do not go back"
     for session, each in zip(sessions, terms):

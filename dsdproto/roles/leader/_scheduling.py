@@ -137,8 +137,10 @@ def _note_wait(leader: LeaderState, session: Session, since: float, now: float) 
         route.planner.lateness = max(route.planner.lateness, lateness)
 
 
-def starves_drafter(leader: LeaderState, session: Session, link: int) -> bool:
-    """Return whether following a session would take over half of a machine that is drafting for it."""
+def is_too_busy_to_follow(leader: LeaderState, session: Session, link: int) -> bool:
+    """Return whether a machine has a batch to verify, or following would take half of its time from drafting."""
+    if leader.preferred and len(leader.links[link].served) > 1:  # Its load report needs seconds to show that.
+        return True
     drafting = any(key[0] == link and not seat.pairing.redundant for key, seat in session.drafters.items())
     if not drafting or session.ballot is not None or link not in scheduled_links(leader):
         return False

@@ -18,7 +18,7 @@ from dsdproto.errors import PeerError
 from dsdproto.policy.following import Place
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.roles.leader._context_limits import last_position, reachable_position
-from dsdproto.roles.leader._scheduling import starves_drafter
+from dsdproto.roles.leader._scheduling import is_too_busy_to_follow
 from dsdproto.roles.leader.changing_over import (
     ABREAST,
     QUIET_LEAST,
@@ -124,7 +124,7 @@ def find(leader: LeaderState, session: Session, now: float, moving: bool = False
     if not moving:
         links = [link for link in links if link not in followers]
         if not leaves(leader, session.verifier.key[0]):
-            links = [link for link in links if not starves_drafter(leader, session, link)]
+            links = [link for link in links if not is_too_busy_to_follow(leader, session, link)]
     at = leader.links[session.verifier.key[0]].up.place
     others = [leader.links[link] for link in links]
     places = [Place(_load_fraction(each.load, moving), together=each.up.place == at and not moving) for each in others]
