@@ -20,6 +20,12 @@ def starts_literally(text: str) -> bool:
     return isinstance(text, Line) and text.literal_start
 
 
+def as_typed(text: str) -> str:
+    """Return what a user would type to send the same message, which is quoted if it looks like a command."""
+    ambiguous = starts_literally(text) and text.lstrip().startswith(("/", FENCE))
+    return f"{FENCE}{text}{FENCE}" if ambiguous else str(text)
+
+
 def question(read: Callable[[str], str]) -> str | None:
     """Read the next message, which may span lines if it starts with triple quotes. Return None at end of input."""
     try:

@@ -12,13 +12,20 @@ from prompt_toolkit.history import FileHistory
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 from prompt_toolkit.keys import Keys
 
-from reference_nodes.cli._chat_input import Line
+from reference_nodes.cli._chat_input import Line, as_typed
 
 HISTORY_FILE = "chat-history"
 
 
 class _PrivateHistory(FileHistory):
     """A history file that only its owner can read. If it is unusable, the history stays in memory."""
+
+    def __init__(self, path: Path, rewrite: Callable[[str], str] = str) -> None:
+        super().__init__(path)
+        self._rewrite = rewrite
+
+    def append_string(self, string: str) -> None:
+        super().append_string(self._rewrite(string))
 
     def load_history_strings(self) -> Iterable[str]:
         with suppress(OSError):
@@ -48,14 +55,19 @@ def line_editor(home: Path) -> Callable[[str], str]:
     def insert_newline(event: KeyPressEvent) -> None:
         event.current_buffer.insert_text("\n")
 
-    history = None if os.environ.get("DSDP_NO_HISTORY") else _PrivateHistory(home / HISTORY_FILE)
+    def classify(entered: str) -> Line:
+        line = Line(entered)
+        line.literal_start = any(text and line.lstrip().startswith(text) for text in pastes)
+        line.literal_end = any(text and line.rstrip().endswith(text) for text in pastes)
+        return line
+
+    path = Path(os.devnull) if os.environ.get("DSDP_NO_HISTORY") else home / HISTORY_FILE
+    # A recalled entry counts as typed.
+    history = _PrivateHistory(path, lambda entered: as_typed(classify(entered)))
     session: PromptSession[str] = PromptSession(history=history, key_bindings=keys, enable_suspend=True)
 
     def read(prompt: str) -> str:
         pastes.clear()
-        line = Line(session.prompt(prompt))
-        line.literal_start = any(text and line.lstrip().startswith(text) for text in pastes)
-        line.literal_end = any(text and line.rstrip().endswith(text) for text in pastes)
-        return line
+        return classify(session.prompt(prompt))
 
     return read

@@ -76,6 +76,8 @@ def test_pasted_text_is_never_a_command_or_a_delimiter(address):
         for text in ("/usr is full.\nWhat now?", '"""Add."""\ndef add(a, b): ...', "/quit"):
             assert response_in(type_keys(pasted(text) + "\r")) == said(text)
             type_keys("/clear\r")
+            assert response_in(type_keys("\x1b[A\x1b[A\r")) == said(text), "recalled from the history"
+            type_keys("/clear\r")
         type_keys('"""' + pasted('x = """a"""') + "\r")
         assert response_in(type_keys('b"""\r')) == said('x = """a"""\nb')
         type_keys("/clear\r")
