@@ -16,7 +16,7 @@ def waiting_text(news: Waiting) -> str:
         return f"waiting, {news.place - 1} before you"
     if news.place == 1:
         return "waiting, next in turn"
-    return f"reading the prompt: {news.computed:,} of {news.of:,} tokens"
+    return f"prefill: {news.computed:,} of {news.of:,} tokens"
 
 
 class WaitingLine:

@@ -25,8 +25,8 @@ def test_a_terminal_has_one_line_that_goes() -> None:
     assert terminal.getvalue().split(CLEAR)[1:] == [
         "waiting, 2 before you",
         "waiting, next in turn",
-        "reading the prompt: 64 of 6,000 tokens",
-        "reading the prompt: 128 of 6,000 tokens",
+        "prefill: 64 of 6,000 tokens",
+        "prefill: 128 of 6,000 tokens",
         "",
     ]
 
@@ -38,7 +38,7 @@ def test_a_file_gets_a_line_for_each_place() -> None:
     assert file.getvalue().splitlines() == [
         "waiting, 2 before you",
         "waiting, next in turn",
-        "reading the prompt: 64 of 6,000 tokens",
+        "prefill: 64 of 6,000 tokens",
     ]
 
 
@@ -63,7 +63,7 @@ def test_an_answer_stays_whole_where_all_goes_into_one_file() -> None:
     """``dsdp run ... > answer.txt 2>&1``."""
     command = [sys.executable, "-c", ANSWER]
     together = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=True).stdout
-    news = ["reading the prompt: 64 of 2,000 tokens", "a machine is gone"]
+    news = ["prefill: 64 of 2,000 tokens", "a machine is gone"]
     assert together.splitlines() == ["waiting, 1 before you", "The sky is blue.", *news, "2 tokens"]
     apart = subprocess.run(command, capture_output=True, text=True, check=True)
     assert (apart.stdout, apart.stderr.splitlines()[1:3]) == ("The sky is blue.\n", news)

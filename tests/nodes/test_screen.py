@@ -180,7 +180,7 @@ def test_who_waits_sees_why_below_the_text() -> None:
         answer.say([("The sky", 1)])
         line(None)
         line(Waiting(0, 48, 49))
-        assert terminal.lines == ["The sky", "reading the prompt: 48 of 49 tokens"]
+        assert terminal.lines == ["The sky", "prefill: 48 of 49 tokens"]
         tell_stall(Stall(2, "lost", 0.0))
         assert terminal.lines == ["The sky", "note: interrupted after 2 tokens: lost;"]
         answer.say([(" is blue.", 0)])
