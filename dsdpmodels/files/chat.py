@@ -1,15 +1,14 @@
 """Render chat templates as transformers does, keeping user text distinct from the template's control tokens.
 
-Templates are untrusted, so they run in jinja2's sandbox and see only plain data. A control token inside a conversation,
-such as an end of turn, is wrapped in two marker characters (*marks*). Unmarked control tokens came from the template.
+Templates are untrusted, so they run in jinja2's sandbox and see only plain data. The conversation is escaped first, so
+only the template and the adapters can write control tokens; see `_chat.segments`.
 """
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Collection, Mapping, Sequence
-from functools import cached_property, lru_cache, partial
+from functools import cache, cached_property, partial
 from typing import Any
 
 from dsdpmodels.base import UnsupportedModel
@@ -19,12 +18,17 @@ from ._chat.check import Render, check
 from ._chat.normalize import REASONING_KEYS, Message, Tool, normalize
 from ._chat.probe import Capabilities, probe
 from ._chat.schemas import adapt_tools
+from ._chat.segments import CLOSE as CLOSE
+from ._chat.segments import INTERNAL as INTERNAL
+from ._chat.segments import OPEN as OPEN
+from ._chat.segments import Markup, Output, escape
+from ._chat.segments import either as either
+from ._chat.segments import unescaped as unescaped
+from ._chat.segments import whole as whole
 from .sandbox import Program, Steps
 
-OPEN, CLOSE = "\ufdd0", "\ufdd1"
-"""Markers around a control token that a user typed. Unicode reserves the noncharacters U+FDD0 to U+FDEF for internal
-use, and they are stripped from user input."""
-INTERNAL = "[\ufdd0-\ufdef]"
+_REMOVAL = re.compile(r"""\breplace\(\s*["']([^"']+)["']\s*,\s*(?:""|'')""")
+"""Matches where a template deletes a string from a message, as SmolLM3's does with `/no_think`."""
 
 
 class ChatTemplate:
@@ -33,6 +37,7 @@ class ChatTemplate:
     def __init__(self, source: str, tokens: Mapping[str, str], where: str) -> None:
         """`tokens`: the named special tokens, such as bos_token. `where`: the prefix of error messages."""
         self.source, self._tokens, self._where = source, tokens, where
+        self._removed = frozenset(_REMOVAL.findall(source))
         self._probed: dict[bool, Capabilities] = {}
         """Probe results, keyed by whether the request has tools."""
 
@@ -43,7 +48,7 @@ class ChatTemplate:
         tools: Sequence[Mapping[str, Any]] | None = None,
         variables: Mapping[str, Any] | None = None,
     ) -> tuple[str, bool]:
-        """Return the prompt, and whether it contains markers around `control` tokens that users typed.
+        """Return the prompt, and whether it has markers, which keep the conversation from forming `control` tokens.
 
         `tools`: functions that the model may call, in OpenAI's format. `variables`: additional template variables,
         such as `enable_thinking`.
@@ -55,24 +60,25 @@ class ChatTemplate:
         capabilities = self._capabilities(bool(tools))
         try:
             variables = capabilities.adapt_variables(variables or {})
-            messages, tools = normalize(messages), tools or ()
-            if tools and not capabilities.lists_tools:
-                messages, tools = with_tool_list(messages, tools), ()
-            elif tools and not capabilities.whole_schemas:
-                (tools, settings), _ = _to_plain_data([tools, variables], ())
+            if tools and capabilities.lists_tools and not capabilities.whole_schemas:
+                tools, settings = to_plain_data([tools, variables])
                 tools = adapt_tools(self._renderer(Steps(), settings), capabilities.adapters, tools)
-            messages = adapt(messages, capabilities.adapters)
-            (turns, listed, settings), marked = _to_plain_data([messages, tools, variables], control)
+            data = [normalize(messages), tools or (), variables]
+            turns, listed, settings = to_plain_data(data, frozenset(control), self._removed)
+            if listed and not capabilities.lists_tools:
+                turns, listed = with_tool_list(turns, listed), []
+            turns = adapt(turns, capabilities.adapters)
             text = self._renderer(Steps(), settings)(turns, listed)
             check(self._renderer(Steps(), settings), turns, listed)
         except Exception as error:  # A template is untrusted code, and may raise anything.
             raise UnsupportedModel(f"{self._where}: the chat template refuses this conversation: {error}") from error
-        return unescaped(text) if marked else text, marked
+        text = unescaped(text)
+        return text, OPEN in text
 
     def as_it_is(self, messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]]) -> str:
         """Render the messages without adapting or checking them; empty if the template refuses them or is broken."""
         try:
-            return self._renderer(Steps(), {})(*_to_plain_data([normalize(messages), tools], ())[0])
+            return self._renderer(Steps(), {})(*to_plain_data([normalize(messages), tools]))
         except Exception:  # A template is untrusted code, and may raise anything.
             return ""
 
@@ -110,23 +116,22 @@ class ChatTemplate:
             raise UnsupportedModel(f"{self._where}: the chat template is broken: {error}") from error
 
 
-def _to_plain_data(data: Any, control: Collection[str]) -> tuple[Any, bool]:
-    """Return a copy with only built-in types and with `control` tokens marked, and whether any were marked."""
-    marked = False
+def to_plain_data(data: Any, control: frozenset[str] = frozenset(), removed: frozenset[str] = frozenset()) -> Any:
+    """Return a copy with only built-in types, in which all content is escaped; see `escape`."""
+    escaped = cache(partial(escape, control=control, removed=removed))  # Keys and roles repeat.
 
     def plain(value: Any) -> Any:
-        nonlocal marked
         if isinstance(value, str):
-            text, found = mark(value, control)
-            marked |= found
-            return text
+            return escaped(value)
+        if isinstance(value, Output):
+            return "".join(each.text if isinstance(each, Markup) else escaped(each.text) for each in value.segments)
         if isinstance(value, Mapping):
             return {plain(str(key)): plain(item) for key, item in value.items()}
         if isinstance(value, Sequence):
             return [plain(item) for item in value]
-        return value if value is None or isinstance(value, bool | int | float) else str(value)
+        return value if value is None or isinstance(value, bool | int | float) else escaped(str(value))
 
-    return plain(data), marked
+    return plain(data)
 
 
 def _with_reasoning(message: Message) -> Message:
@@ -135,32 +140,7 @@ def _with_reasoning(message: Message) -> Message:
     return message if reasoning is None else {**message, **dict.fromkeys(REASONING_KEYS, reasoning)}
 
 
-def whole(text: str) -> str:
-    """Join surrogate pairs and replace lone surrogates. JSON can carry them, but no tokenizer accepts them."""
-    try:
-        text.encode()
-        return text
-    except UnicodeEncodeError:
-        return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
-
-
 def mark(text: str, control: Collection[str]) -> tuple[str, bool]:
-    """Return user text with markers around its control tokens, and whether it contains any."""
-    text = whole(text) if text.isascii() else re.sub(INTERNAL, "", whole(text))
-    if not any(token in text for token in control):
-        return text, False
-    marked, count = either(frozenset(control)).subn(lambda found: OPEN + found[0] + CLOSE, text)
-    return marked, count > 0
-
-
-def unescaped(text: str) -> str:
-    """Restore markers that were escaped because the template printed a list in Python or JSON notation."""
-    for character in (OPEN, CLOSE):
-        text = text.replace(json.dumps(character)[1:-1], character)
-    return text
-
-
-@lru_cache(maxsize=16)
-def either(tokens: frozenset[str]) -> re.Pattern[str]:
-    """Return a pattern that matches any of the tokens, longest first. With no tokens, it never matches."""
-    return re.compile("|".join(map(re.escape, sorted(tokens, key=len, reverse=True))) or "(?!)")
+    """Return user text with its `control` tokens escaped, and whether that took any markers."""
+    text = escape(text, frozenset(control))
+    return text, OPEN in text

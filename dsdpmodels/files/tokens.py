@@ -7,14 +7,16 @@ import json
 import logging
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import BackendError, UnsupportedModel
 
-from .chat import OPEN, ChatTemplate, mark, whole
+from ._chat.adapt import TAGS
+from ._chat.segments import CLOSE, OPEN, Content, Segment, parse
+from .chat import ChatTemplate, mark, to_plain_data, whole
 from .control_tokens import ControlTokens
 from .models_store import ModelError, ModelFiles
 from .retelling import spelled
@@ -110,24 +112,43 @@ class Text:
 
     def encode_more(self, text: str) -> list[int]:
         """Return the ids of text that follows other text. Control tokens are recognized unless they are escaped."""
-        return self._apart(self._control).encode(text) if OPEN in text else self.encode(text, begin=False)
+        return self.encode_segments(parse(text), continues=True)
+
+    def encode_segments(self, segments: Iterable[Segment], continues: bool = False) -> list[int]:
+        """See :meth:`ControlTokens.encode_segments`."""
+        return self._apart(self._control).encode_segments(segments, continues)
+
+    def extend(self, ids: Sequence[int], segments: Sequence[Segment]) -> list[int]:
+        """Return a prompt followed by the segments. As in a whole text, a token may span the boundary."""
+        start = next((index for index in range(len(ids), 0, -1) if ids[index - 1] in self._added), 0)
+        tail = [Content(self.decode_more(ids[start:]))]
+        if self.encode_segments(tail, continues=True) != list(ids[start:]):  # The decoder is lossy.
+            start, tail = len(ids), []
+        return [*ids[:start], *self.encode_segments([*tail, *segments], continues=True)]
+
+    def decode_more(self, ids: Sequence[int]) -> str:
+        """Like :meth:`whole`, for ids that follow other text: a leading space is kept."""
+        before = self.encode("a", begin=False)
+        return self.whole([*before, *ids])[len(self.whole(before)) :]
 
     def id_of(self, token: str) -> int | None:
         """Of an entry of the vocabulary; None: there is none."""
         number: int | None = self._tokenizer.token_to_id(token)
         return number
 
-    def encode_parts(self, parts: Sequence[tuple[str, str]], control: Iterable[str]) -> list[int]:
+    def encode_parts(
+        self, parts: Sequence[tuple[str, str]], control: Iterable[str], suffix: str | None = None
+    ) -> list[int]:
         """Ids of a text in parts, each an entry of the vocabulary (or empty) and a user's text behind it.
 
         `control`: tokens that stay text there, as those of the chat template do.
+        `suffix`: the entry whose text starts in the middle of a file, and so gets no leading space.
         """
         added = {token.content for token in self._tokenizer.get_added_tokens_decoder().values()}
         typed, ids = self._control | added.intersection(control), list(self._beginning)
         for token, text in parts:
-            text, marked = mark(text, typed)
             ids += [self._tokenizer.token_to_id(token)] if token else []
-            ids += self._apart(typed).encode(text) if marked else self.encode(text, begin=False)
+            ids += self._apart(typed).encode_segments([Content(text)], continues=token == suffix)
         return ids
 
     @cached_property
@@ -177,12 +198,11 @@ class Text:
         Raises UnsupportedModel where the template refuses the conversation, or has no place for its tools; TooLong
         perhaps where there are more than `most`.
         """
-        text, marked = self._render(messages, tools, variables)
+        text = self._render(messages, tools, variables)
         if most is not None:
-            self.check_length(text, most)
-        if self._template_for(bool(tools)) is None:
-            return [*self._beginning, *self._apart(self._control).encode(text)] if marked else self.encode(text)
-        return self._apart(self._control).encode(text) if marked else self.encode(text, begin=False)
+            self.check_length(text.replace(OPEN, "").replace(CLOSE, ""), most)
+        ids = self.encode_segments(parse(text))
+        return ids if self._template_for(bool(tools)) else [*self._beginning, *ids]
 
     def count_chat(
         self,
@@ -193,22 +213,21 @@ class Text:
         """How many ids :meth:`encode_chat` would give, in little memory: each 32,768 characters may add an error of a
         few tokens. Raises UnsupportedModel.
         """
-        text, marked = self._render(messages, tools, variables)
-        encode = self._apart(self._control).encode if marked else partial(self.encode, begin=False)
-        return sum(len(encode(piece)) for piece in _pieces(text, PIECE))
+        text = self._render(messages, tools, variables)
+        return sum(len(self.encode_segments(parse(piece))) for piece in _pieces(text, PIECE))
 
     def _render(
         self,
         messages: Sequence[Mapping[str, Any]],
         tools: Sequence[Mapping[str, Any]] | None,
         variables: Mapping[str, Any] | None,
-    ) -> tuple[str, bool]:
+    ) -> str:
         if tools and not self.takes_tools:
             raise UnsupportedModel(f"{self._files.directory}: the chat template does not support tools")
         template = self._template_for(bool(tools))
         if template is None:
-            return mark("\n".join(message["content"] for message in spelled(messages)), self._control)
-        return template.render(messages, self._control, tools, variables)
+            return "\n".join(message["content"] for message in spelled(to_plain_data(messages, self._control)))
+        return template.render(messages, self._control, tools, variables)[0]
 
     @cached_property
     def eos_ids(self) -> tuple[int, ...]:
@@ -287,13 +306,16 @@ class Text:
 
     @cached_property
     def _control(self) -> frozenset[str]:
-        """Added tokens that only the template may write: special ones, and others that it does write."""
+        """Added tokens that only markup may contain: special ones, and the tags that the template or adapters write."""
         added = self._tokenizer.get_added_tokens_decoder().values()
         listed = self._files.config.get("chat_control_tokens")
         written = "\0".join(self._compiled(source).literals for source in self._files.templates.values())
 
         def controls(token: str) -> bool:
-            return token in (written if listed is None else listed) and not token.isspace()
+            opening = token.replace("</", "<", 1)
+            pair = (opening, opening.replace("<", "</", 1))
+            known = any(tag in written for tag in pair) if listed is None else token in listed
+            return (known or opening in TAGS) and not token.isspace()
 
         return frozenset(token.content for token in added if token.special or controls(token.content))
 

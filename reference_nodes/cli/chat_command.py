@@ -33,6 +33,7 @@ COMMAND = re.compile(r"/([a-z]+|\?)")
 HELP = f"""\
 /help, /?       show this help
 /system TEXT    set the system prompt for later messages; omit TEXT to clear it
+/think on|off|N turn reasoning on or off, or limit it to N tokens
 /again          regenerate the last response
 /clear          clear the chat history
 /quit           exit (or press Ctrl-D)
@@ -145,6 +146,8 @@ class Chat:
                 say(HELP)
             case "/system":
                 self.system = rest.strip() or None
+            case "/think":
+                self._set_reasoning(rest.strip())
             case "/clear":
                 self.messages = []
             case "/again" if self.messages:
@@ -156,6 +159,13 @@ class Chat:
             case _:
                 say(f"unknown command {command}; type /help for a list")
         return True
+
+    def _set_reasoning(self, value: str) -> None:
+        if not re.fullmatch("on|off|[0-9]{1,9}", value):
+            say("use /think on, /think off, or /think N for at most N reasoning tokens")
+            return
+        self._args.think = value != "off"
+        self._args.think_budget = int(value) if value.isdigit() else None
 
     def _request(self, messages: Sequence[dict[str, str]]) -> Request:
         args = self._args

@@ -43,6 +43,16 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
         metavar="TEXT",
         help="stop generating at this string; may be repeated",
     )
+    reasoning = parser.add_argument_group("reasoning")
+    reasoning.add_argument(
+        "--think", action=argparse.BooleanOptionalAction, help="turn reasoning on or off (default: the model's own)"
+    )
+    reasoning.add_argument(
+        "--think-budget",
+        type=count(0, 1 << 32),
+        metavar="N",
+        help="end the reasoning after this many tokens, and answer (default: no limit)",
+    )
     cluster = parser.add_argument_group("drafting and failover")
     cluster.add_argument(
         "--drafters",
@@ -92,6 +102,11 @@ def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, str]
     """Build a request from messages or a raw prompt, and the options of :func:`add_question`. Raises UsageError."""
     from reference_nodes.text.request import Request
 
+    think = getattr(args, "think", None)
+    budget = getattr(args, "think_budget", None)
+    receipt = getattr(args, "receipt", None) is not None
+    if think is False and not receipt:
+        budget = 0  # Some chat templates have no switch.
     return Request(
         model=None,
         messages=() if isinstance(asked, str) else tuple(asked),
@@ -105,7 +120,9 @@ def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, str]
         drafts=True,
         quorum="auto" if args.commit == "auto" else args.commit == "quorum",
         shape=getattr(args, "shape", None),
-        receipt=getattr(args, "receipt", None) is not None,
+        receipt=receipt,
+        variables={} if think is None else {"enable_thinking": think, "thinking": think},
+        reasoning_budget=budget,
         **{name: value for name, value in vars(args).items() if name in ("drafters", "followers", "wait", "patience")},
     )
 

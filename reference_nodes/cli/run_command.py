@@ -139,6 +139,8 @@ def _prompts(args: argparse.Namespace) -> list[Prompt]:
         raise UsageError(f"unexpected argument {args.dash!r}: quote the whole prompt, and name a model with --model")
     if args.raw and args.system is not None:
         raise UsageError("--system needs the chat template, which --raw disables")
+    if args.raw and args.think:
+        raise UsageError("--think needs the chat template, which --raw disables")
     if args.prompts is not None:
         if args.prompt is not None:
             raise UsageError("give one prompt, or a file with --prompts, not both")

@@ -93,6 +93,7 @@ class Cluster:
         tools: Sequence[Mapping[str, Any]] = (),
         must_call: bool = False,
         thinking: bool | None = None,
+        reasoning_budget: int | None = None,
     ) -> Answer:
         """Return a streaming response, to be read with ``for`` or ``async for``.
 
@@ -124,6 +125,7 @@ class Cluster:
             ``parameters``; see :attr:`Answer.calls`.
         :param must_call: constrain the response to tool calls that match their schemas.
         :param thinking: turn reasoning on or off, if the model supports both; None uses the chat template's default.
+        :param reasoning_budget: end the reasoning after this many tokens, and answer; None means no limit.
 
         Raises :class:`dsdp.Error` for invalid arguments. Other errors are raised during iteration.
         """
@@ -133,6 +135,8 @@ class Cluster:
         for name, count, most in (("drafters", drafters, MOST_DRAFTERS), ("followers", followers, MAX_FOLLOWERS)):
             if type(count) is not int or not 0 <= count <= most:
                 raise UsageError(f"{name} = {count!r}: must be a whole number in 0..{most}")
+        if reasoning_budget is not None and (type(reasoning_budget) is not int or reasoning_budget < 0):
+            raise UsageError(f"reasoning_budget = {reasoning_budget!r}: must be a whole number from 0, or None")
         messages: tuple[Message, ...] = ()
         if not raw:
             given = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else list(prompt)
@@ -169,6 +173,7 @@ class Cluster:
             tools=tuple(map(_tool, tools)),
             calls=Wanted(must_call),
             variables={} if thinking is None else {"enable_thinking": thinking, "thinking": thinking},
+            reasoning_budget=reasoning_budget,
         )
         return self.ask(request)
 

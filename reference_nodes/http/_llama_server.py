@@ -97,4 +97,4 @@ def _detokenize(vocabulary: Vocabulary, fields: Fields) -> Response:
     for index, token in enumerate(tokens):
         if type(token) is not int or not 0 <= token < vocabulary.size:
             raise invalid(f"tokens[{index}]", f"must be a token ID from 0 to {vocabulary.size - 1}.")
-    return JSONResponse({"content": vocabulary.whole(tokens) or vocabulary.decode(tokens)})
+    return JSONResponse({"content": vocabulary.decode_more(tokens)})

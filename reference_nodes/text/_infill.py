@@ -61,7 +61,8 @@ def infill_prompt(vocabulary: Vocabulary, prefix: str, infill: Infill, most: int
         raise RequestError(text, param="suffix", code="unsupported_parameter")
     if len(infill.files) > most:
         raise TooLong(most)
-    return vocabulary.encode_parts(list(_parts(vocabulary, marks, prefix, infill)), (*marks[:4], *marks.ends), most)
+    parts = list(_parts(vocabulary, marks, prefix, infill))
+    return vocabulary.encode_parts(parts, (*marks[:4], *marks.ends), most, marks.suffix)
 
 
 def _parts(vocabulary: Vocabulary, marks: FimTokens, prefix: str, infill: Infill) -> Iterator[tuple[str, str]]:

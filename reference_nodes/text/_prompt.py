@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from math import inf
 from typing import NamedTuple
 
 from dsdpmodels.files._context import context_advice
 from dsdpmodels.files.tokens import TooLong
 from reference_nodes.errors import UsageError
+from reference_nodes.text._continuation import continue_prompt, with_typed_output
 from reference_nodes.text._infill import infill_prompt
 from reference_nodes.text._truncation import truncate
 from reference_nodes.text.calls import told
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.prompt_files import Prompt
-from reference_nodes.text.request import Message, Request, ResponsePrefix, Tool
-from reference_nodes.text.thoughts import is_thinking
-from reference_nodes.text.vocabulary import Vocabulary
+from reference_nodes.text.request import Message, Request, Tool
 
 TOO_LONG = "context_length_exceeded"
 ANSWER_SHARE = 4
@@ -48,33 +48,16 @@ def fitted(target: Target, request: Request) -> Fitted:
         param = "tools" if request.shape is None else request.shape.param
         text = f"`{param}` constrains a whole response, so it cannot be used to continue one. Regenerate it instead."
         raise RequestError(text, param=param, code="unsupported_value")
-    vocabulary = target.vocabulary
+    extend = partial(continue_prompt, target.vocabulary, prefix=request.prefix, most=target.max_context)
     try:
-        prefix = vocabulary.encode_more(_render_prefix(vocabulary, prompt.tokens, request.prefix), target.max_context)
-        prompt = _fit(target, request, len(prefix))
+        prompt = _fit(target, request, max(len(extend(prompt.tokens)) - len(prompt.tokens), 0))
     except (TooLong, RequestError) as error:
         if isinstance(error, RequestError) and error.code != TOO_LONG:
             raise
         context = f"the {target.max_context}-token context of {target.name}"
         text = f"Cannot continue: the prompt and the response so far fill {context}."
         raise RequestError(text, param="messages", code=TOO_LONG) from error
-    return Fitted(prompt.tokens + prefix, prompt.left_out)
-
-
-def _render_prefix(vocabulary: Vocabulary, prompt: Sequence[int], prefix: ResponsePrefix) -> str:
-    """Rebuild a partial response with the model's reasoning tags. Without text, the reasoning is left open."""
-    text = vocabulary.escape(prefix.text)
-    form = vocabulary.dialect.thought
-    opened = is_thinking(vocabulary, prompt)
-    if form is None or opened is None:
-        return text
-    rendered = form.begin if prefix.reasoning and not opened else ""
-    rendered += vocabulary.escape(prefix.reasoning)
-    if not text:
-        return rendered
-    if rendered or opened:
-        rendered += form.end + (form.opener or "\n\n")
-    return rendered + "".join(form.words[:1]) + text
+    return Fitted(extend(prompt.tokens), prompt.left_out)
 
 
 def _fit(target: Target, request: Request, appended: int = 0) -> Fitted:
@@ -136,9 +119,10 @@ def _encode(target: Target, request: Request) -> list[int]:
 
 
 def _conversation(target: Target, request: Request) -> tuple[Sequence[Message], Sequence[Tool]]:
+    messages = [with_typed_output(target.vocabulary, message) for message in request.messages]
     if request.tools and not target.vocabulary.takes_tools:
-        return told(request.messages, request.tools), ()
-    return request.messages, request.tools
+        return told(messages, request.tools), ()
+    return messages, request.tools
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
@@ -24,7 +24,10 @@ from dsdproto.wire.messages import Contract, Stats
 from reference_nodes.client import CUT_PATIENCE, make_contract, open_session
 from reference_nodes.running import Node
 from reference_nodes.sessions import Session
+from reference_nodes.text._budget import ReasoningBudget
+from reference_nodes.text._budget_session import BudgetSession
 from reference_nodes.text._chat_sampling import chat_sampling
+from reference_nodes.text._continuation import ends_in_reasoning
 from reference_nodes.text._infill import infill_ends
 from reference_nodes.text._lanes import in_lane, lane_for, size_of_request
 from reference_nodes.text._prompt import fitted
@@ -32,6 +35,7 @@ from reference_nodes.text._prompt import prompt_of as prompt_of
 from reference_nodes.text._voters import gather_voters
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.constraint import binds_calls, parameters_of
+from reference_nodes.text.errors import RequestError
 from reference_nodes.text.parsing import Call, Reader
 from reference_nodes.text.reading import Item as Item
 from reference_nodes.text.reading import Reading
@@ -161,9 +165,9 @@ def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) 
     if not (request.messages or bound or request.thoughts in ("apart", "begun")):
         return None
     dialect, thinking = vocabulary.dialect, request.thoughts == "begun" or is_thinking(vocabulary, prompt)
-    in_text = bool(request.prefix and request.prefix.text)
-    if request.prefix is not None and thinking is not None:
-        thinking = not in_text
+    if request.prefix is not None:
+        thinking = ends_in_reasoning(dialect.thought, request.prefix)
+    in_text = request.prefix is not None and not thinking
     # Under a grammar, parse only what it allows. Anything else that looks like reasoning or a call is plain text.
     thoughts = [dialect.thought] if dialect.thought and not (bound and thinking is None) else []
     forms = [dialect.calls] if calls else [] if bound else dialect.forms()
@@ -211,8 +215,25 @@ async def open_answer(
     unenforced: set[str] = set()
     make = partial(_contract, target, request, unenforced)
     short = size <= SHORT_CHARACTERS and not bound
-    contract, left_out = make() if short else await in_lane(lane_for(size, bound), make)
-    async with open_session(
+    contract, answering, left_out = make() if short else await in_lane(lane_for(size, bound), make)
+    async with AsyncExitStack() as stack:
+        session = await stack.enter_async_context(_open(node, target, request, leader, contract))
+        if answering is not None:
+            # The budget also holds for a plain completion, whose reasoning stays in its text.
+            parsed = request if request.thoughts == "begun" else replace(request, thoughts="apart")
+            reader = reader_for(parsed, target.vocabulary, contract.prompt)
+            assert reader is not None
+            budget = ReasoningBudget(request, target.vocabulary, reader)
+            # Under quorum, the first leader may have failed by then.
+            opener = partial(_open, node, target, request, None if request.quorum else leader)
+            session = stack.enter_context(BudgetSession(node, session, budget, answering, opener).running())
+        yield Answer(node, session, target, request, begin, left_out, spare, sorted(unenforced))
+
+
+def _open(
+    node: Node, target: Target, request: Request, leader: bytes | None, contract: Contract
+) -> AbstractAsyncContextManager[Session]:
+    return open_session(
         node,
         contract,
         max_drafters=request.drafters if request.drafts else 0,
@@ -227,8 +248,7 @@ async def open_answer(
         guest=request.guest,
         remember=_is_remembered(node.config.remember, request),
         retention_s=request.retention_s if request.guest is None else None,
-    ) as session:
-        yield Answer(node, session, target, request, begin, left_out, spare, sorted(unenforced))
+    )
 
 
 def _is_remembered(whose: str, request: Request) -> bool:
@@ -248,15 +268,16 @@ def _domain(node: Node, salt: str | None, guest: bytes | None) -> bytes | None:
     return sha256(secret + (guest or b"") + (salt or "").encode("utf-8", "surrogatepass")).digest()
 
 
-def _contract(target: Target, request: Request, unenforced: set[str]) -> tuple[Contract, int]:
-    """Return the session's contract, and the number of messages that were dropped from the prompt."""
+def _contract(target: Target, request: Request, unenforced: set[str]) -> tuple[Contract, Contract | None, int]:
+    """Return the contract, its variant for after a reasoning budget (if any), and the number of dropped messages."""
     if request.chat_defaults:
         request = chat_sampling(target.vocabulary.files.path).apply(request)
     (prompt, left_out), vocabulary = fitted(target, request), target.vocabulary
     room = target.max_context - len(prompt)
     seed = int.from_bytes(os.urandom(8)) if request.seed is None else request.seed
     ends = dict.fromkeys((*vocabulary.stop_tokens, *(infill_ends(vocabulary) if request.infill else ())))
-    contract = make_contract(
+    make = partial(
+        make_contract,
         (vocabulary.size, vocabulary.digest),
         prompt,
         max_tokens=min(request.max_tokens or room, room),
@@ -265,9 +286,14 @@ def _contract(target: Target, request: Request, unenforced: set[str]) -> tuple[C
         stop_tokens=(*(() if request.ignore_eos else ends), *request.stop_tokens),
         model=target.name if target.offered else "",
         commit_profile=CommitProfile.QUORUM if request.quorum else CommitProfile.SOLO,
-        parameters=parameters_of(request, target, prompt, unenforced),
     )
-    return contract, left_out
+    contract = make(parameters=parameters_of(request, target, prompt, unenforced))
+    if request.reasoning_budget is None or vocabulary.dialect.thought is None:
+        return contract, None, left_out
+    if request.receipt:
+        text = "A receipt cannot cover the tokens that a reasoning budget inserts. Omit one of the two."
+        raise RequestError(text, param="reasoning_budget", code="unsupported_value")
+    return contract, make(parameters=parameters_of(request, target, None)), left_out
 
 
 def _leader(node: Node, target: Target, voting: bool) -> bytes | None:

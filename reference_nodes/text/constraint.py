@@ -34,10 +34,11 @@ TOKEN = re.compile(r"<\[([0-9]{1,9})\]>")
 
 
 def parameters_of(
-    request: Request, target: Target, prompt: Sequence[int], unenforced: set[str] | None = None
+    request: Request, target: Target, prompt: Sequence[int] | None, unenforced: set[str] | None = None
 ) -> Parameters:
     """Return the contract's extra parameters, such as grammar and logit bias. Raises :class:`RequestError`.
 
+    :param prompt: None if the reasoning is over, so that the grammar must not allow any.
     :param unenforced: receives the schema keywords that the grammar does not enforce.
     """
     asked = request.parameters or Parameters()
@@ -70,13 +71,13 @@ def binds_calls(request: Request) -> bool:
 
 
 def bound(
-    shape: Shape, vocabulary: Vocabulary, prompt: Sequence[int], engine: str, words: bool = True
+    shape: Shape, vocabulary: Vocabulary, prompt: Sequence[int] | None, engine: str, words: bool = True
 ) -> dict[str, Any]:
     """Return the parameter fields that constrain the response to ``prompt`` to ``shape``. Raises GrammarError.
 
     :param words: whether the response is text for the user; False for a tool-call grammar.
     """
-    thinking = is_thinking(vocabulary, prompt)
+    thinking = None if prompt is None else is_thinking(vocabulary, prompt)
     whole = shape if thinking is None else behind_thought(shape, thinking, vocabulary.dialect, words)
     # The grammar is validated without the tokenizer, so a byte stands in for each special token.
     tried = TOKEN.sub(lambda found: "<[1]>" if int(found[1]) in vocabulary.specials else found[0], whole.text)

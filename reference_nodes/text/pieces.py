@@ -89,6 +89,8 @@ class Pieces:
         """Character offset in the text of each released token."""
         self.spoken: list[int] = []
         """Indices of those tokens in the response."""
+        self.in_character = False
+        """Whether the detokenizer is waiting for the rest of a character."""
         self.calls = Calls()
         self.tokens = self.accepted = self.thought_tokens = 0
         """Response tokens up to the end of the stop string; how many were drafted; how many were reasoning."""
@@ -121,7 +123,9 @@ class Pieces:
             self.tokens += 1
             self.accepted += origin != 0
             if (special := self._specials.get(token)) is None:
-                out += self._feed(self._stream.push([token]), origin)
+                text = self._stream.push([token])
+                self.in_character = not text
+                out += self._feed(text, origin)
             elif special in self._stops or (self._reader is not None and self._reader.wants(special)):
                 out += self._feed(special, origin, special)
         return out

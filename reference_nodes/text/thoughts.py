@@ -9,7 +9,7 @@ from reference_nodes.text.pieces import Stream
 from reference_nodes.text.vocabulary import Vocabulary
 
 BEGIN, END = THINK.begin, THINK.end
-LAST = 8
+LAST = 48
 """Number of trailing prompt tokens to search for a tag that opens or closes reasoning."""
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
+from dsdpmodels.files._chat.segments import Content, Segment
 from dsdpmodels.files.models_store import ModelError, ModelFiles, Progress, locate_text, quiet
 from dsdpmodels.files.served import recall
 from dsdpmodels.files.tokens import Text, TooLong, vocabulary_of
@@ -129,11 +130,13 @@ class Vocabulary:
         """Return the ID of a token, or None if it is not in the vocabulary."""
         return None if self._text is None or not token else self._text.id_of(token)
 
-    def encode_parts(self, parts: Sequence[tuple[str, str]], control: Iterable[str], most: int) -> list[int]:
+    def encode_parts(
+        self, parts: Sequence[tuple[str, str]], control: Iterable[str], most: int, suffix: str | None = None
+    ) -> list[int]:
         """See :meth:`dsdpmodels.files.tokens.Text.encode_parts`. May raise TooLong, as :meth:`encode` does."""
         assert self._text is not None
         self._text.check_length("".join(text for _, text in parts), most)
-        return self._text.encode_parts(parts, control)
+        return self._text.encode_parts(parts, control, suffix)
 
     def tokenize(self, text: str, most: int, *, add_special: bool, parse_special: bool) -> list[int]:
         """Return the token IDs of any text. Raises TooLong if there are more than ``most``.
@@ -149,7 +152,8 @@ class Vocabulary:
         elif add_special:
             tokens = self.encode_parts([("", text)], (), most)
         else:
-            tokens = self.encode_more(self.escape(text), most)
+            self._text.check_length(text, most)
+            tokens = self._text.encode_segments([Content(text)])
         if len(tokens) > most:
             raise TooLong(most)
         return tokens
@@ -168,6 +172,18 @@ class Vocabulary:
         if most is not None:
             self._text.check_length(text, most)
         return self._text.encode_more(text)
+
+    def extend(self, prompt: Sequence[int], segments: Sequence[Segment], most: int | None = None) -> list[int]:
+        """Return a prompt followed by the segments, which the test model ignores. May raise TooLong."""
+        if self._text is None:
+            return list(prompt)
+        if most is not None:
+            self._text.check_length("".join(segment.text for segment in segments), most)
+        return self._text.extend(prompt, segments)
+
+    def decode_more(self, ids: Sequence[int]) -> str:
+        """Decode token IDs that follow other text, including special tokens and a leading space."""
+        return self.decode(ids) if self._text is None else self._text.decode_more(ids)
 
     @property
     def stop_tokens(self) -> tuple[int, ...]:

@@ -49,9 +49,12 @@ def test_chat_completions_start_a_new_message_by_default(gemma):
     assert last_prompt(gemma) == f"{PROMPT}One, two,{DONE}{TURN}assistant:"
 
 
-def test_reasoning_is_continued_until_the_text_starts(gemma):
+@pytest.mark.parametrize(
+    ("field", "tag"), [("thinking", ""), ("content", "<think>\n"), ("content", "<|channel>thought\n")]
+)
+def test_reasoning_is_continued_until_the_text_starts(gemma, field, tag):
     gemma.actor.will_say(f" so.\n<channel|>Yes.{DONE}")
-    message = gemma.ollama.chat("m", [QUESTION, {"role": "assistant", "thinking": "Clouds, and"}]).message
+    message = gemma.ollama.chat("m", [QUESTION, {"role": "assistant", field: f"{tag}Clouds, and"}]).message
     assert (message.thinking, message.content) == (" so.", "Yes.")
     assert last_prompt(gemma) == f"{PROMPT}<|channel>thought\nClouds, and"
 

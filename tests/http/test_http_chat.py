@@ -12,6 +12,7 @@ import pytest
 
 from dsdplab.bench.chromium import Browser, found
 from reference_nodes.http import HttpSide
+from reference_nodes.http.chat.api import PageApi
 from reference_nodes.http.chat.growing import units_of
 from tests.support.guest_page import GREEDY
 from tests.support.http_side import ROOM, living, write_caller
@@ -205,6 +206,17 @@ def test_a_question_and_an_answer_have_branches(page: Browser) -> None:
     assert texts(page, ".question > p") == ["And a tuple?"]
     page.js("document.querySelector('.question [aria-label=\"Previous version\"]').click()")
     assert texts(page, ".question > p") == ["How do I sort?"] and len(texts(page, ".text")) == 1
+
+
+def test_reasoning_settings_are_sent(page: Browser) -> None:
+    page.js(NOTE_SENT)
+    page.type("#reasoning_budget", "5")
+    for mode, expected in (("", (None, 5)), ("on", (True, 5)), ("off", (False, 0))):
+        page.js(f"document.getElementById('reasoning').value = {mode!r}; window.sent = null")
+        ask(page)
+        page.until(f"sent && {ENDED}")
+        request = PageApi().read(page.js("sent"))
+        assert (request.variables.get("enable_thinking"), request.reasoning_budget) == expected
 
 
 def test_a_cut_answer_goes_on(page: Browser) -> None:

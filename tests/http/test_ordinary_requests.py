@@ -111,7 +111,7 @@ def test_a_first_space_stays_behind_a_prompt_and_in_a_grammar(
 ) -> None:
     vocabulary = Vocabulary(model)
     stream = stream_of(vocabulary, (), bound, goes_on)
-    assert "".join(stream.push([token]) for token in vocabulary.encode_more("the hello")) + stream.finish() == text
+    assert "".join(stream.push([token]) for token in vocabulary.encode_more(" the hello")) + stream.finish() == text
 
 
 def test_seed_minus_one_is_no_seed() -> None:

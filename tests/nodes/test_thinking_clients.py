@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ import trio
 
 import dsdp
 from dsdproto.registry import Role
+from reference_nodes.cli.main import main
 from reference_nodes.cli.output import Painter, WholeAnswer
 from reference_nodes.node import open_node
 from tests.live import Town, in_trio
@@ -50,6 +52,37 @@ async def test_python_and_dsdp_run(tmp_path: Path) -> None:
             command = [sys.executable, "-m", "reference_nodes.cli.main", "run", "Hi", "--json", *where]
             report = json.loads((await trio.run_process(command, capture_stdout=True)).stdout)
             assert (report["thought"], report["text"]) == ("Hm.", "So.")
+
+
+@in_trio
+async def test_reasoning_controls(tmp_path, monkeypatch, capsys) -> None:
+    actor = Actor(tmp_path, replace(FAMILIES["Ministral 3"], opened="{{ enable_thinking }}"))
+    town = Town.found(tmp_path / "town")
+    script = (f"[THINK]0123[/THINK]Own.{DONE}", f"Cut.{DONE}")
+    with actor.loaded():
+        async with open_node(town.config(Role.LEADER, Role.VERIFIER, target=actor.folder)) as node:
+            name, peer = town.identity().name, str(node.address)
+            where = ["--home", str(town.home), "--name", name, "--peer", peer, "--no-mdns", "--model", actor.folder]
+            for command, typed, prompt, text in (
+                ("run --think", "", "True", "Own."),
+                ("run --no-think", "", "False[THINK][/THINK]", "Cut."),
+                ("run --think-budget 2", "", "[THINK]01[/THINK]", "Cut."),
+                ("chat --no-think", "/think what\n", "False[THINK][/THINK]", "Cut."),
+                ("chat --no-think", "/think 3\n", "True[THINK]012[/THINK]", "Cut."),
+                ("chat --think-budget 2", "/think on\n", "True", "Own."),
+                ("chat", "/think off\n", "False[THINK][/THINK]", "Cut."),
+            ):
+                actor.will_say_in_turn(*script)
+                monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(f"{typed}Hi".encode())))
+                assert await trio.to_thread.run_sync(main, [*command.split(), "--quiet", *where]) == 0
+                assert capsys.readouterr().out.strip() == text
+                assert actor.vocabulary.whole(actor.target.prompt).strip().endswith(f"assistant:{prompt}")
+            actor.will_say_in_turn(*script)
+            async with dsdp.connect(peer, home=town.home, name=name, mdns=False, model=actor.folder) as cluster:
+                answer = cluster.stream("Hi", reasoning_budget=1)
+                assert (await trio.to_thread.run_sync(answer.read), answer.thought) == ("Cut.", "0")
+                with pytest.raises(dsdp.Error, match="reasoning_budget"):
+                    cluster.stream("Hi", reasoning_budget=-1)
 
 
 class Terminal(io.StringIO):

@@ -263,12 +263,14 @@ class Scripted:
     def __init__(self, name: str, size: int, context: int = 4096) -> None:
         self.name, self.vocab_size, self.max_context, self.counters = name, size, context, Counters()
         self.script: Sequence[int] = ()
+        self.queued: list[Sequence[int]] = []
+        """scripts for the next sessions, one each"""
         self.prompt: Sequence[int] = ()
         """of the latest answer"""
         self._answers: dict[Hashable, tuple[int, Sequence[int]]] = {}
 
     def answer(self, prompt: Sequence[int]) -> Sequence[int]:
-        return self.script
+        return self.queued.pop(0) if self.queued else self.script
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
         return len(prefix)
@@ -318,6 +320,10 @@ class Actor:
         """To any prompt from now on; gives the tokens."""
         self.target.script = tokens = self._cut(text, chance or random.Random(0))
         return tokens
+
+    def will_say_in_turn(self, *texts: str) -> None:
+        """Script the next sessions, with one token per byte."""
+        self.target.queued = list(map(self.vocabulary.encode_more, texts))
 
 
 @contextmanager

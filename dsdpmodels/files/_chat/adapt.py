@@ -15,6 +15,8 @@ Adapter = Callable[[Messages], Iterator[Message]]
 
 SHORT_ID_LENGTH = 9
 """Mistral's templates accept no other length."""
+TAGS = ("<tool_call>", "<tool_response>", "<system-reminder>")
+"""The markup that adapters write, along with its closing tags."""
 FILLER = "..."
 """Content of an assistant message that only keeps the roles alternating. Some templates refuse an empty one."""
 

@@ -8,7 +8,7 @@ import { inBrowser } from "./remembered.js";
 const NAME = "dsdp.settings";
 // These fields have the same names as in the API. Empty ones are not sent.
 const SAMPLER = ["temperature", "top_k", "top_p", "min_p", "repeat_penalty", "frequency_penalty", "presence_penalty", "seed"];
-const FIELDS = ["system", "schema", "longest", ...SAMPLER, "drafts", "quorum", "colours"];
+const FIELDS = ["system", "schema", "longest", "reasoning", "reasoning_budget", ...SAMPLER, "drafts", "quorum", "colours"];
 const kept = JSON.parse(inBrowser.get(NAME) ?? "{}");
 
 for (const id of FIELDS) {
@@ -71,10 +71,18 @@ export function settingsAreRight() {
   return wrong.reportValidity();
 }
 
+function reasoning() {
+  const mode = byId("reasoning").value;
+  // A budget of 0 also stops models whose chat template has no switch.
+  const budget = mode === "off" ? "0" : byId("reasoning_budget").value;
+  return { enable_thinking: mode ? mode === "on" : undefined, reasoning_budget: budget ? Number(budget) : undefined };
+}
+
 // Returns the settings as API request fields.
 export function settings() {
   return {
     ...Object.fromEntries(SAMPLER.filter((id) => byId(id).value).map((id) => [id, Number(byId(id).value)])),
+    ...reasoning(),
     model: chosen() || undefined,
     temperature: Number(byId("temperature").value),
     max_tokens: Number(byId("longest").value) || undefined,

@@ -85,7 +85,7 @@ class Cursor:
                 return self.text[begin : self.at]
             yield
 
-    def mark(self, *choices: str) -> Waits[bool]:
+    def mark(self, *choices: str, repeats: bool = True) -> Waits[bool]:
         """Consume the first of the marks that is next. Trailing whitespace is consumed only if the mark has it."""
         begin = self.at
         for mark in choices:
@@ -94,7 +94,7 @@ class Cursor:
                 if not (yield from self.take(word)):
                     self.at = begin
                     break
-                if self.lenient and TAG.fullmatch(word):
+                if repeats and self.lenient and TAG.fullmatch(word):
                     yield from self.skip_repeats(word)
             else:
                 yield from self.take(mark[len(mark.rstrip()) :])

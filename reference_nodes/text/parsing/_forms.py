@@ -24,6 +24,16 @@ class ThoughtForm:
     strays: tuple[str, ...] = ()
     """Headers without a message, which models may write before the real header."""
 
+    @property
+    def closing(self) -> str:
+        """The markup between reasoning and whatever follows it."""
+        return self.end + (self.opener or "\n\n")
+
+    @property
+    def text_header(self) -> str:
+        """The markup before text for the user; empty in most formats."""
+        return self.words[0] if self.words else ""
+
 
 THINK = ThoughtForm("<think>", "</think>")
 THOUGHTS = (

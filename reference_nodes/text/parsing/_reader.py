@@ -148,6 +148,8 @@ class Reader:
         """Position up to which all text has been classified."""
         self._named = False
         """Whether the JSON being parsed has named a tool."""
+        self.in_reasoning = begun
+        """Whether the input so far ends inside a reasoning block."""
         self._steps = self._answer(begun, fresh=not in_text)
 
     def wants(self, token: str) -> bool:
@@ -211,6 +213,8 @@ class Reader:
         """Consume reasoning, a message boundary or calls. On False, the cursor is at the end of the failed attempt."""
         cursor = self._cursor
         for thought in self._thoughts if fresh else ():
+            # Looking for repeats of the tag takes the first token of the reasoning, which a budget must count.
+            self.in_reasoning = yield from cursor.ahead(cursor.mark(thought.begin, repeats=False))
             if (yield from cursor.mark(thought.begin)):
                 yield from cursor.run(NEWLINES)
                 yield from self._thought(thought)
@@ -242,6 +246,7 @@ class Reader:
 
     def _thought(self, form: ThoughtForm) -> Waits[None]:
         cursor, think = self._cursor, partial(self._say, Kind.THOUGHT)
+        self.in_reasoning = True
         ends: tuple[str, ...] = (form.end, form.end.strip())
         if cursor.lenient and form.opener:  # The next message ends it too.
             ends += (form.opener, form.words[0])
@@ -251,6 +256,7 @@ class Reader:
         self._calling = True
         closed = yield from cursor.until(ends, held.append)
         self._calling = False
+        self.in_reasoning = False
         if closed or cursor.cut or not held:
             think("".join(held))
         else:

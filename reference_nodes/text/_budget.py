@@ -1,0 +1,71 @@
+"""Decide where a response's reasoning is cut off, and which tokens close it. No I/O.
+
+Both depend only on the committed tokens, never on their blocks, so the text is the same whoever drafts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from reference_nodes.text.constraint import binds_calls
+from reference_nodes.text.parsing import Reader
+from reference_nodes.text.pieces import Pieces
+from reference_nodes.text.request import Request
+from reference_nodes.text.thoughts import LAST
+from reference_nodes.text.vocabulary import Vocabulary
+
+
+class ReasoningBudget:
+    """Counts the reasoning tokens of one response. ``reader`` is a parser for its use alone."""
+
+    def __init__(self, request: Request, vocabulary: Vocabulary, reader: Reader) -> None:
+        assert request.reasoning_budget is not None
+        self._limit = request.reasoning_budget
+        self._request = request
+        self._vocabulary = vocabulary
+        self._reader = reader
+        self._pieces = Pieces(vocabulary.stream(begin=False), (), reader, vocabulary.specials)
+        self._num_used = 0
+        self.tokens: list[int] = []
+        """The response so far."""
+
+    @property
+    def exhausted(self) -> bool:
+        """Whether the reasoning must be closed now. A character that spans several tokens is completed first."""
+        return self._reader.in_reasoning and self._num_used >= self._limit and not self._pieces.in_character
+
+    def take(self, tokens: Sequence[int]) -> int:
+        """Add generated tokens until the budget is exhausted, and return how many were added."""
+        for count, token in enumerate(tokens):
+            if self.exhausted:
+                return count
+            self._num_used += self._reader.in_reasoning
+            self._add([token])
+            # The token that completes the opening tag may already contain reasoning.
+            self._num_used = max(self._num_used, self._pieces.thought_tokens)
+        return len(tokens)
+
+    def close(self, max_tokens: int, again: bool) -> tuple[int, ...]:
+        """Add and return the tokens that close the reasoning, as far as the response stays within ``max_tokens``.
+
+        :param again: the model reopened its reasoning after it was closed.
+        """
+        request, vocabulary = self._request, self._vocabulary
+        form = vocabulary.dialect.thought
+        assert form is not None
+        text = form.closing
+        # The header of a text message rules out more reasoning, but also a tool call.
+        if not binds_calls(request) and (again or request.shape is not None or not request.tools):
+            text += form.text_header
+        # The model may have started the end tag, unless that is a single token.
+        tag = form.end.strip()
+        longest = len(form.end) - 1 if vocabulary.id_of(tag) is None else form.end.index(tag)
+        tail = vocabulary.whole(self.tokens[-LAST:])
+        written = max(size for size in range(longest + 1) if tail.endswith(text[:size]))
+        tokens = vocabulary.encode_more(text[written:])[: max_tokens - len(self.tokens)]
+        self._add(tokens)
+        return tuple(tokens)
+
+    def _add(self, tokens: Sequence[int]) -> None:
+        self.tokens += tokens
+        self._pieces.sort(tokens)
