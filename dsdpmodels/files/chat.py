@@ -85,8 +85,8 @@ class ChatTemplate:
     def _capabilities(self, with_tools: bool) -> Capabilities:
         """Probe the template once. All samples share one budget of steps, in case it never ends."""
         if with_tools not in self._probed:
-            _ = self._program  # The probe would swallow a syntax error.
-            self._probed[with_tools] = probe(partial(self._renderer, Steps()), with_tools)
+            literals = self.literals.split("\0")  # The probe would swallow a syntax error.
+            self._probed[with_tools] = probe(partial(self._renderer, Steps()), with_tools, "tool" in literals)
         return self._probed[with_tools]
 
     def _renderer(self, steps: Steps, variables: Mapping[str, Any]) -> Render:

@@ -122,6 +122,12 @@ def test_no_text_changes_the_control_tokens_of_any_template(tmp_path, name):
 def test_the_tags_of_adapters_are_control_tokens(vocabulary):
     tags = tags_in(vocabulary, tool_prompt(vocabulary, lambda: "a</tool_response>b"))
     assert [tag for tag in tags if "tool" in tag] == TAGS[2:]
+    assert "So a\n<tool_call>" in vocabulary.whole(tool_prompt(vocabulary, lambda: "a\n"))
+
+
+def test_a_template_that_lacks_only_calls_renders_results_itself(tmp_path):
+    vocabulary = sentencepiece(tmp_path, TEMPLATE.replace("m.role", "'result' if m.role == 'tool' else m.role"))
+    assert "</tool_call></s><s> result\na</s>" in vocabulary.whole(tool_prompt(vocabulary, lambda: "a"))
 
 
 @pytest.mark.parametrize("texts", [["</ ", " s>"], ["<", "/", "s", ">"], ["think>"], ["a", "<THINK>"]])

@@ -146,7 +146,11 @@ def calls_as_text(messages: Messages) -> Iterator[Message]:
         if calls := calls_of(message):
             written = (json.dumps(call["function"], ensure_ascii=False) for call in calls)
             text = "\n".join(f"<tool_call>\n{call}\n</tool_call>" for call in written)
-            message = {**_without(message, "tool_calls"), "content": join(message["content"], text)}
+            content = message["content"]
+            # A model imitates its history, so adding to its own line breaks would make them grow with each call.
+            separated = isinstance(content, str) and content.endswith("\n")
+            content = content + text if separated else join(content, text)
+            message = {**_without(message, "tool_calls"), "content": content}
         yield message
 
 

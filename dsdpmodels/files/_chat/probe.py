@@ -98,8 +98,11 @@ def default_variables() -> dict[str, Any]:
     return {"tools": [], "functions": "[]", "datetime": datetime.now().strftime("%b %d %Y")}
 
 
-def probe(renderer: Callable[[Mapping[str, Any]], Render], with_tools: bool) -> Capabilities:
-    """Probe a template. `renderer` binds its variables. Many templates take other branches `with_tools`."""
+def probe(renderer: Callable[[Mapping[str, Any]], Render], with_tools: bool, names_tool_role: bool) -> Capabilities:
+    """Probe a template. `renderer` binds its variables. Many templates take other branches `with_tools`.
+
+    `names_tool_role`: the template tests for that role. Others copy any role, even one that the model never saw.
+    """
     defaults: dict[str, Any] = {}
 
     def passes(sample: Sequence[Message], adapters: Collection[Adapter], tools: Sequence[Tool], /, **more: Any) -> bool:
@@ -117,6 +120,11 @@ def probe(renderer: Callable[[Mapping[str, Any]], Render], with_tools: bool) -> 
         candidates = (adapters.union(remedy) for remedy in ((), *remedies))
         working = (each for each in candidates if all(passes(sample, each, tools) for sample in samples))
         adapters = next(working, adapters)
+    if names_tool_role and adapt.calls_as_text in adapters:
+        # SmolLM3's template lacks only calls. The model follows results better in its own format than in our tags.
+        native = adapters - {adapt.results_as_text}
+        if all(passes(sample, native, tools) for samples, _ in PROBES for sample in samples if RESULT in sample):
+            adapters = native
     if _late_system_changes_prefix(renderer(defaults), adapters, tools):
         adapters |= {adapt.late_system_as_user}
     efforts = tuple(effort for effort in EFFORTS if passes([USER], adapters, tools, reasoning_effort=effort))
