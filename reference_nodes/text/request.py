@@ -114,3 +114,5 @@ class Request:
     """A partial response to ``messages``. The output continues it, and does not repeat it."""
     chat_defaults: bool = False
     """Whether the model's recommended chat settings replace ``sampling`` and ``parameters``."""
+    reasoning_budget: int | None = None
+    """Maximum number of reasoning tokens, after which the reasoning is closed and the model answers; None is unlimited."""
