@@ -10,7 +10,7 @@ from typing import Any
 from reference_nodes.http.answering import unhurried
 from reference_nodes.http.api import Translated
 from reference_nodes.http.exchange import Sender
-from reference_nodes.http.fields import Fields
+from reference_nodes.http.fields import agreed, checked
 from reference_nodes.http.forms import WAITING, event
 from reference_nodes.http.refusals import invalid
 from reference_nodes.http.translation import Translation
@@ -40,21 +40,18 @@ class Completion(Translated):
         body.plain = True
         self._indent = fields.take("n_indent", int) or 0
         self._seconds = max(fields.take("t_max_predict_ms", float) or 0, 0) / 1000
-        length = fields.take("n_predict", int)
+        length = agreed({name: fields.take(name, int) for name in ("n_predict", "max_tokens")})
         self._warms = length == 0
-        if length is not None or not fields.has("max_tokens"):
-            body.put("max_tokens", -1 if length is None or length < 0 else length or 1, "n_predict")
-        body.drop("t_max_prompt_ms")
-        self._paths = [path for path in fields.take("response_fields", list) or [] if isinstance(path, str)]
+        name = "n_predict" if "n_predict" in fields.tracked else "max_tokens"
+        body.put("max_tokens", -1 if length is None or length < 0 else length or 1, name)
+        self._paths = [checked(path, str, "response_fields") for path in fields.take("response_fields", list) or []]
         count = fields.take("n_cmpl", int)
         if count is not None and count < 1:
             raise invalid("n_cmpl", "must be at least 1.")
         if count not in (None, 1):  # llama.vscode asks for three alternatives, and accepts a single one.
-            body.ignored.append("n_cmpl")
-        if fields.raw("samplers"):
-            body.ignored.append("samplers")
-        for name, value in DEFAULT_SAMPLING.items():
-            body.put(name, fields.raw(name) if fields.has(name) else value, name)
+            fields.report("n_cmpl")
+        fields.accept("samplers", [])
+        body.defaults.update(DEFAULT_SAMPLING)
 
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
         await answer.begun()
@@ -94,9 +91,10 @@ class Infilling(Completion):
         before = (fields.take("input_prefix", str) or "") + (fields.take("prompt", str) or "")
         body.put("prompt", before, "input_prefix")
         body.call("suffix", "input_suffix")
-        files = [Fields(each, f"input_extra[{n}]") for n, each in enumerate(fields.take("input_extra", list) or [])]
+        suffix = agreed({name: fields.take(name, str) or None for name in ("input_suffix", "suffix")})
+        files = fields.objects("input_extra")
         named = tuple((file.take("filename", str) or "", file.need("text", str)) for file in files)
-        self._infill = Infill(fields.take("input_suffix", str) or "", named)
+        self._infill = Infill(suffix or "", named)
         super().translate(body)
 
     def read(self, document: object) -> Request:

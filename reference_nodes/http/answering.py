@@ -21,7 +21,7 @@ from starlette.types import Receive, Scope, Send
 from dsdproto.registry import ErrorCode
 from reference_nodes.http.api import Api, Writer
 from reference_nodes.http.exchange import ClientGone, Sender, answer_to, read_body, while_connected
-from reference_nodes.http.fields import read_json
+from reference_nodes.http.fields import parse_json
 from reference_nodes.http.forms import DONE, WAITING, Form, event
 from reference_nodes.http.logprobs import of_chat, of_completion
 from reference_nodes.http.refusals import ApiError, invalid, not_asked, refused
@@ -152,7 +152,7 @@ class Answering:
 
 async def _read(api: Api, body: bytes) -> Request:
     def read() -> Request:
-        return api.read(read_json(body))
+        return api.read(parse_json(body))
 
     # Parsing a large body or analyzing schema alternatives would block the event loop.
     schemas = b'"oneOf"' in body or b'"$ref"' in body

@@ -20,6 +20,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from reference_nodes.http._alternates import LinkHeaderMiddleware
 from reference_nodes.http._cors import AllowedOriginsMiddleware
 from reference_nodes.http._embeddings import embedding_routes
+from reference_nodes.http._ignored_header import IgnoredFieldsMiddleware
 from reference_nodes.http._listing import ListedModel, all_models, describe_model
 from reference_nodes.http._llama_server import llama_server_routes
 from reference_nodes.http.access import origin_not_allowed
@@ -89,6 +90,7 @@ def make_app(service: Service, guests: Reception | None = None) -> Starlette:
             Middleware(Tidy),
             Middleware(AllowedOriginsMiddleware, service.access),
             Middleware(LinkHeaderMiddleware, service),
+            Middleware(IgnoredFieldsMiddleware),
         ],
     )
     app.state.service = service

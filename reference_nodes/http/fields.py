@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
+from reference_nodes.http._tracking import TrackedObject, track, unread_at_root, unwrap
 from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.text._nesting import deeper_than
 
@@ -30,25 +31,67 @@ class Fields:
         """Raises :class:`ApiError` if ``value`` is not an object."""
         if not isinstance(value, dict):
             raise ApiError(400, f"`{where or 'the body'}` must be an object.", param=where or None, code="invalid_type")
-        self._where = where
+        self.where = where
+        self.tracked: TrackedObject = track(value)
         # Treat null as absent: client libraries use both.
         self._left = {name: item for name, item in value.items() if item is not None}
 
     def name(self, field: str) -> str:
         """Return a field's full path, for error messages."""
-        return f"{self._where}.{field}" if self._where else field
+        return f"{self.where}.{field}" if self.where else field
 
     def has(self, field: str) -> bool:
         return field in self._left
 
     def raw(self, field: str) -> Any:
         """Consume a field without checking its type. Returns None if it is absent."""
-        return self._left.pop(field, None)
+        return None if self._left.pop(field, None) is None else self.tracked.consume(field)
 
     def take(self, field: str, kind: type[Value]) -> Value | None:
         """Consume a field of type ``kind``, or return None if absent. 1 equals 1.0. Raises :class:`ApiError`."""
-        value = self._left.pop(field, None)
+        value = self.raw(field)
         return None if value is None else checked(value, kind, self.name(field))
+
+    def take_if(self, field: str, kind: type[Value]) -> Value | None:
+        """Consume a field only if it has type ``kind``."""
+        return self.raw(field) if isinstance(self._left.get(field), kind) else None
+
+    def options(self, field: str) -> Fields:
+        """Consume a field only if it is an object, and return its fields, or none."""
+        return Fields(self.take_if(field, dict) or {}, self.name(field))
+
+    def objects(self, field: str) -> Iterator[Fields]:
+        """Consume an optional array of objects. Raises :class:`ApiError`."""
+        items = self.take(field, list) or []
+        return (Fields(item, f"{self.name(field)}[{index}]") for index, item in enumerate(items))
+
+    def accept(self, field: str, *values: object) -> None:
+        """Consume a field only if it has one of ``values``, which ask for what happens anyway."""
+        if field in self._left and any(same(self._left[field], value) for value in values):
+            self.discard(field)
+
+    def discard(self, *fields: str) -> None:
+        """Consume labels and IDs, which ask for nothing."""
+        for field in fields:
+            unwrap(self.raw(field))
+
+    def ignore(self, field: str) -> None:
+        """Report a field as ignored, where leaving it unread would reject the request."""
+        if unwrap(self.raw(field)) is not None:
+            self.report(f".{field}")
+
+    def skip(self, kind: str) -> None:
+        """Report this whole object as ignored, with its type."""
+        unwrap(self.tracked)
+        self.report(f":{kind}")
+
+    def report(self, suffix: str) -> None:
+        """Report this object's path, followed by ``suffix``, as ignored."""
+        self.tracked.notes.append(suffix)
+
+    def rest(self) -> dict[str, Any]:
+        """Consume the remaining fields, to pass them to another parser."""
+        return {field: self.raw(field) for field in list(self._left)}
 
     def need(self, field: str, kind: type[Value]) -> Value:
         """Consume a required field. Raises :class:`ApiError`."""
@@ -75,6 +118,20 @@ class Fields:
             raise invalid(self.name(field), "is not a known field; omit it.", "unsupported_parameter")
 
 
+def same(one: object, other: object) -> bool:
+    """Compare JSON values. Unlike in Python, ``true`` is not 1."""
+    return one == other and isinstance(one, bool) == isinstance(other, bool)
+
+
+def agreed(aliases: Mapping[str, Value | None]) -> Value | None:
+    """Return the value of a setting that has several names, or None. Raises :class:`ApiError` if they disagree."""
+    given = [name for name, value in aliases.items() if value is not None]
+    for name in given[1:]:
+        if not same(aliases[name], aliases[given[0]]):
+            raise invalid(name, f"contradicts `{given[0]}`; omit one of them.")
+    return aliases[given[0]] if given else None
+
+
 def checked(value: object, kind: type[Value], name: str) -> Value:
     """Return ``value`` if it has type ``kind``. Raises :class:`ApiError`."""
     if kind is float and isinstance(value, int) and not isinstance(value, bool):
@@ -93,6 +150,16 @@ def checked(value: object, kind: type[Value], name: str) -> Value:
 
 
 def read_json(body: bytes) -> Any:
+    """Like :func:`parse_json`. The current response reports the top-level fields that remain unread."""
+    document = track(parse_json(body))
+    unread = unread_at_root.get(None)
+    if unread is not None and isinstance(document, TrackedObject):
+        unread.update(document.unread)
+        document.unread = unread
+    return document
+
+
+def parse_json(body: bytes) -> Any:
     """Parse a JSON body in UTF-8, UTF-16 or UTF-32, with or without a byte order mark. Raises :class:`ApiError`."""
     if (commas := body.count(b",")) > MAX_VALUES:
         raise ApiError(

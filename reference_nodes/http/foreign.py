@@ -10,20 +10,24 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 LABELS = (
-    # Caller identity, billing and routing.
-    "user", "safety_identifier", "metadata", "client_metadata", "store", "service_tier", "priority", "request_id",
-    "models", "provider", "route",
-    # Performance and presentation hints.
-    "prompt_cache_key", "prediction", "cache_prompt", "id_slot", "slot_id", "timings_per_token", "return_progress",
-    "verbosity", "num_ctx", "n_ctx", "n_keep", "n_discard", "truncation_length", "max_context_length",
+    "user", "safety_identifier", "metadata", "client_metadata", "request_id", "store", "service_tier",
+    "prompt_cache_key",
+)  # fmt: skip
+"""Fields for a provider's records and billing. They are accepted, but neither used nor stored."""
+
+HINTS = (
+    # Scheduling, memory and hardware.
+    "models", "priority", "id_slot", "slot_id", "num_ctx", "n_ctx", "n_keep", "n_discard", "truncation_length",
+    "max_context_length", "max_tokens_second", "t_max_prompt_ms", "server_timeout_minutes", "num_keep", "num_batch",
+    "num_gpu", "main_gpu", "num_thread", "draft_num_predict", "n_cache_reuse", "speed",
     # Meant for the client's own library.
     "timeout", "request_timeout", "max_retries", "num_retries",
     # No effect without another field, which is rejected explicitly.
     "mirostat_tau", "mirostat_eta", "dry_base",
     "dry_allowed_length", "dry_penalty_last_n", "dry_sequence_breakers", "xtc_threshold", "dynatemp_exponent",
-    "dynatemp_low", "dynatemp_high", "smoothing_curve",
+    "dynatemp_low", "dynatemp_high", "smoothing_curve", "adaptive_decay", "max_tool_calls",
 )  # fmt: skip
-"""Fields that are accepted, but neither used nor stored."""
+"""Fields that are only reported, although they look like a sampling parameter or a misspelling."""
 
 SAME_ANYWAY: Mapping[str, tuple[Any, ...]] = {
     "echo": (False,), "suffix": ("",), "modalities": (["text"],), "audio": (),
@@ -39,18 +43,20 @@ SAME_ANYWAY: Mapping[str, tuple[Any, ...]] = {
     "ban_eos_token": (False,), "add_bos_token": (True,), "add_special_tokens": (True,),
     "skip_special_tokens": (True,), "spaces_between_special_tokens": (True,), "include_stop_str_in_output": (False,),
     "bad_words": ([],), "allowed_token_ids": ([],), "banned_strings": ([],),
-    "custom_token_bans": ("",), "t_max_predict_ms": (0,), "n_indent": (0,), "chat_template": (), "documents": ([],),
+    "custom_token_bans": ("", []), "t_max_predict_ms": (0,), "n_indent": (0,), "chat_template": (), "documents": ([],),
     "add_generation_prompt": (True,), "continue_final_message": (False,), "return_token_ids": (False,),
-    "return_tokens": (False,),
+    "return_tokens": (False,), "min_keep": (0, 1), "skew": (0,), "rep_pen_slope": (0, 1), "repetition_decay": (0,),
+    "adaptive_target": (-1, -0.01),
 }  # fmt: skip
 """Unsupported fields, each with the no-op values that are accepted."""
 
 INSTEAD = {
     "n_predict": "max_tokens", "num_predict": "max_tokens", "max_new_tokens": "max_tokens", "max_length": "max_tokens",
     "max_output_tokens": "max_tokens", "stop_sequences": "stop", "stopping_strings": "stop", "temp": "temperature",
-    "input": "messages", "streaming": "stream",
+    "input": "messages", "streaming": "stream", "sampler_seed": "seed", "ban_eos_token": "ignore_eos",
+    "max_completion_tokens": "max_tokens",
 }  # fmt: skip
-"""Maps other servers' field names to the equivalent field here."""
+"""Maps other servers' field names to the equivalent field here. They are accepted if they repeat its value."""
 
 
 def meant(name: str, known: Iterable[str]) -> str | None:

@@ -27,8 +27,8 @@ THOUGHT = ("thinking", "reasoning", "redacted_thinking")
 """Content part types that hold the reasoning of an earlier response."""
 GO_ON = ("prefix", "partial")
 """Message fields that request continuation of that message."""
-MEDIA = ("images", "audio")
-"""Message fields with image or audio input, or with media that another model produced alongside its text."""
+REASONING = ("reasoning_content", "reasoning", "thinking")
+"""Message fields that hold the reasoning of an earlier response."""
 
 
 def read_messages(given: Sequence[object], where: str = "messages") -> tuple[Message, ...]:
@@ -84,9 +84,10 @@ def _message(value: object, where: str, is_last: bool) -> dict[str, Any]:
             found["tool_calls"] = calls
         elif fields.has("function_call"):  # the legacy single-call format
             found["tool_calls"] = [read_call({"function": fields.raw("function_call")}, fields.name("function_call"))]
-        thought = [fields.raw(key) for key in ("reasoning_content", "reasoning", "thinking")]
-        if said := next((text for text in thought if text and isinstance(text, str)), None):
-            found["reasoning_content"] = said
+        if reasoning := next(filter(None, (fields.take_if(key, str) for key in REASONING)), None):
+            found["reasoning_content"] = reasoning
+        for key in REASONING:
+            fields.accept(key, reasoning, "")
     elif role == "tool" and (its := fields.take("tool_call_id", str)):
         found["tool_call_id"] = its
     content = fields.raw("content")
@@ -98,9 +99,10 @@ def _message(value: object, where: str, is_last: bool) -> dict[str, Any]:
     for key in GO_ON:
         if fields.raw(key) and not is_last:
             raise invalid(fields.name(key), "is only valid in the last message.", "unsupported_parameter")
-    for key in MEDIA:
-        if fields.raw(key) and (role != "assistant" or not found["content"]):
-            raise invalid(fields.name(key), "is not supported: this cluster reads text only.", "unsupported_parameter")
+    for key in ("images", "audio", "annotations"):
+        fields.accept(key, [])
+        if role == "assistant" and found["content"]:  # Another model produced them alongside its text.
+            fields.ignore(key)
     return found
 
 
@@ -117,9 +119,13 @@ def text_of(value: object, name: str) -> str:
         kind = part.take("type", str) or "text"
         if kind in WRITTEN:
             texts.append(part.need(WRITTEN[kind], str))
+            part.accept("annotations", [])
+            part.accept("logprobs", [])
         elif is_text(item):
             texts.append(_source(part, kind))
-        elif kind not in THOUGHT:
+        elif kind in THOUGHT:
+            part.skip(kind)
+        else:
             raise invalid(part.name("type"), f"is {kind!r}; this cluster reads text only.", "unsupported_value")
     return "\n".join(texts)
 
@@ -136,6 +142,8 @@ def _source(part: Fields, kind: str) -> str:
     """Return an Anthropic document or search result as text: its title and context or source, then its content."""
     about = [part.take("title", str), part.take("context" if kind == "document" else "source", str)]
     inner = Fields(part.raw("source"), part.name("source")) if kind == "document" else part
+    inner.accept("type", "text", "content")
+    inner.accept("media_type", "text/plain")
     name = "data" if inner.has("data") else "content"
     return "\n".join([*filter(None, about), text_of(inner.raw(name), inner.name(name))])
 

@@ -8,12 +8,13 @@ from typing import Any
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.parameters import ParameterError
 from dsdproto.wire.parameters import Parameters
-from reference_nodes.http.fields import Fields, checked
+from reference_nodes.http._tracking import unwrap
+from reference_nodes.http.fields import Fields, agreed, checked
 from reference_nodes.http.refusals import invalid
 
 REPETITION = {"repetition_penalty": None, "repeat_penalty": 64, "rep_pen": None}
 """Names for the repetition penalty, each with its default window in tokens; None for the whole sequence."""
-WINDOW = ("repeat_last_n", "repetition_penalty_range", "penalty_range")
+WINDOW = ("repeat_last_n", "repetition_penalty_range", "penalty_range", "rep_pen_range")
 """Names for that window. -1 means all tokens; 0 disables the penalty for the first name and means all for the rest."""
 PENALTIES = ("frequency_penalty", "presence_penalty", "min_p", "logit_bias", *REPETITION, *WINDOW)
 NEVER = -100.0
@@ -26,18 +27,23 @@ def read_parameters(fields: Fields) -> Parameters:
         fields.take(name, float) or 0.0 for name in ("frequency_penalty", "presence_penalty", "min_p")
     )
     repetition, window, called = 1.0, None, {"repetition_penalty": "repetition_penalty"}
+    penalties = {name: fields.take(name, float) for name in REPETITION}
+    windows = {name: fields.take(name, int) for name in WINDOW}
+    # Clients send the names that they do not use with a neutral value.
+    agreed({name: value for name, value in penalties.items() if value != 1})
+    agreed({name: value for name, value in windows.items() if value != 0})
     for name, usual in REPETITION.items():
-        value = fields.take(name, float)
+        value = penalties[name]
         if value is not None and (value != 1 or repetition == 1):
             repetition, window, called["repetition_penalty"] = value, usual, name
-    for name in WINDOW:
-        if (latest := fields.take(name, int)) is None:
+    for name, latest in windows.items():
+        if latest is None or (latest == 0 and any(windows.values())):
             continue
         called["repetition_window"] = name
         if latest == 0 and name == WINDOW[0]:
             repetition = 1.0
         window = latest if latest > 0 else None
-    bias = _bias(fields.raw("logit_bias"))
+    bias = _bias(unwrap(fields.raw("logit_bias")))
     try:
         return parameters_from_floats(
             frequency=frequency, presence=presence, repetition=repetition, window=window, min_p=min_p, bias=bias

@@ -1,18 +1,20 @@
 """Validate the JSON body of an OpenAI chat or text completion request and convert it to a typed request. No I/O.
 
-Each field is either honored, ignored because it cannot affect the output, or rejected by name.
+Each field is applied, reported in ``Request.ignored``, or rejected by name.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
 from dsdproto.sampling.parameters import ParameterError, SamplingParameters
-from reference_nodes.http._retention import ttl_of, with_retention
-from reference_nodes.http.fields import Fields, checked
-from reference_nodes.http.foreign import LABELS, SAME_ANYWAY, meant
+from reference_nodes.http._reasoning import BUDGETS, read_reasoning
+from reference_nodes.http._retention import with_retention
+from reference_nodes.http._tracking import unwrap
+from reference_nodes.http._unsupported import ignored_fields
+from reference_nodes.http.fields import Fields, agreed, checked
+from reference_nodes.http.foreign import HINTS, INSTEAD, LABELS, SAME_ANYWAY, meant
 from reference_nodes.http.history import read_conversation
 from reference_nodes.http.logprobs import read_logprobs
 from reference_nodes.http.penalties import PENALTIES, read_parameters
@@ -28,15 +30,15 @@ MOST_TOKENS = (1 << 32) - 1
 """The largest ``max_tokens`` that a session contract can carry."""
 NO_BOUND = -1
 """The value that many clients use for "no limit"."""
-ANY_SEED = -1
-"""The seed that means "random" in llama.cpp and Ollama."""
+RANDOM_SEEDS = (-1, (1 << 32) - 1)
+"""The seed that means "random" in llama.cpp and Ollama, signed and unsigned."""
 PLAIN_TOKENS = 16
 """Default ``max_tokens`` of a text completion, as in OpenAI's API."""
 
 KNOWN = (
     "model", "messages", "prompt", "max_tokens", "max_completion_tokens", "temperature", "top_p", "top_k", "seed",
     "stop", "stream", "stream_options", "speculative", "commit", "cache_salt", "tools", "tool_choice",
-    "parallel_tool_calls", "reasoning_effort", "enable_thinking", "thinking",
+    "parallel_tool_calls", "reasoning_effort", "enable_thinking", "thinking", *BUDGETS,
     "chat_template_kwargs", "stop_token_ids", "ignore_eos", "n", "best_of", *SHAPES, *PENALTIES, *SAME_ANYWAY,
 )  # fmt: skip
 """Fields for which a likely misspelling is rejected rather than ignored."""
@@ -44,8 +46,6 @@ MOST_UNKNOWN = 32
 """Maximum number of unknown fields in a request."""
 INLINE, APART = ("none", "raw"), ("auto", "deepseek", "parsed")
 """Values of ``reasoning_format`` in llama.cpp and Groq: reasoning inline in the text, or in its own field."""
-GIVEN = ("messages", "tools", "documents", "add_generation_prompt")
-"""Chat template variables that have their own request fields, so ``chat_template_kwargs`` may not set them."""
 
 
 def read_chat(document: object, logprobs: bool = False) -> Request:
@@ -59,22 +59,23 @@ def read_chat(document: object, logprobs: bool = False) -> Request:
     longest = fields.take("max_completion_tokens", int)
     tools, calls = read_tools(fields)
     one_call = fields.take("parallel_tool_calls", bool) is False
-    variables = _variables(fields)
+    variables, budget = read_reasoning(fields)
     truncate = fields.choose("truncation", ("auto", "disabled"), "disabled") == "auto"
     known = fields.left.get("reasoning_format") in (*INLINE, *APART)  # Any other value is reported as ignored.
     inline = known and fields.raw("reasoning_format") in INLINE
     found = replace(_request(fields, messages, "", longest, None, count), thoughts="inline" if inline else "auto")
     if found.ignore_eos and calls.binds:
         raise invalid("ignore_eos", "cannot be combined with a required tool call, which ends the response.")
-    return replace(
-        found, tools=tools, calls=calls, one_call=one_call, variables=variables, truncate=truncate, prefix=prefix
-    )
+    found = replace(found, tools=tools, calls=calls, one_call=one_call, truncate=truncate, prefix=prefix)
+    return replace(found, variables=variables, reasoning_budget=budget)
 
 
 def read_completion(document: object, logprobs: bool = False) -> Request:
     """Parse the body of ``/v1/completions``, like :func:`read_chat`. Raises :class:`ApiError`."""
     fields = Fields(document)
     count = read_logprobs(fields, chat=False) if logprobs else None
+    for name in ("think", "thinking", "enable_thinking"):  # There is no chat template that could start reasoning.
+        fields.accept(name, False)
     prompt, suffix = _prompt(fields.raw("prompt")), fields.take("suffix", str)
     if suffix and not isinstance(prompt, str):
         raise invalid("suffix", "needs a `prompt` that is text.", "unsupported_value")
@@ -121,61 +122,37 @@ def _request(
     if found.ignore_eos and found.shape is not None:
         raise invalid("ignore_eos", f"cannot be combined with `{found.shape.param}`, which ends the response.")
     for name in ("prompt_cache_retention", "keep_alive"):
-        found = with_retention(found, name, fields.raw(name))
-    found = with_retention(found, "prompt_cache_options.ttl", ttl_of(fields.raw("prompt_cache_options")))
-    # Fields of other servers: LABELS never affect the output, and SAME_ANYWAY lists the no-op values of others.
-    for label in LABELS:
-        fields.raw(label)
-    for name, harmless in SAME_ANYWAY.items():
-        _harmless(fields, name, harmless)
-    return replace(found, ignored=(*found.ignored, *_unknown(fields)))
+        found = with_retention(found, name, unwrap(fields.raw(name)))
+    ttl = unwrap(fields.options("prompt_cache_options").raw("ttl"))
+    found = with_retention(found, "prompt_cache_options.ttl", ttl)
+    _check_foreign(fields)
+    return replace(found, ignored=(*found.ignored, *ignored_fields(fields)))
 
 
-def _unknown(fields: Fields) -> tuple[str, ...]:
-    """Return the names of unknown fields. Raises :class:`ApiError` for one that may be meant to affect the output."""
-    if len(fields.left) > MOST_UNKNOWN:
-        raise ApiError(
-            400,
-            f"The request has {len(fields.left)} unknown fields; at most {MOST_UNKNOWN} are ignored.",
-            code="unsupported_parameter",
-        )
-    for name, value in fields.left.items():
+def _check_foreign(fields: Fields) -> None:
+    """Consume other servers' fields that ask for nothing. Raises :class:`ApiError` for those that affect the output."""
+    fields.discard(*LABELS)
+    fields.accept("cache_prompt", True)
+    for alias, name in INSTEAD.items():
+        fields.accept(alias, fields.tracked.get(name))
+    for name, neutral in SAME_ANYWAY.items():
+        fields.accept(name, *neutral)
+        if fields.has(name):
+            raise invalid(name, "is not supported; omit it.", "unsupported_parameter")
+    unknown = {name: value for name, value in fields.left.items() if name not in HINTS}
+    if len(unknown) > MOST_UNKNOWN:
+        text = f"The request has {len(unknown)} unknown fields; at most {MOST_UNKNOWN} are ignored."
+        raise ApiError(400, text, code="unsupported_parameter")
+    for name, value in unknown.items():
         if name in KNOWN:
             raise invalid(name, "is not valid for this endpoint.", "unsupported_parameter")
         if instead := meant(name, KNOWN):
             raise invalid(name, f"is not a known field; did you mean `{instead}`?", "unsupported_parameter")
         if isinstance(value, int | float) and not isinstance(value, bool):  # probably a sampling parameter
             raise invalid(name, "is not a known field; omit it.", "unsupported_parameter")
-    return tuple(fields.left)
-
-
-def _harmless(fields: Fields, name: str, values: tuple[Any, ...]) -> None:
-    """Consume an unsupported field if it has one of the no-op ``values``. Otherwise raise :class:`ApiError`."""
-    value = fields.raw(name)
-    if value is None or any(value == other and isinstance(value, bool) == isinstance(other, bool) for other in values):
-        return
-    raise invalid(name, "is not supported; omit it.", "unsupported_parameter")
 
 
 # ---------------------------------------------------------------- text
-
-
-def _variables(fields: Fields) -> dict[str, Any]:
-    """Return the chat template variables. Templates ignore those that they do not use."""
-    found = dict(fields.take("chat_template_kwargs", dict) or {})
-    for name in GIVEN:
-        if name in found:
-            raise invalid(f"chat_template_kwargs.{name}", "cannot be set here.", "unsupported_parameter")
-    if (effort := fields.take("reasoning_effort", str)) is not None:
-        found.setdefault("reasoning_effort", effort)
-    thinks, thinking = fields.take("enable_thinking", bool), fields.raw("thinking")
-    if thinks is None and isinstance(thinking, Mapping):
-        thinks = {"enabled": True, "disabled": False}.get(str(thinking.get("type")))
-    if thinks is None and effort == "none":
-        thinks = False
-    if thinks is not None:  # templates use one name or the other
-        found = {"enable_thinking": thinks, "thinking": thinks, **found}
-    return found
 
 
 def _prompt(value: object) -> str | tuple[int, ...]:
@@ -222,10 +199,8 @@ def _stop(value: object) -> tuple[str, ...]:
 
 def _max_tokens(fields: Fields, longest: int | None, usual: int | None) -> int | None:
     """Reconcile ``max_tokens`` with ``max_completion_tokens`` (``longest``). ``usual`` is the default."""
-    older = fields.take("max_tokens", int)
-    if None not in (longest, older) and longest != older:
-        raise invalid("max_tokens", f"is {older} and `max_completion_tokens` is {longest}; omit one of them.")
-    value, name = (older, "max_tokens") if longest is None else (longest, "max_completion_tokens")
+    value = agreed({"max_completion_tokens": longest, "max_tokens": fields.take("max_tokens", int)})
+    name = "max_tokens" if longest is None else "max_completion_tokens"
     if value == NO_BOUND:
         return None
     if value is not None and not 1 <= value <= MOST_TOKENS:
@@ -264,7 +239,7 @@ def _seed(fields: Fields) -> int | None:
     seed = fields.take("seed", int)
     if seed is not None and not -(1 << 63) <= seed < 1 << 64:
         raise invalid("seed", "must fit into 64 bits.")
-    return None if seed is None or seed == ANY_SEED else seed % (1 << 64)
+    return None if seed is None or seed in RANDOM_SEEDS else seed % (1 << 64)
 
 
 def _salt(fields: Fields) -> str | None:
@@ -279,8 +254,9 @@ def _include_usage(value: object) -> bool:
         return False
     options = Fields(value, "stream_options")
     wanted = options.take("include_usage", bool) or False
-    options.raw("continuous_usage_stats")
-    options.raw("include_obfuscation")
+    for name in ("continuous_usage_stats", "include_obfuscation"):
+        options.accept(name, False)
+        options.ignore(name)
     options.end()
     return wanted
 

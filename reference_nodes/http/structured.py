@@ -6,8 +6,10 @@ The result is a ``Shape``: a grammar for constrained decoding, with the name of 
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 from dsdproto.registry import MAX_GRAMMAR, GrammarKind
+from reference_nodes.http._tracking import unwrap
 from reference_nodes.http.fields import Fields, checked
 from reference_nodes.http.refusals import invalid
 from reference_nodes.text._gbnf import GbnfError
@@ -21,7 +23,7 @@ TEXTS = {"regex": "regex", "guided_regex": "regex", "grammar": "grammar", "gramm
 SHAPES = ("response_format", "structured_outputs", "json_schema", "guided_json", "guided_choice", *TEXTS)
 """All request fields that can constrain the output."""
 STYLE = ("disable_any_whitespace", "disable_additional_properties", "whitespace_pattern", "disable_fallback")
-"""vLLM's JSON formatting options, which are accepted and ignored."""
+"""vLLM's JSON formatting options, which are reported as ignored."""
 
 
 def read_shape(fields: Fields) -> Shape | None:
@@ -32,8 +34,9 @@ def read_shape(fields: Fields) -> Shape | None:
     found.append(_choice(fields.raw("guided_choice"), "guided_choice"))
     found += [_text(fields.raw(name), name, kind) for name, kind in TEXTS.items()]
     asked = [shape for shape in found if shape is not None]
-    if len(asked) > 1:
-        raise invalid(asked[1].param, f"and `{asked[0].param}` both constrain the output; omit one of them.")
+    for other in asked[1:]:
+        if replace(other, param=asked[0].param) != asked[0]:
+            raise invalid(other.param, f"and `{asked[0].param}` both constrain the output; omit one of them.")
     return asked[0] if asked else None
 
 
@@ -52,7 +55,8 @@ def _format(fields: Fields) -> Shape | None:
         return _text(form.need(name, str), form.name(name), kind)
     named = Fields(form.need("json_schema", dict), form.name("json_schema"))
     strict = named.take("strict", bool)
-    schema = named.need("schema", dict)
+    named.discard("name")
+    schema = unwrap(named.need("schema", dict))
     return json_shape(schema, named.name("schema"), lenient=strict is False)
 
 
@@ -62,7 +66,7 @@ def _structured(fields: Fields) -> Shape | None:
         return None
     form = Fields(fields.raw("structured_outputs"), "structured_outputs")
     for name in STYLE:
-        form.raw(name)
+        form.ignore(name)
     found = [
         json_shape({"type": "object"}, form.name("json_object")) if form.take("json_object", bool) else None,
         _schema(form.raw("json"), form.name("json")),
@@ -78,6 +82,7 @@ def _structured(fields: Fields) -> Shape | None:
 
 def _schema(value: object, name: str) -> Shape | None:
     """Parse a JSON schema, given as a value or as JSON text."""
+    value = unwrap(value)
     if isinstance(value, str):
         try:
             value = json.loads(value) if value else None

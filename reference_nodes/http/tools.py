@@ -6,6 +6,8 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from reference_nodes.http._tracking import unwrap
+from reference_nodes.http._unsupported import skip_tool
 from reference_nodes.http.exchange import Verbatim
 from reference_nodes.http.fields import Fields
 from reference_nodes.http.refusals import ApiError, invalid
@@ -52,8 +54,9 @@ def _named(choice: object) -> str:
 
 
 def _tool(fields: Fields, strict: set[str], eager: set[str]) -> Tool | None:
-    """Parse one tool and add its name to the sets that apply. Returns None for a tool that is not a function."""
-    if (fields.take("type", str) or "function") != "function":
+    """Parse one tool and add its name to the sets that apply. Returns None for a tool that is skipped."""
+    if (kind := fields.take("type", str) or "function") != "function":
+        skip_tool(fields, kind)
         return None
     # Some clients omit the nested `function` object, as in the Responses API.
     function = Fields(fields.need("function", dict), fields.name("function")) if fields.has("function") else fields
@@ -67,7 +70,7 @@ def _tool(fields: Fields, strict: set[str], eager: set[str]) -> Tool | None:
     found = {
         "name": name,
         "description": function.take("description", str) or "",
-        "parameters": function.take("parameters", dict) or {"type": "object", "properties": {}},
+        "parameters": unwrap(function.take("parameters", dict)) or {"type": "object", "properties": {}},
     }
     return {"type": "function", "function": found}
 
@@ -84,14 +87,15 @@ def read_calls(value: object, where: str) -> list[dict[str, Any]]:
 def read_call(value: object, where: str) -> dict[str, Any]:
     """Parse one earlier call. Arguments are decoded for the template if they are valid JSON, else kept as text."""
     fields = Fields(value, where)
-    function = fields.raw("function") or fields.raw("custom")
-    if not isinstance(function, Mapping):
-        function = {}
-    name, written = function.get("name"), function.get("arguments", function.get("input"))
+    fields.accept("type", "function", "custom")
+    function = fields.options("function" if fields.left.get("function") else "custom")
+    for each in (fields, function):
+        each.discard("index")
+    written = unwrap(function.raw("arguments" if function.has("arguments") else "input"))
     arguments = _arguments(written) if isinstance(written, str) else written
-    found = {"name": name if isinstance(name, str) else "", "arguments": {} if arguments is None else arguments}
-    its = fields.raw("id")
-    return {**({"id": its} if isinstance(its, str) else {}), "type": "function", "function": found}
+    found = {"name": function.take_if("name", str) or "", "arguments": {} if arguments is None else arguments}
+    call_id = fields.take_if("id", str)
+    return {**({} if call_id is None else {"id": call_id}), "type": "function", "function": found}
 
 
 def _arguments(text: str) -> object:

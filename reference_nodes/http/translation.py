@@ -10,12 +10,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from reference_nodes.http.fields import Fields, checked
+from reference_nodes.http._tracking import unwrap
+from reference_nodes.http._unsupported import ignored_fields
+from reference_nodes.http.fields import Fields, agreed, checked
 from reference_nodes.http.history import is_text
 from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.http.requests import Request, read_chat, read_completion
 
-FUNCTION = ("name", "description", "parameters", "strict", "eager_input_streaming")
 PLACE = re.compile(r"[.\[]|$")
 """Matches the end of each component of a field path."""
 
@@ -29,17 +30,27 @@ class Translation:
         """The client's body. Fields that are not consumed pass through unchanged."""
         self.messages: list[dict[str, Any]] = []
         self.tools: list[object] = []
-        self.ignored: list[str] = []
-        """The ignored fields, by the client's names."""
+        self.tool_types: dict[str, str] = {}
+        """The client's type of each tool, by name. The model sees them all as functions."""
+        self.defaults: dict[str, object] = {}
+        """This API's values for the chat fields that the client does not set."""
         self.plain = False
         """Whether this is a text completion rather than a chat."""
         self.logprobs = False
         """Whether the API can return logprobs."""
         self._chat: dict[str, Any] = {}
         self._names: dict[str, str] = {}
+        self._reasoning: dict[int, list[str]] = {}
+        """Reasoning blocks by message index."""
 
     def put(self, name: str, value: object, own: str) -> None:
-        """Set the chat field ``name``, which corresponds to the client's field ``own``."""
+        """Set the chat field ``name``, which corresponds to the client's field ``own``.
+
+        Raises :class:`ApiError` if it already has another value.
+        """
+        if name in self._chat:
+            agreed({self._names[name]: self._chat[name], own: unwrap(value)})
+            return
         self.call(name, own)
         if value is not None:
             self._chat[name] = value
@@ -50,8 +61,7 @@ class Translation:
 
     def drop(self, *names: str) -> None:
         """Consume and discard fields that cannot affect the output."""
-        for name in names:
-            self.fields.raw(name)
+        self.fields.discard(*names)
 
     def call(self, name: str, own: str) -> None:
         """Record that the client knows the chat field ``name``, including its subfields, as ``own``."""
@@ -78,7 +88,7 @@ class Translation:
         for call in calls:
             message.setdefault("tool_calls", []).append(call)
         if thought:
-            message["reasoning_content"] = thought
+            self._reasoning.setdefault(len(self.messages) - 1, []).append(thought)
 
     def give(self, call: object, content: object, own: str) -> None:
         """Append the result of the tool call with id ``call``.
@@ -90,31 +100,35 @@ class Translation:
             for number, part in enumerate(content):
                 if isinstance(part, Mapping) and not is_text(part):
                     content[number] = {"type": "text", "text": f"[{part.get('type')}]"}
-                    self.ignored.append(f"{own}:{part.get('type')}")
+                    self.fields.report(f"{own}:{unwrap(part).get('type')}")
         self.say({"role": "tool", "tool_call_id": call, "content": content}, own)
 
     def offer(self, function: Mapping[str, Any], own: str) -> None:
-        """Append a function tool. Only the fields in :data:`FUNCTION` are kept."""
+        """Append a function tool."""
         self.call(f"tools[{len(self.tools)}].function", own)
         self.call(f"tools[{len(self.tools)}]", own)
-        known = {name: function[name] for name in FUNCTION if name in function}
-        self.tools.append({"type": "function", "function": known})
+        self.tools.append({"type": "function", "function": dict(function)})
 
     def request(self) -> Request:
         """Parse and return the translated request. Raises :class:`ApiError`."""
-        for name, value in self.fields.left.items():
-            if name in self._chat or name == "messages":
-                raise invalid(name, "is not valid for this endpoint.", "unsupported_parameter")
-            self._chat[name] = value
+        for name, value in self.fields.rest().items():
+            self.put(name, value, name)
+        if "messages" in self._chat:
+            raise invalid(self._own("messages"), "is not valid for this endpoint.", "unsupported_parameter")
+        for index, blocks in self._reasoning.items():
+            self.messages[index]["reasoning_content"] = "\n".join(blocks)
         if not self.plain:
             self._chat["messages"] = self.messages
         if self.tools:
             self._chat["tools"] = self.tools
         try:
-            request = (read_completion if self.plain else read_chat)(self._chat, self.logprobs)
+            request = (read_completion if self.plain else read_chat)(self.defaults | self._chat, self.logprobs)
         except ApiError as error:
             raise self.named(error) from error
-        return replace(request, ignored=(*request.ignored, *self.ignored))
+        if self.tools:  # A conversation may redefine a tool.
+            latest = {tool["function"]["name"]: tool for tool in request.tools}
+            request = replace(request, tools=tuple(latest.values()))
+        return replace(request, ignored=(*map(self._own, request.ignored), *ignored_fields(self.fields)))
 
     def named(self, error: ApiError) -> ApiError:
         """Return the error with field names translated back to the client's."""

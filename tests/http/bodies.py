@@ -55,6 +55,9 @@ MESSAGES = {
             {"type": "tool_use", "id": "a", "name": "f", "input": {"a": "b"}},
         ]},
         {"role": "user", "content": [{"type": "tool_result", "tool_use_id": "a", "is_error": True, "content": RESULT}]},
+        {"role": "system", "clear_at": "never", "cache_control": {"ttl": "1h"}, "content": [
+            {"type": "tool_addition", "tool": {"type": "tool_definition", "definition": {"name": "h"}}},
+        ]},
     ],
     "tools": [
         {"name": "f", "description": "does", "input_schema": SMALL},
@@ -74,9 +77,16 @@ RESPONSES = {
         {"type": "function_call_output", "call_id": "a", "output": [{"type": "input_text", "text": "rain"}]},
         {"type": "custom_tool_call", "call_id": "b", "name": "c", "input": "x"},
         {"type": "web_search_call"},
+        {"type": "additional_tools", "tools": [{"type": "custom", "name": "c", "format": {"definition": "a"}}]},
+        {"type": "agent_message", "author": "a", "content": [{"type": "encrypted_content", "encrypted_content": "a"}]},
+        {"type": "tool_search_call", "call_id": "c", "arguments": {"a": "b"}},
+        {"type": "tool_search_output", "call_id": "c", "tools": [{"name": "g"}]},
         USER,
     ],
-    "tools": [{"type": "function", **FUNCTION}, {"type": "namespace", "name": "n", "tools": [FUNCTION]}, {"type": "w"}],
+    "tools": [
+        {"type": "function", **FUNCTION}, {"type": "namespace", "name": "n", "tools": [FUNCTION]},
+        {"type": "web_search"},
+    ],
     "tool_choice": {"type": "allowed_tools", "mode": "auto", "tools": [{"name": "f"}, {"name": "f", "namespace": "n"}]},
     "text": {"format": {"type": "json_schema", "name": "a", "schema": SMALL, "strict": True}},
 }  # fmt: skip

@@ -193,7 +193,10 @@ def test_a_conversation_of_claude_code() -> None:
     assert [tool["function"]["name"] for tool in found.tools] == ["weather"] and found.one_call
     assert found.tools[0]["function"]["parameters"] == WEATHER["input_schema"]
     assert (found.max_tokens, found.sampling.top_k, found.variables["reasoning_effort"]) == (32000, 5, "high")
-    assert found.ignored == ("messages[2].content[0]:image", "tools[1]:web_search_20250305")
+    assert found.ignored == (
+        "context_management", "speed", "messages[2].content[0]:image", "tools[1]:web_search_20250305",
+        "thinking.display",
+    )  # fmt: skip
 
 
 def test_speakers_take_turns() -> None:
@@ -237,7 +240,7 @@ def test_deferred_tools_are_shown_once_the_model_has_found_them() -> None:
         ({"system": [{"type": "image"}]}, "system[0].type"),
         ({"system": 5}, "system"),
         ({"tools": [WEATHER | {"input_schema": 5}]}, "tools[0].input_schema"),
-        ({"tools": [{"type": "bash_1", "name": "bash"}, WEATHER | {"name": "two words"}]}, "tools[1].name"),
+        ({"tools": [{"type": "web_search_1", "name": "w"}, WEATHER | {"name": "two words"}]}, "tools[1].name"),
         ({"tools": [WEATHER], "tool_choice": {"type": "some"}}, "tool_choice.type"),
         ({"stop_sequences": 5}, "stop_sequences"),
         ({"temperature": -1}, "temperature"),
@@ -256,6 +259,7 @@ def test_whatever_the_client_can_send_is_known() -> None:
     """What is left out is named, and nothing is mistaken for a typo: a field of the next version shows up here."""
     known = anthropic.types.beta.message_create_params.MessageCreateParamsBase.__annotations__.keys() - {"thread"}
     samples = {"server_timeout_minutes": 5, "max_tokens": 5, "messages": [HELLO], "stop_sequences": ["x"], "tools": []}
+    samples["mcp_servers"] = []
     objects = ("output_config", "tool_choice", "thinking")
     for name in known:
         value = {} if name in objects else samples.get(name, "x")

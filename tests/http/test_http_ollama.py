@@ -137,7 +137,7 @@ def test_a_conversation_of_home_assistant() -> None:
     found = read(messages=talk, keep_alive="-1s", options={"num_ctx": 8192}, think=False, tools=[WEATHER], stream=True)
     assert [message.get("name") for message in found.messages[3:]] == ["on", "off"]
     assert found.messages[2]["tool_calls"][0]["function"]["arguments"] == {"area": "kitchen"}
-    assert found.variables["enable_thinking"] is False and not found.ignored
+    assert found.variables["enable_thinking"] is False and found.ignored == ("options.num_ctx",)
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="a folder name cannot contain a colon")

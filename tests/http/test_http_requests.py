@@ -80,8 +80,8 @@ def test_what_is_not_supported_is_refused_by_name_unless_it_asks_for_nothing(nam
 
 
 def test_what_is_not_known_is_left_out_or_missed() -> None:
-    found = chat(session_id="x", features={}, max_tokens=-1, top_k=-1, stop=["", "x"], stream_options={}, think=True)
-    assert found.ignored == ("session_id", "features", "think")
+    found = chat(session_id="x", features={}, max_tokens=-1, top_k=-1, stop=["", "x"], stream_options={}, muse=True)
+    assert found.ignored == ("session_id", "features", "muse")
     assert (found.max_tokens, found.sampling.top_k, found.stop) == (None, 0, ("x",))
     for name, value, meant in (("topk", 3, "`top_k`"), ("stops", "x", "`stop`"), ("max_new_tokens", 5, "`max_tokens`")):
         assert meant in str(refusal(chat, **{name: value}))

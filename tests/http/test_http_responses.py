@@ -149,10 +149,12 @@ def test_a_conversation_of_codex() -> None:
         {"name": "apply_patch", "arguments": {"input": "*** Begin"}},
     ]
     assert found.messages[4]["name"] == "sky.weather"
-    assert [tool["function"]["name"] for tool in found.tools] == ["weather", "sky.weather"]
+    assert [tool["function"]["name"] for tool in found.tools] == ["weather", "sky.weather", "apply_patch"]
     assert (found.max_tokens, found.one_call, found.variables["reasoning_effort"]) == (7, True, "medium")
-    left_out = ("input[7]:input_image", "input[10]:web_search_call", "tools[2]:custom", "tools[3]:web_search")
-    assert found.ignored == left_out
+    assert found.ignored == (
+        "include:reasoning.encrypted_content", "input[7]:input_image", "text.verbosity", "input[2].encrypted_content",
+        "input[10]:web_search_call", "tools[2].format.type", "tools[3]:web_search", "reasoning.summary",
+    )  # fmt: skip
 
 
 def test_only_allowed_tools_are_shown() -> None:
@@ -180,7 +182,7 @@ def test_only_allowed_tools_are_shown() -> None:
         ({"background": True}, "background"),
         ({"prompt": {"id": "pmpt_1"}}, "prompt"),
         ({"messages": []}, "messages"),
-        ({"max_completion_tokens": 5, "max_output_tokens": 5}, "max_completion_tokens"),
+        ({"max_completion_tokens": 6, "max_output_tokens": 5}, "max_completion_tokens"),
         ({"top_logprobs": 5}, "top_logprobs"),
     ],
 )

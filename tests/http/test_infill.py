@@ -59,7 +59,8 @@ def test_the_request_of_an_editor(coder: Actor, stream: bool) -> None:
     events = [json.loads(line.removeprefix("data: ")) for line in answer.text.split("\n") if line]
     assert "".join(event["content"] for event in events) == "c = a + b\n\n    return c\n\n"
     assert [event["stop"] for event in events] == [False] * (len(events) - 1) + [True] and (len(events) > 1) == stream
-    assert (events[-1]["stop_type"], answer.headers["dsdp-ignored"]) == ("limit", "samplers")
+    assert events[-1]["stop_type"] == "limit"
+    assert answer.headers["dsdp-ignored"] == "samplers, t_max_prompt_ms, input_extra%5B0%5D.time"
     assert coder.vocabulary.whole(coder.target.prompt) == f"<|file_sep|>a.py\nA = 1\n<|file_sep|>\n{PROMPT}"
 
 

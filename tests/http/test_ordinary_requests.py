@@ -132,7 +132,7 @@ def test_all_text_of_a_result_reaches_the_model_and_the_rest_is_named() -> None:
     request = Messages().read({"messages": talk})
     assert request.messages[0]["content"] == "old\nrain"
     assert request.messages[2]["content"] == "Error:\nOslo\nalmanac\nrain\nnotes\nsnow\n[document]"
-    assert request.ignored == ("messages[1].content[0]:server_tool_use", "messages[2].content[0]:document")
+    assert request.ignored == ("messages[2].content[0]:document", "messages[1].content[0]:server_tool_use")
 
 
 def test_the_header_of_what_was_ignored_is_cut_between_names(client: httpx.Client) -> None:

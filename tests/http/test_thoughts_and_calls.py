@@ -97,6 +97,7 @@ def by_responses(clients: Clients, tools: list[Any], stream: bool) -> Read:
 def by_messages(clients: Clients, tools: list[Any], stream: bool) -> Read:
     offered = [{"name": tool["function"]["name"], "input_schema": tool["function"]["parameters"]} for tool in tools]
     asked: Any = {"model": "m", "messages": [QUESTION], "tools": offered, "max_tokens": 2000}
+    asked["thinking"] = {"type": "adaptive"}
     if stream:
         with clients.anthropic.messages.stream(**asked) as events:
             blocks: Any = events.get_final_message().content
@@ -269,3 +270,29 @@ def test_a_form_that_is_not_understood_is_named_in_the_header(tmp_path: Path, qw
             clients.actor.will_say(f"CALL write WITH {{}}{DONE}")
         headers = [each.http.post("/v1/chat/completions", json=CHAT).headers for each in (strange, qwen)]
         assert [each.get("dsdp-ignored") for each in headers] == ["tool_calls", None]
+
+
+def test_messages_omit_reasoning_that_was_not_requested(qwen: Clients) -> None:
+    qwen.actor.will_say(f"<think>Hm.</think>Yes.{DONE}")
+    body: Any = {"model": "m", "messages": [QUESTION], "max_tokens": 99}
+    with qwen.anthropic.messages.stream(**body) as events:
+        streamed = events.get_final_message()
+    for message in (streamed, qwen.anthropic.messages.create(**body)):
+        assert [block.text for block in message.content] == ["Yes."]
+
+
+@pytest.mark.parametrize(
+    ("tool", "expected"),
+    [
+        ({"type": "custom", "name": "patch"}, {"type": "custom_tool_call", "name": "patch", "input": "a\nb"}),
+        ({"type": "tool_search", "execution": "client"}, {"type": "tool_search_call", "arguments": {"input": "a\nb"}}),
+    ],
+)
+def test_responses_return_a_call_in_its_tools_type(qwen: Clients, tool: Any, expected: dict[str, Any]) -> None:
+    call = json.dumps({"name": tool.get("name", "tool_search"), "arguments": {"input": "a\nb"}})
+    qwen.actor.will_say(f"</think><tool_call>{call}</tool_call>{DONE}")
+    body: Any = {"model": "m", "input": [QUESTION], "tools": [tool]}
+    with qwen.openai.responses.stream(**body) as events:
+        streamed = events.get_final_response()
+    for response in (streamed, qwen.openai.responses.create(**body)):
+        assert {name: getattr(response.output[-1], name) for name in expected} == expected

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
-from reference_nodes.http._retention import ttl_of, with_retention
+from reference_nodes.http._retention import with_retention
 from reference_nodes.http.answering import tell
 from reference_nodes.http.api import Translated
 from reference_nodes.http.exchange import Sender
@@ -26,42 +27,38 @@ MAX_CACHE_CONTROLS = 64
 """Bounds the work on the event loop. Anthropic allows four, with the longest ``ttl`` first."""
 
 
-def _cache_controls(value: object, depth: int = 4) -> Iterator[object]:
-    """Yield each ``cache_control`` of the body, its tools, and the blocks of its system prompt and messages."""
-    if isinstance(value, dict):
-        if "cache_control" in value:
-            yield value["cache_control"]
-        value = list(value.values())
-    if isinstance(value, list) and depth > 0:
-        for each in value:
-            yield from _cache_controls(each, depth - 1)
-
-
 class Messages(Translated):
     """Adapter for one ``/v1/messages`` request."""
 
     _warms = False
     """Whether the request wants no tokens and only prefills the prompt for later requests."""
 
-    _controls: tuple[object, ...] = ()
+    _ttls: Sequence[object] = ()
+    _shows_thinking = False
 
     def translate(self, body: Translation) -> None:
-        self._controls = tuple(_cache_controls(dict(body.fields.left)))
         self._warms = body.fields.left.get("max_tokens") == 0
         if self._warms:
             body.fields.take("max_tokens", int)
             body.put("max_tokens", 1, "max_tokens")
-        translate(body)
+        self._ttls = translate(body)
 
     def read(self, document: object) -> Request:
         request = super().read(document)
-        for control in self._controls[:MAX_CACHE_CONTROLS]:
-            request = with_retention(request, "cache_control.ttl", ttl_of(control))
-        return request
+        for ttl in self._ttls[:MAX_CACHE_CONTROLS]:
+            request = with_retention(request, "cache_control.ttl", ttl)
+        # Reasoning is opt-in here, and clients that did not ask for it expect text in the first block.
+        adaptive = isinstance(document, dict) and document.get("thinking")
+        implied = adaptive or request.reasoning_budget or (request.prefix and not request.prefix.text)
+        variables = request.variables
+        self._shows_thinking = bool(variables.get("enable_thinking", variables.get("thinking", implied)))
+        if self._shows_thinking:
+            return request
+        return replace(request, variables={"enable_thinking": False, "thinking": False, **variables})
 
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
         writer = SilentWriter if self._warms else MessageWriter
-        await tell(answer, request, sender, writer(answer, bool(self._controls)))
+        await tell(answer, request, sender, writer(answer, bool(self._ttls), self._shows_thinking))
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
         kind = KINDS.get(error.status, "api_error" if error.status >= 500 else KINDS[400])

@@ -6,18 +6,16 @@ The request is built in a ``Translation``: ``put`` sets a field, ``speak`` adds 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
+from dataclasses import dataclass, field
 
-from reference_nodes.http.fields import Fields
+from reference_nodes.http._tracking import unwrap
+from reference_nodes.http._unsupported import skip_item, skip_tool
+from reference_nodes.http.fields import Fields, agreed
 from reference_nodes.http.refusals import invalid
 from reference_nodes.http.translation import Translation, parts_of
 
-HARMLESS = (
-    "cache_control", "context_management", "diagnostics", "inference_geo", "speed", "betas", "billing_policy",
-    "compaction", "fallbacks", "fallback_credit_token", "server_timeout_minutes", "resumption", "user_profile_id",
-    "workspace_id",
-)  # fmt: skip
-"""Ignored fields, which only concern execution, billing or the caller's identity."""
 BILLING = "x-anthropic-billing-header:"
 """Prefix of a block in Claude Code's system prompt that changes on every request and would defeat prefix caching."""
 NO_THREADS = "thread_unsupported_request"
@@ -27,79 +25,121 @@ FAILED = "Error:"
 CHOICES = {"auto": "auto", "any": "required", "none": "none"}
 
 
-def translate(body: Translation, answered: bool = True) -> None:
-    """Fill in the chat request. ``answered`` is false if the tokens are only counted. Raises ApiError."""
+@dataclass
+class _State:
+    """What the content blocks say about the request as a whole."""
+
+    tools: list[Fields]
+    """The request's tools, then those that the conversation defines."""
+    loaded: dict[str, bool] = field(default_factory=dict)
+    """By tool name: whether the conversation last added or removed it."""
+    ttls: list[object] = field(default_factory=list)
+
+    def read_cache_control(self, fields: Fields) -> None:
+        if fields.has("cache_control"):
+            control = fields.options("cache_control")
+            control.accept("type", "ephemeral")
+            self.ttls.append(unwrap(control.raw("ttl")))
+
+
+def translate(body: Translation, answered: bool = True) -> list[object]:
+    """Fill in the chat request, and return the ``ttl`` of each ``cache_control``. Raises ApiError.
+
+    :param answered: false if the tokens are only counted.
+    """
     fields = body.fields
     if fields.raw("thread") is not None:
         raise invalid("thread", "is not supported: nothing is stored here, so send the whole conversation.", NO_THREADS)
-    body.drop(*HARMLESS)
     body.move("stop_sequences", "stop")
-    settings = fields.take("output_config", dict) or {}
-    _format(body, settings.get("format") or fields.raw("output_format"))
-    body.put("reasoning_effort", settings.get("effort"), "output_config.effort")
-    if (system := fields.raw("system")) is not None:
-        _add_message(body, "system", system, "system", set())
-    loaded: set[object] = set()
+    settings = Fields(fields.take("output_config", dict) or {}, "output_config")
+    fields.accept("output_format", settings.left.get("format"))
+    formats = {"output_config.format": settings.raw("format"), "output_format": fields.raw("output_format")}
+    _format(body, agreed(formats))
+    effort = settings.take("effort", str)
     given = fields.need("messages", list)
+    state = _State(list(fields.objects("tools")))
+    state.read_cache_control(fields)
+    if (system := fields.raw("system")) is not None:
+        _add_message(body, "system", system, "system", state)
     if not given:
         raise invalid("messages", "is empty.")
-    for number, message in enumerate(given):
-        where = f"messages[{number}]"
-        its = Fields(message, where)
+    messages = [Fields(message, f"messages[{number}]") for number, message in enumerate(given)]
+    last_user = max((number for number, each in enumerate(given) if each.get("role") == "user"), default=0)
+    for number, its in enumerate(messages):
+        where = its.where
         role = its.choose("role", ("user", "assistant", "system"), "")
         if not role:
             raise invalid(f"{where}.role", "is missing.", "missing_required_parameter")
-        _add_message(body, role, its.raw("content"), f"{where}.content", loaded)
+        effort = its.options("output_config").take("effort", str) or effort
+        state.read_cache_control(its)
+        temporary = role == "system" and its.choose("clear_at", ("never", "next_user_message"), "never") != "never"
+        if role != "system" or its.has("content"):
+            _add_message(body, role, its.raw("content"), f"{where}.content", state, temporary and number < last_user)
+    body.put("reasoning_effort", effort, "output_config.effort")
     if answered and body.messages and body.messages[-1]["role"] == "assistant":
         body.put("continue_final_message", True, "continue_final_message")
-    _tools(body, loaded)
+    _tools(body, state)
+    return state.ttls
 
 
 def _format(body: Translation, form: object) -> None:
-    body.call("response_format.json_schema.schema", "output_config.format.schema")
+    body.call("response_format.json_schema", "output_config.format")
     if isinstance(form, dict) and form.get("type") == "json_schema":
-        form = {"type": "json_schema", "json_schema": {"name": "answer", "schema": form.get("schema"), "strict": True}}
+        schema = Fields(form).rest()
+        form = {"type": schema.pop("type"), "json_schema": {"strict": True, **schema}}
     body.put("response_format", form, "output_config.format")
 
 
 # ---------------------------------------------------------------- the conversation
 
 
-def _add_message(body: Translation, role: str, content: object, where: str, loaded: set[object]) -> None:
-    """Append one Anthropic message. Tool results inside a user message become separate chat messages."""
+def _add_message(
+    body: Translation, role: str, content: object, where: str, state: _State, expired: bool = False
+) -> None:
+    """Append one Anthropic message. Tool results inside a user message become separate chat messages.
+
+    :param expired: omit the text, but still apply tool changes.
+    """
     calls: list[object] = []
     parts: dict[str, object] = {}
-    given, thought = len(body.messages), ""
+    reasoning: list[str] = []
+    given = len(body.messages)
     for place, item in parts_of(content, where).items():
-        block = Fields(item, place) if isinstance(content, list) else None
-        kind = block.raw("type") if block else "text"
-        if block and kind == "tool_result":
-            body.give(block.raw("tool_use_id"), _result(block, loaded), place)
-        elif block and kind == "tool_use":
-            function = {"name": block.raw("name"), "arguments": block.raw("input")}
-            calls.append({"id": block.raw("id"), "type": "function", "function": function})
-        elif block and kind == "thinking" and role == "assistant":
-            thought = block.take("thinking", str) or ""
-        elif kind not in ("text", None) and role == "assistant":
-            body.ignored.append(f"{place}:{kind}")  # Only the server that produced it can use it.
-        elif not (role == "system" and _is_billing(item)):
+        block = Fields(item if isinstance(content, list) else {}, place)
+        kind = block.take("type", str) or "text"
+        state.read_cache_control(block)
+        if kind == "tool_result":
+            body.give(block.take("tool_use_id", str), _result(block, state), place)
+        elif kind == "tool_use" and role == "assistant":
+            function = {"name": block.take_if("name", str), "arguments": block.raw("input")}
+            calls.append({"id": block.take_if("id", str), "type": "function", "function": function})
+        elif kind == "thinking" and role == "assistant":
+            reasoning.append(block.take("thinking", str) or "")
+            block.discard("signature")
+        elif kind in ("tool_addition", "tool_removal"):
+            _change_tool(Fields(block.need("tool", dict), block.name("tool")), kind == "tool_addition", state)
+        elif kind != "text" and role == "assistant":
+            skip_item(block, kind)
+        elif role == "system" and kind == "text" and (expired or _is_billing(item)):
+            block.discard("text")
+        else:
             parts[place] = item
-    if parts or calls or (role != "system" and len(body.messages) == given):
-        body.speak(role, parts, calls, where, thought)
+    if parts or calls or any(reasoning) or (role != "system" and len(body.messages) == given):
+        body.speak(role, parts, calls, where, "\n".join(filter(None, reasoning)))
 
 
-def _result(block: Fields, loaded: set[object]) -> object:
-    """Return a tool result's content. Adds the names of deferred tools that it references to ``loaded``."""
+def _result(block: Fields, state: _State) -> object:
+    """Return a tool result's content, and load the deferred tools that it references."""
     content = block.raw("content")
     parts = list(content) if isinstance(content, list) else [content] if content else []
     for number, part in enumerate(parts):
-        if (
-            isinstance(part, Mapping)
-            and part.get("type") == "tool_reference"
-            and isinstance(part.get("tool_name"), str)
-        ):
-            loaded.add(part["tool_name"])
-            parts[number] = f"Loaded: {part['tool_name']}"
+        if isinstance(part, dict):
+            fields = Fields(part, block.name(f"content[{number}]"))
+            state.read_cache_control(fields)
+            if fields.raw("type") == "tool_reference":
+                name = fields.need("tool_name", str)
+                state.loaded[name] = True
+                parts[number] = f"Loaded: {name}"
     if block.take("is_error", bool):
         return [FAILED, *parts]
     return parts if isinstance(content, list) else content
@@ -113,24 +153,38 @@ def _is_billing(part: object) -> bool:
 # ---------------------------------------------------------------- tools
 
 
-def _tools(body: Translation, loaded: set[object]) -> None:
-    """Translate the tools. Deferred tools are included if in ``loaded``, and come last to keep the prefix stable."""
-    offered = []
-    for number, item in enumerate(body.fields.take("tools", list) or []):
-        where = f"tools[{number}]"
-        tool = Fields(item, where)
-        kind = tool.raw("type") or "custom"
-        deferred = bool(tool.raw("defer_loading"))
-        if kind != "custom":  # a server tool, which only Anthropic can run
-            body.ignored.append(f"{where}:{kind}")
-        elif not deferred or str(tool.left.get("name")) in loaded:
-            offered.append((deferred, where, tool))
-    for _, where, tool in sorted(offered, key=lambda each: each[0]):
-        body.call(f"tools[{len(body.tools)}].function.parameters", f"{where}.input_schema")
-        body.offer({"parameters": tool.raw("input_schema"), **tool.left}, where)
+def _change_tool(tool: Fields, added: bool, state: _State) -> None:
+    """Apply a ``tool_addition`` or ``tool_removal``, whose tool is a name or a whole definition."""
+    if tool.choose("type", ("tool_reference", "tool_definition"), "tool_reference") == "tool_reference":
+        state.loaded[tool.need("name", str)] = added
+        return
+    definition = Fields(tool.need("definition", dict), tool.name("definition"))
+    state.tools.append(definition)
+    state.loaded[str(definition.left.get("name"))] = added
+
+
+def _tools(body: Translation, state: _State) -> None:
+    """Translate the tools. Deferred tools are included once loaded, and come last to keep the prefix stable."""
+    # Anthropic's hosted search cannot load deferred tools here, so the model gets them all.
+    load_all = any(str(tool.left.get("type")).startswith("tool_search") for tool in state.tools)
+    for tool in sorted(state.tools, key=lambda each: bool(each.left.get("defer_loading"))):
+        kind = tool.take("type", str) or "custom"
+        deferred = tool.take("defer_loading", bool)
+        state.read_cache_control(tool)
+        if kind != "custom":
+            skip_tool(tool, kind)
+        elif state.loaded.get(str(tool.left.get("name")), load_all or not deferred):
+            description = tool.take("description", str) or ""
+            if examples := unwrap(tool.take("input_examples", list)):
+                description += f"\nExample inputs: {json.dumps(examples, ensure_ascii=False)}"
+            schema = agreed({tool.name(name): unwrap(tool.raw(name)) for name in ("input_schema", "parameters")})
+            body.call(f"tools[{len(body.tools)}].function.parameters", tool.name("input_schema"))
+            body.offer({"description": description, "parameters": schema, **tool.rest()}, tool.where)
+        else:
+            unwrap(tool.tracked)
     choice = Fields(body.fields.raw("tool_choice") or {}, "tool_choice")
     kind = choice.choose("type", (*CHOICES, "tool"), "auto")
-    if choice.raw("disable_parallel_tool_use"):
+    if choice.take("disable_parallel_tool_use", bool):
         body.put("parallel_tool_calls", False, "tool_choice.disable_parallel_tool_use")
     body.call("tool_choice.function", "tool_choice")
     if kind == "tool":

@@ -16,12 +16,14 @@ class MessageWriter(Writer):
     """Writes one response.
 
     :param caches: the client requested prompt caching, so it adds cached tokens to ``input_tokens`` itself.
+    :param shows_thinking: false omits the reasoning, which some models cannot turn off.
     """
 
     thinks = True
 
-    def __init__(self, answer: Answer, caches: bool = False) -> None:
+    def __init__(self, answer: Answer, caches: bool = False, shows_thinking: bool = True) -> None:
         self._answer, self._caches = answer, caches
+        self._shows_thinking = shows_thinking
         self._id = f"msg_{os.urandom(12).hex()}"
         self._open = ""
         """Type of the open content block."""
@@ -29,7 +31,7 @@ class MessageWriter(Writer):
         """Index of the open block; number of tool calls started."""
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
-        said = [{"type": "thinking", "thinking": thought, "signature": ""}] if thought else []
+        said = [{"type": "thinking", "thinking": thought, "signature": ""}] if thought and self._shows_thinking else []
         said += [{"type": "text", "text": text}] if text or not (calls or said) else []
         uses = [_use(call.name, verbatim(call)) for call in calls if not call.cut]
         return self._message([*said, *uses], self._ending(calls), self._usage())
@@ -43,6 +45,8 @@ class MessageWriter(Writer):
         return _event("ping")
 
     def think(self, text: str) -> Iterator[bytes]:
+        if not self._shows_thinking:
+            return
         yield from self._begin("thinking", thinking="", signature="")
         yield self._delta("thinking_delta", thinking=text)
 

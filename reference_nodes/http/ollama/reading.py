@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from reference_nodes.http.fields import Fields
+from reference_nodes.http.fields import Fields, agreed
 from reference_nodes.http.logprobs import read_logprobs
 from reference_nodes.http.refusals import invalid
 from reference_nodes.http.translation import Translation
@@ -16,11 +16,6 @@ from reference_nodes.text.shapes import STRICT
 
 USUAL = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
 """Ollama's default sampling parameters."""
-MACHINERY = (
-    "num_keep", "num_batch", "num_gpu", "main_gpu", "num_thread", "low_vram", "f16_kv", "use_mmap", "use_mlock", "numa",
-    "vocab_only", "logits_all", "embedding_only", "draft_num_predict",
-)  # fmt: skip
-"""Ignored options that only control how a model is run. Those shared with other servers are in ``foreign.py``."""
 LATEST = ":latest"
 """Ollama's default tag, which many clients append to model names."""
 
@@ -32,7 +27,7 @@ def translate(body: Translation) -> None:
         body.put("model", model.removesuffix(LATEST), "model")
     stream = fields.take("stream", bool)
     body.put("stream", stream is not False, "stream")
-    body.drop("shift")
+    fields.accept("shift", False)
     body.logprobs = True
     _options(body, Fields(fields.raw("options") or {}, "options"))
     form = fields.raw("format")
@@ -44,17 +39,14 @@ def translate(body: Translation) -> None:
         schema = {"name": "answer", "schema": form, "strict": strict}
         body.call("response_format.json_schema.schema", "format")
         body.put("response_format", {"type": "json_schema", "json_schema": schema}, "format")
-    think = fields.raw("think")
-    body.put("reasoning_effort" if isinstance(think, str) else "enable_thinking", think, "think")
 
 
 def _options(body: Translation, options: Fields) -> None:
-    for name in MACHINERY:
-        options.raw(name)
     length = options.take("num_predict", int)
-    body.put("max_tokens", -1 if length is None or length < 0 else length, "options.num_predict")
+    body.put("max_tokens", None if length is None else max(length, -1), "options.num_predict")
+    body.defaults.update(USUAL, max_tokens=-1)
     body.call("repetition_penalty", "options.repeat_penalty")
-    for name, value in (USUAL | dict(options.left)).items():
+    for name, value in options.rest().items():
         body.put(name, value, f"options.{name}")
 
 
@@ -67,11 +59,11 @@ def translate_chat(body: Translation) -> bool:
     for number, message in enumerate(given or [{"role": "user"}]):
         where = f"messages[{number}]"
         fields = Fields(message, where)
-        found: dict[str, Any] = {"content": "", **fields.left}
+        found: dict[str, Any] = {"content": "", **fields.rest()}
         if isinstance(found.get("role"), str):
             found["role"] = found["role"].lower()
         if name := found.pop("tool_name", None):
-            found["name"] = name
+            found["name"] = agreed({fields.name("tool_name"): name, fields.name("name"): found.get("name") or None})
         body.say(found, where)
     last = body.messages[-1]
     if last.get("role") == "assistant" and (last["content"] or last.get("thinking")) and not last.get("tool_calls"):
@@ -83,21 +75,23 @@ def translate_prompt(body: Translation) -> bool:
     """Translate an ``/api/generate`` body. Returns False if it has no prompt (a load request). Raises ApiError."""
     translate(body)
     fields = body.fields
-    body.drop("truncate")  # a single prompt has no older turns
+    fields.accept("truncate", False)  # A single prompt has no older turns to drop.
+    if fields.raw("tools"):
+        raise invalid("tools", "is not valid for this endpoint; use /api/chat.", "unsupported_parameter")
     if fields.raw("context"):
         raise invalid("context", "is not supported: send the whole conversation to /api/chat.", "unsupported_parameter")
     body.put("chat_template", fields.raw("template") or None, "template")
-    prompt, system = fields.raw("prompt") or "", fields.raw("system")
+    fields.accept("images", [])
+    fields.accept("system", "")
+    prompt = fields.raw("prompt") or ""
     if fields.take("raw", bool) or fields.left.get("suffix"):
         body.plain = True
         body.put("prompt", prompt, "prompt")
         body.put("logprobs", read_logprobs(fields, chat=True), "logprobs")
-        body.ignored += ["system"] if system else []
         return bool(prompt or fields.left.get("suffix"))
-    if system:
+    if system := fields.raw("system"):
         body.say({"role": "system", "content": system}, "system")
         body.call("messages[0].content", "system")
     body.call(f"messages[{len(body.messages)}].content", "prompt")
-    body.say({"role": "user", "content": prompt, "images": fields.raw("images")}, "prompt")
-    body.call(f"messages[{len(body.messages) - 1}].images", "images")
+    body.say({"role": "user", "content": prompt}, "prompt")
     return bool(prompt)

@@ -23,18 +23,20 @@ class Responses(Translated):
         super().__init__()
         self._asked: Mapping[str, Any] = {}
         self._spaces: Mapping[str, tuple[str, str]] = {}
+        self._tool_types: Mapping[str, str] = {}
         self._writer: ResponseWriter | None = None
 
     def translate(self, body: Translation) -> None:
         self._asked = dict(body.fields.left)
         self._spaces = translate(body)
+        self._tool_types = body.tool_types
 
     def in_stream(self, error: ApiError) -> bool:
         # Codex recognizes a context overflow, and compacts the conversation, only if it arrives in the stream.
         return error.code == "context_length_exceeded" and self._asked.get("stream") is True
 
     async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
-        self._writer = ResponseWriter(answer, self._asked, self._spaces)
+        self._writer = ResponseWriter(answer, self._asked, self._spaces, self._tool_types)
         await tell(answer, request, sender, self._writer)
 
     def broken_off(self, error: ApiError) -> bytes:

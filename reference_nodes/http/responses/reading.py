@@ -6,26 +6,25 @@ The request is built in a ``Translation``: ``put`` sets a field, ``speak`` adds 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
-from reference_nodes.http.fields import Fields
+from reference_nodes.http._tracking import unwrap
+from reference_nodes.http._unsupported import skip_item, skip_tool
+from reference_nodes.http.fields import Fields, checked
 from reference_nodes.http.refusals import invalid
 from reference_nodes.http.tools import NAME
 from reference_nodes.http.translation import Translation, parts_of
 
-HARMLESS = (
-    "stream_options", "max_tool_calls", "context_management", "background_options",
-    "storage_routing", "access_programs", "image",
-)  # fmt: skip
-"""Ignored fields, which only concern execution or OpenAI's hosted tools."""
-LOGPROBS = "message.output_text.logprobs"
 KEPT_ELSEWHERE = ("previous_response_id", "conversation")
 """Fields that refer to a conversation stored on the server, which are rejected."""
 CALLS = {"function_call": "arguments", "custom_tool_call": "input"}
 """Input item types that are tool calls, and the field that holds their arguments."""
 ROLES = ("user", "assistant", "system", "developer")
 RESULTS = tuple(f"{kind}_output" for kind in CALLS)
+TEXT_INPUT = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
+"""The parameters of the function that stands for a custom tool, whose input is free text."""
+CIPHERTEXT_PREFIX = "gAAAAA"
+"""The start of content that OpenAI has encrypted."""
 
 
 def translate(body: Translation) -> dict[str, tuple[str, str]]:
@@ -39,32 +38,34 @@ def translate(body: Translation) -> dict[str, tuple[str, str]]:
             raise invalid(name, "is not supported: nothing is stored here; send the conversation itself.")
     if fields.raw("background"):
         raise invalid("background", "is not supported: nothing is stored here.", "unsupported_parameter")
-    body.drop(*HARMLESS)
-    if LOGPROBS in (fields.take("include", list) or ()):  # All other values concern OpenAI's hosted tools.
-        body.ignored.append(f"include:{LOGPROBS}")
+    fields.ignore("stream_options")
+    fields.ignore("image")  # Settings, not an image.
+    for extra in fields.take("include", list) or ():
+        fields.report(f"include:{checked(extra, str, 'include')}")
     body.move("max_output_tokens", "max_completion_tokens")
-    if (reasoning := fields.take("reasoning", dict)) is not None:
-        body.put("reasoning_effort", reasoning.get("effort"), "reasoning.effort")
-    _format(body, fields.take("text", dict) or {})
+    _format(body, Fields(fields.take("text", dict) or {}, "text"))
     if (instructions := fields.raw("instructions")) is not None:
         body.speak("system", parts_of(instructions, "instructions"), (), "instructions")
-    _input(body, fields.raw("input"))
-    return _tools(body)
+    added: list[Fields] = []
+    _input(body, fields.raw("input"), added)
+    return _tools(body, [*fields.objects("tools"), *added])
 
 
-def _format(body: Translation, text: Mapping[str, Any]) -> None:
+def _format(body: Translation, text: Fields) -> None:
     """Translate ``text.format``, which has the schema fields inline rather than nested under ``json_schema``."""
     body.call("response_format.json_schema", "text.format")
-    form = text.get("format")
+    form = text.raw("format")
     if isinstance(form, dict) and form.get("type") == "json_schema":
-        form = {"type": "json_schema", "json_schema": {name: form[name] for name in form if name != "type"}}
+        schema = Fields(form).rest()
+        form = {"type": schema.pop("type"), "json_schema": schema}
     body.put("response_format", form, "text.format")
 
 
 # ---------------------------------------------------------------- the conversation
 
 
-def _input(body: Translation, given: object) -> None:
+def _input(body: Translation, given: object, tools: list[Fields]) -> None:
+    """Translate the conversation, and append the tools that it defines to ``tools``."""
     body.call("messages", "input")
     if isinstance(given, str):
         body.speak("user", parts_of(given, "input"), (), "input")
@@ -76,12 +77,13 @@ def _input(body: Translation, given: object) -> None:
     if not given:
         raise invalid("input", "is empty.")
     for number, item in enumerate(given):
-        _item(body, item, f"input[{number}]")
+        _item(body, item, f"input[{number}]", tools)
 
 
-def _item(body: Translation, item: object, where: str) -> None:
+def _item(body: Translation, item: object, where: str, tools: list[Fields]) -> None:
     fields = Fields(item, where)
     kind = fields.take("type", str) or "message"
+    fields.discard("id", "status")
     if kind == "message":
         role = fields.choose("role", ROLES, "")
         if not role:
@@ -90,31 +92,65 @@ def _item(body: Translation, item: object, where: str) -> None:
             "system" if role == "developer" else role, parts_of(fields.raw("content"), f"{where}.content"), (), where
         )
     elif kind in CALLS:
-        _call(body, fields, kind, where)
+        arguments = unwrap(fields.raw(CALLS[kind]))
+        _call(body, fields, _named(fields), arguments if kind == "function_call" else {"input": arguments})
     elif kind in RESULTS:
-        body.give(fields.raw("call_id"), fields.raw("output"), where)
+        body.give(fields.take("call_id", str), fields.raw("output"), where)
         body.call(f"messages[{len(body.messages) - 1}].content", f"{where}.output")
     elif kind == "item_reference":
         raise invalid(
             where, "is an `item_reference`, but this server stores no items: send the item itself.", "unsupported_value"
         )
     elif kind == "reasoning":
-        parts = fields.take("content", list) or []  # reasoning without plain content is only usable by its producer
-        said = [part["text"] for part in parts if isinstance(part, dict) and isinstance(part.get("text"), str)]
-        if said:
-            body.speak("assistant", {}, (), where, "\n".join(said))
+        _reasoning(body, fields)
+    elif kind == "agent_message":
+        _agent_message(body, fields)
+    elif kind == "additional_tools":
+        fields.accept("role", "developer")
+        tools += fields.objects("tools")
+    elif kind == "tool_search_call":
+        fields.accept("execution", "client")
+        _call(body, fields, "tool_search", fields.raw("arguments"))
+    elif kind == "tool_search_output":
+        fields.accept("execution", "client")
+        found = list(fields.objects("tools"))
+        tools += found
+        names = ", ".join(str(tool.left["name"]) for tool in found if tool.has("name"))
+        body.give(fields.take("call_id", str), f"Loaded: {names or 'nothing'}", where)
     else:
-        body.ignored.append(f"{where}:{kind}")
+        skip_item(fields, kind)
 
 
-def _call(body: Translation, fields: Fields, kind: str, where: str) -> None:
+def _call(body: Translation, fields: Fields, name: object, arguments: object) -> None:
     """Attach a tool call to the preceding assistant message, so that the same output yields the same prompt."""
-    arguments = fields.raw(CALLS[kind])
-    function = {
-        "name": _named(fields.left),
-        "arguments": arguments if kind == "function_call" else {"input": arguments},
-    }
-    body.speak("assistant", {}, [{"id": fields.raw("call_id"), "type": "function", "function": function}], where)
+    call = {"id": fields.take_if("call_id", str), "function": {"name": name, "arguments": arguments}}
+    body.speak("assistant", {}, [call], fields.where)
+
+
+def _reasoning(body: Translation, fields: Fields) -> None:
+    """Append plain reasoning. Only its producer can use a summary or encrypted reasoning."""
+    fields.accept("summary", [])
+    for part in fields.objects("content"):
+        part.accept("type", "reasoning_text", "text")
+        if text := part.take_if("text", str):
+            body.speak("assistant", {}, (), fields.where, text)
+
+
+def _agent_message(body: Translation, fields: Fields) -> None:
+    """Append a message between Codex's agents as a user message."""
+    author = fields.take("author", str) or "another agent"
+    recipient = fields.take("recipient", str) or "you"
+    parts = parts_of(fields.raw("content"), fields.name("content"))
+    for place, part in parts.items():
+        # Codex puts a call's argument here as the server returned it, so ours is plain text.
+        if isinstance(part, dict) and part.get("type") == "encrypted_content":
+            inner = Fields(part, place)
+            inner.discard("type")
+            text = inner.need("encrypted_content", str)
+            if text.startswith(CIPHERTEXT_PREFIX):
+                raise invalid(place, "was encrypted by another provider; send it as text.", "unsupported_value")
+            parts[place] = text
+    body.speak("user", {fields.where: f"Message from {author} to {recipient}:", **parts}, (), fields.where)
 
 
 # ---------------------------------------------------------------- tools
@@ -125,51 +161,67 @@ def full_name(namespace: object, name: object) -> Any:
     return f"{namespace}.{name}" if isinstance(namespace, str) and namespace else name
 
 
-def _tools(body: Translation) -> dict[str, tuple[str, str]]:
+def _tools(body: Translation, tools: list[Fields]) -> dict[str, tuple[str, str]]:
     spaces: dict[str, tuple[str, str]] = {}
     allowed = _choice(body, body.fields.raw("tool_choice"))
 
-    def offer(function: dict[str, Any], where: str) -> None:
-        if allowed is None or str(function.get("name")) in allowed:
-            body.offer(function, where)
-
-    for number, item in enumerate(body.fields.take("tools", list) or []):
-        where = f"tools[{number}]"
-        tool = Fields(item, where)
-        kind = tool.take("type", str)
-        if kind == "function":
-            offer(dict(tool.left), where)
-        elif kind == "namespace":
-            space = tool.need("name", str)
-            if not NAME.fullmatch(space):  # It becomes a prefix of each function's name.
-                raise invalid(tool.name("name"), f"is {space!r}; use 1 to 128 letters, digits and _ . : / - only.")
-            for inner, each in enumerate(tool.take("tools", list) or []):
-                function = dict(Fields(each, f"{where}.tools[{inner}]").left)
-                name = function.get("name")
-                if function.pop("type", "function") != "function" or not isinstance(name, str):
-                    body.ignored.append(f"{where}.tools[{inner}]")
-                    continue
-                function["name"] = full_name(space, name)
-                spaces[function["name"]] = (space, name)
-                offer(function, f"{where}.tools[{inner}]")
+    def offer(tool: Fields, space: str | None = None) -> None:
+        kind = tool.take("type", str) or "function"
+        if kind == "tool_search" and tool.raw("execution") == "client":
+            short_name = kind
+        elif kind in ("function", "custom"):
+            short_name = tool.need("name", str)
         else:
-            body.ignored.append(f"{where}:{kind}")
+            skip_tool(tool, kind)
+            return
+        name = full_name(space, short_name)
+        if allowed is not None and name not in allowed:
+            unwrap(tool.tracked)
+            return
+        if space:
+            spaces[name] = (space, short_name)
+        body.tool_types[name] = kind
+        body.offer({**(_custom_tool(tool) if kind == "custom" else tool.rest()), "name": name}, tool.where)
+
+    for tool in tools:
+        if tool.left.get("type") != "namespace":
+            offer(tool)
+            continue
+        tool.discard("type")
+        space = tool.need("name", str)
+        if not NAME.fullmatch(space):  # It becomes a prefix of each function's name.
+            raise invalid(tool.name("name"), f"is {space!r}; use 1 to 128 letters, digits and _ . : / - only.")
+        for member in tool.objects("tools"):
+            offer(member, space)
     return spaces
+
+
+def _custom_tool(tool: Fields) -> dict[str, Any]:
+    """Describe a custom tool as a function. The model sees its grammar, which is reported as it is not enforced."""
+    description = tool.take("description", str) or ""
+    form = tool.options("format")
+    form.accept("type", "text")
+    if grammar := form.take("definition", str):
+        description += f"\nThe input must match this grammar:\n{grammar}"
+        form.skip("grammar")
+    return {"description": description, "parameters": TEXT_INPUT}
 
 
 def _choice(body: Translation, choice: object) -> set[str] | None:
     """Translate ``tool_choice``. Returns the names of the allowed functions, or None if all are allowed."""
     allowed = None
-    if isinstance(choice, dict) and choice.get("type") == "function":  # the name is not nested here
-        choice = {"type": "function", "function": {"name": _named(choice)}}
-    elif isinstance(choice, dict) and choice.get("type") == "allowed_tools":
-        listed = Fields(choice, "tool_choice").take("tools", list) or []
-        allowed = {str(_named(tool)) for tool in listed if isinstance(tool, dict)}
-        choice = choice.get("mode")
+    fields = Fields(choice if isinstance(choice, dict) else {}, "tool_choice")
+    kind = fields.raw("type")
+    if kind in ("function", "custom"):  # the name is not nested here
+        choice = {"type": "function", "function": {"name": _named(fields)}}
+    elif kind == "allowed_tools":
+        allowed = {_named(tool) or tool.take("type", str) or "" for tool in fields.objects("tools")}
+        choice = fields.raw("mode")
     body.call("tool_choice.function", "tool_choice")
     body.put("tool_choice", choice, "tool_choice")
     return allowed
 
 
-def _named(tool: Mapping[str, Any]) -> Any:
-    return full_name(tool.get("namespace"), tool.get("name"))
+def _named(tool: Fields) -> Any:
+    tool.accept("type", "function", "custom")
+    return full_name(tool.take_if("namespace", str), tool.take_if("name", str))

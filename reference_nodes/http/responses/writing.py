@@ -10,7 +10,7 @@ from typing import Any
 from reference_nodes.http.api import Writer
 from reference_nodes.http.forms import event
 from reference_nodes.http.refusals import ApiError
-from reference_nodes.http.tools import Call
+from reference_nodes.http.tools import Call, arguments_of, verbatim
 from reference_nodes.text.answer import Answer
 
 ASKED: dict[str, Any] = {
@@ -24,6 +24,8 @@ LONG = ("instructions", "metadata", "text")
 
 PARTS = {"message": "output_text", "reasoning": "reasoning_text"}
 """Content part type by output item type."""
+CALL_TYPES = {"function": "function_call", "custom": "custom_tool_call", "tool_search": "tool_search_call"}
+"""Output item type by tool type."""
 
 
 class ResponseWriter(Writer):
@@ -32,12 +34,20 @@ class ResponseWriter(Writer):
     :param answer: None if there is only an error to report.
     :param asked: the request body.
     :param spaces: maps the name that the model sees to (namespace, name), for namespaced functions.
+    :param tool_types: the type of each tool, by that name; ``function`` by default.
     """
 
     thinks = True
 
-    def __init__(self, answer: Answer | None, asked: Mapping[str, Any], spaces: Mapping[str, tuple[str, str]]) -> None:
+    def __init__(
+        self,
+        answer: Answer | None,
+        asked: Mapping[str, Any],
+        spaces: Mapping[str, tuple[str, str]],
+        tool_types: Mapping[str, str] | None = None,
+    ) -> None:
         self._answer, self._spaces = answer, spaces
+        self._tool_types = tool_types or {}
         self._head = {
             "id": _id("resp"),
             "object": "response",
@@ -87,6 +97,8 @@ class ResponseWriter(Writer):
     def arguments(self, text: str) -> Iterator[bytes]:
         assert self._open is not None
         self._text.append(text)
+        if self._open["type"] != "function_call":
+            return
         yield self._event("response.function_call_arguments.delta", delta=text, item_id=self._open["id"], **self._at)
 
     def end(self, calls: Sequence[Call]) -> Iterator[bytes]:
@@ -129,10 +141,15 @@ class ResponseWriter(Writer):
             return
         item, kind, text = self._open, self._open["type"], "".join(self._text)
         self._open, self._text = None, []
-        if kind == "function_call":
-            said = {"arguments": text, "name": item["name"], "item_id": item["id"]}
-            yield self._event("response.function_call_arguments.done", **said, **self._at)
-            yield self._done({**item, "arguments": text, "status": "incomplete" if cut else "completed"})
+        if kind not in PARTS:
+            payload = _payload(kind, Call("", text))
+            place = {"item_id": item["id"], **self._at}
+            if kind == "function_call":
+                yield self._event("response.function_call_arguments.done", **payload, name=item["name"], **place)
+            elif kind == "custom_tool_call":
+                yield self._event("response.custom_tool_call_input.delta", delta=payload["input"], **place)
+                yield self._event("response.custom_tool_call_input.done", **payload, **place)
+            yield self._done({**item, **payload, "status": "incomplete" if cut else "completed"})
             return
         done, place = _text_item(kind, text, self._status, item["id"]), self._part(item)
         yield self._event(f"response.{PARTS[kind]}.done", text=text, logprobs=[], **place)
@@ -153,9 +170,10 @@ class ResponseWriter(Writer):
 
     def _call(self, call: Call) -> dict[str, Any]:
         space, name = self._spaces.get(call.name, (None, call.name))
-        found = {"type": "function_call", "id": _id("fc"), "call_id": _id("call"), "name": name}
+        kind = CALL_TYPES[self._tool_types.get(call.name, "function")]
+        found = {"type": kind, "id": _id("fc"), "call_id": _id("call"), "name": name}
         found |= {"namespace": space} if space else {}
-        return {**found, "arguments": call.arguments, "status": "incomplete" if call.cut else "completed"}
+        return {**found, **_payload(kind, call), "status": "incomplete" if call.cut else "completed"}
 
     def _response(self, status: str) -> dict[str, Any]:
         return {
@@ -167,6 +185,16 @@ class ResponseWriter(Writer):
             "output": self._items,
             "usage": _usage(self._answer) if self._answer and status in ("completed", "incomplete") else None,
         }
+
+
+def _payload(kind: str, call: Call) -> dict[str, Any]:
+    """Return a call's arguments as the fields of an output item of type ``kind``."""
+    if kind == "custom_tool_call":
+        text = arguments_of(call).get("input")
+        return {"input": text if isinstance(text, str) else call.arguments}
+    if kind == "tool_search_call":
+        return {"execution": "client", "arguments": verbatim(call) if call.arguments else {}}
+    return {"arguments": call.arguments}
 
 
 def _usage(answer: Answer) -> dict[str, Any]:

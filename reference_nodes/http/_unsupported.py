@@ -1,0 +1,47 @@
+"""Decide whether an unsupported part of a request is reported or rejected. No I/O."""
+
+from __future__ import annotations
+
+from reference_nodes.http.fields import Fields
+from reference_nodes.http.refusals import invalid
+
+MEDIA = frozenset((
+    "image", "images", "image_url", "image_data", "multimodal_data", "multi_modal_data", "audio", "audios",
+    "input_audio", "video", "videos", "files", "attachments",
+))  # fmt: skip
+CONTENT = MEDIA | {
+    "content", "system", "system_prompt", "instructions", "documents", "input_prefix", "input_suffix", "input_extra",
+    "tools", "functions", "mcp_servers", "tool_calls", "input_schema", "schema", "json_schema", "lora",
+}  # fmt: skip
+"""Fields that would change the answer wherever they appear."""
+PROVIDER_ONLY = ("web_search", "image_generation", "tool_search", "advisor", "server_tool_use", "redacted_thinking")
+"""Type prefixes of the hosted tools that coding agents add unasked, and of history that only a provider can use."""
+MAX_REPORTED = 1000
+
+
+def ignored_fields(fields: Fields) -> tuple[str, ...]:
+    """Return the paths of all that the parsers left unread. Raises :class:`ApiError` if any of it is content."""
+    paths: list[str] = []
+    for path, name, value in fields.tracked.leftovers():
+        if value and name in CONTENT:
+            advice = ": this cluster reads text only." if name in MEDIA else " here; omit it."
+            raise invalid(path, f"is not supported{advice}", "unsupported_parameter")
+        if len(paths) < MAX_REPORTED:
+            paths.append(path)
+    return tuple(paths)
+
+
+def skip_tool(tool: Fields, kind: str) -> None:
+    """Report a tool of an unsupported type if it is :data:`PROVIDER_ONLY`. Otherwise raise :class:`ApiError`."""
+    if not kind.startswith(PROVIDER_ONLY):
+        text = f"is {kind!r}, which is not supported; omit the tool, or define it as a function with a schema."
+        raise invalid(tool.name("type"), text, "unsupported_value")
+    tool.skip(kind)
+
+
+def skip_item(item: Fields, kind: str) -> None:
+    """Like :func:`skip_tool`, for an item of the conversation. An empty one is also only reported."""
+    if not kind.startswith(PROVIDER_ONLY) and item.left.keys() - {"id", "status"}:
+        text = f"is {kind!r}, which is not supported; omit the item, or send its content as text."
+        raise invalid(item.name("type"), text, "unsupported_value")
+    item.skip(kind)

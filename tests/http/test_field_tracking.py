@@ -1,0 +1,253 @@
+"""Every request field is applied, rejected or reported, at any depth and in every API."""
+
+from __future__ import annotations
+
+from itertools import cycle
+from typing import Any
+
+import httpx
+import pytest
+from anthropic.types.beta.message_create_params import MessageCreateParamsBase
+from ollama._types import ChatRequest, GenerateRequest
+from openai.types.chat.completion_create_params import CompletionCreateParamsBase as ChatParams
+from openai.types.completion_create_params import CompletionCreateParamsBase
+from openai.types.responses.response_create_params import ResponseCreateParamsBase
+
+from reference_nodes.http._infill import Completion, Infilling
+from reference_nodes.http.app import CHAT, COMPLETION
+from reference_nodes.http.messages import Messages
+from reference_nodes.http.ollama import Ollama, OllamaPrompt
+from reference_nodes.http.refusals import ApiError
+from reference_nodes.http.responses import Responses
+from reference_nodes.text.request import Request
+from tests.http.bodies import BODIES, CALL, USER, Place, changed, places
+from tests.http.client_types import variants
+from tests.http.test_any_body import model as model
+from tests.http.test_any_body import side as side
+
+TOOL = {"name": "abc"}
+APIS: dict[str, tuple[Any, dict[str, Any], Any]] = {
+    "chat": (CHAT, {"messages": [USER]}, ChatParams),
+    "completions": (COMPLETION, {"prompt": "a"}, CompletionCreateParamsBase),
+    "responses": (Responses, {"input": "a"}, ResponseCreateParamsBase),
+    "messages": (Messages, {"messages": [USER]}, MessageCreateParamsBase),
+    "ollama": (Ollama, {"messages": [USER]}, ChatRequest),
+    "generate": (OllamaPrompt, {"prompt": "a"}, GenerateRequest),
+    "native": (Completion, {"prompt": "a"}, None),
+    "infill": (Infilling, {"prompt": "a"}, None),
+}
+"""Each API's adapter, its smallest body, and the official client's request type."""
+LABELS = {
+    "user", "safety_identifier", "metadata", "store", "service_tier", "prompt_cache_key", "id", "status", "signature",
+}  # fmt: skip
+"""The manual lists these as accepted and discarded."""
+
+
+def read(api: str, **fields: Any) -> Request:
+    adapter, base, _ = APIS[api]
+    return adapter().read(base | fields)
+
+
+def outcome(api: str, body: dict[str, Any]) -> Request | None:
+    try:
+        return read(api, **body)
+    except ApiError:
+        return None
+
+
+def is_reported(request: Request, place: Place) -> bool:
+    path = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in place)[1:]
+    names = [name.partition(":")[0] for name in request.ignored]
+    return any(f"{path}.".startswith((f"{name}.", f"{name}[")) for name in names)
+
+
+def in_context(body: dict[str, Any]) -> dict[str, Any]:
+    """Add what a field needs in order to have an effect."""
+    if "tool_choice" in body:
+        return body | {"tools": [TOOL]}
+    if "repeat_last_n" in body.get("options", ()):
+        return body | {"repeat_penalty": 1.1}
+    if "messages" in body:
+        return body | {"messages": [USER, *({"role": "user"} | each for each in body["messages"]), USER]}
+    return body
+
+
+@pytest.mark.parametrize("api", [api for api in APIS if APIS[api][2]])
+def test_no_change_to_an_official_clients_request_goes_unnoticed(api: str) -> None:
+    unknown_values = cycle(["a", 7, False, ["a"], {"a": 1}, {}, ""])
+    unnoticed = {}
+    num_accepted = 0
+    for body in map(in_context, variants(APIS[api][2])):
+        request = outcome(api, body)
+        if request is None:
+            continue
+        num_accepted += 1
+        for place, value in places(body):
+            if isinstance(value, list) or LABELS & set(place) or is_reported(request, place):
+                continue
+            if isinstance(value, dict):
+                new = value | {"zzz": next(unknown_values)}
+            else:
+                new = not value if isinstance(value, bool) else value * 2
+            if new != value and outcome(api, changed(body, place, new)) == request:
+                unnoticed[place] = body[place[0]]
+    assert not unnoticed, "\n".join(map(str, unnoticed.items()))
+    assert num_accepted > 20
+
+
+@pytest.mark.parametrize("name", BODIES)
+def test_every_route_reports_or_rejects_an_unknown_field(side: Any, name: str) -> None:
+    path, body = BODIES[name]
+    response = httpx.post(side.address + path, json=body | {"zzz": "a"}, timeout=120, trust_env=False)
+    if response.status_code == 200:
+        assert response.headers["dsdp-ignored"].split(", ").count("zzz") == 1
+    else:
+        assert response.json()["error"]["param"] == "zzz"
+
+
+@pytest.mark.parametrize(
+    ("api", "fields", "path"),
+    [
+        ("chat", {"messages": [USER | {"content": [{"text": "a", "x": 1}]}]}, "messages[0].content[0].x"),
+        ("chat", {"tools": [{"type": "web_search", "x": 1}]}, "tools[0]:web_search"),
+        ("ollama", {"options": {"x": {"y": 1}}}, "options.x"),
+        ("ollama", {"messages": [USER | {"x": [{"y": 1}]}]}, "messages[0].x"),
+        ("messages", {"system": "a", "messages": [USER | {"x": 1}]}, "messages[0].x"),
+        ("messages", {"tools": [TOOL | {"x": {"y": 1}}]}, "tools[0].x"),
+        ("responses", {"text": {"format": {"type": "json_schema", "schema": {}, "x": 1}}}, "text.format.x"),
+    ],
+)
+def test_a_field_is_reported_once_by_the_clients_path(api: str, fields: dict[str, Any], path: str) -> None:
+    assert read(api, **fields).ignored == (path,)
+
+
+@pytest.mark.parametrize(
+    ("api", "fields", "param"),
+    [
+        ("generate", {"raw": True, "images": ["AAAA"]}, "images"),
+        ("generate", {"suffix": "a", "images": ["AAAA"]}, "images"),
+        ("generate", {"raw": True, "system": "a"}, "system"),
+        ("generate", {"tools": [TOOL]}, "tools"),
+        ("native", {"image_data": [{"data": "AAAA"}]}, "image_data"),
+        ("native", {"input_suffix": "a"}, "input_suffix"),
+        ("chat", {"messages": [USER | {"tools": [TOOL]}]}, "messages[0].tools"),
+        ("chat", {"messages": [USER | {"tool_calls": [CALL]}]}, "messages[0].tool_calls"),
+        ("chat", {"tools": [{"type": "custom", "custom": TOOL}]}, "tools[0].type"),
+        ("chat", {"tools": [TOOL | {"input_schema": {"type": "object"}}]}, "tools[0].input_schema"),
+        ("messages", {"mcp_servers": [TOOL]}, "mcp_servers"),
+        ("messages", {"tools": [{"type": "bash_20250124", "name": "bash"}]}, "tools[0].type"),
+        ("responses", {"input": [USER, {"type": "compaction", "encrypted_content": "a"}]}, "input[1].type"),
+        ("native", {"n_predict": 2, "max_tokens": 3}, "max_tokens"),
+        ("native", {"n_predict": 2, "num_predict": 3}, "num_predict"),
+        ("native", {"min_keep": 5}, "min_keep"),
+        ("ollama", {"seed": 1, "options": {"seed": 2}}, "seed"),
+        ("chat", {"repetition_penalty": 1.1, "rep_pen": 1.2}, "rep_pen"),
+        ("chat", {"enable_thinking": True, "thinking": False}, "thinking"),
+        ("chat", {"thinking": {"type": "sometimes"}}, "thinking.type"),
+        ("chat", {"reasoning_budget": -2}, "reasoning_budget"),
+    ],
+)
+def test_unsupported_content_and_contradictions_are_rejected(api: str, fields: dict[str, Any], param: str) -> None:
+    with pytest.raises(ApiError) as caught:
+        read(api, **fields)
+    assert caught.value.param == param
+
+
+@pytest.mark.parametrize(
+    ("api", "fields", "redundant"),
+    [
+        ("native", {"n_predict": 0}, {"max_tokens": 0, "min_keep": 0}),
+        ("native", {}, {"seed": 4294967295}),
+        ("native", {"grammar": 'root ::= "a"'}, {"grammar_string": 'root ::= "a"'}),
+        ("completions", {"max_tokens": 2}, {"max_completion_tokens": 2, "n_predict": 2}),
+        ("responses", {"max_output_tokens": 2}, {"max_completion_tokens": 2, "max_tokens": 2}),
+        ("messages", {"stop_sequences": ["a"]}, {"stop": ["a"]}),
+        ("ollama", {"options": {"temperature": 0}}, {"temperature": 0}),
+        ("generate", {"raw": True}, {"think": False, "images": [], "system": ""}),
+    ],
+)
+def test_neutral_values_and_agreeing_aliases(api: str, fields: dict[str, Any], redundant: dict[str, Any]) -> None:
+    assert read(api, **fields, **redundant) == read(api, **fields)
+
+
+@pytest.mark.parametrize(
+    ("api", "fields", "enabled", "budget"),
+    [
+        ("chat", {"thinking": False}, False, None),
+        ("chat", {"reasoning": {"effort": "none"}}, False, None),
+        ("chat", {"reasoning": {"enabled": True, "max_tokens": 9}}, True, 9),
+        ("chat", {"thinking_token_budget": 0}, None, 0),
+        ("chat", {"thinking_budget_tokens": -1}, None, None),
+        ("responses", {"reasoning": {"effort": "none"}}, False, None),
+        ("ollama", {"think": True, "options": {"reasoning_budget": 9}}, True, 9),
+        ("messages", {"thinking": {"type": "enabled", "budget_tokens": 9}}, True, 9),
+        ("messages", {"thinking": {"type": "adaptive"}}, None, None),
+        ("messages", {}, False, None),
+    ],
+)
+def test_reasoning_controls(api: str, fields: dict[str, Any], enabled: bool | None, budget: int | None) -> None:
+    request = read(api, **fields)
+    assert request.variables.get("enable_thinking") is enabled
+    assert (request.reasoning_budget, request.ignored) == (budget, ())
+
+
+@pytest.mark.parametrize("api", ["native", "completions"])
+def test_sillytavern_request(api: str) -> None:
+    """The fields that version 1.19 sends to llama-server."""
+    names_by_value = [
+        (9, "max_new_tokens max_tokens n_predict num_predict"),
+        (5, "seed sampler_seed top_k mirostat_tau dry_allowed_length dry_base"),
+        (1.2, "repetition_penalty rep_pen repeat_penalty"),
+        (512, "rep_pen_range repetition_penalty_range repeat_last_n truncation_length num_ctx"),
+        (0.5, "temperature top_p mirostat_eta xtc_threshold adaptive_decay"),
+        (1, "typical_p typical smoothing_curve tfs guidance_scale rep_pen_slope n"),
+        (0, "min_p frequency_penalty presence_penalty skew min_tokens smoothing_factor dry_multiplier top_a nsigma"),
+        (0, "dry_penalty_last_n max_tokens_second mirostat_mode mirostat xtc_probability top_n_sigma min_keep"),
+        (-0.01, "adaptive_target"),
+        (True, "add_bos_token skip_special_tokens include_reasoning cache_prompt stream"),
+        (False, "ban_eos_token ignore_eos"),
+        ("", "custom_token_bans negative_prompt grammar"),
+        ("a", "api_type api_server"),
+        ([], "banned_strings logit_bias"),
+        (["a"], "stop stopping_strings dry_sequence_breakers samplers"),
+    ]
+    request = read(api, **{name: value for value, names in names_by_value for name in names.split()})
+    assert (request.max_tokens, request.seed, request.stop) == (9, 5, ("a",))
+    assert request.parameters == read(api, repeat_penalty=1.2, repeat_last_n=512, min_p=0).parameters
+
+
+def test_codex_additional_tools_and_agent_messages() -> None:
+    namespace = {"type": "namespace", "name": "n", "tools": [{"type": "custom", "name": "exec"}]}
+    task = {"type": "encrypted_content", "encrypted_content": "Count."}
+    items = [
+        {"type": "additional_tools", "role": "developer", "tools": [namespace]},
+        {"type": "agent_message", "author": "a", "recipient": "b", "content": [{"text": "Task:"}, task]},
+        {"type": "tool_search_call", "call_id": "1", "execution": "client", "arguments": {"query": "abc"}},
+        {"type": "tool_search_output", "call_id": "1", "tools": [TOOL]},
+    ]
+    request = read("responses", input=items)
+    assert [tool["function"]["name"] for tool in request.tools] == ["n.exec", "abc"]
+    assert [each["content"] for each in request.messages] == ["Message from a to b:\nTask:\nCount.", "", "Loaded: abc"]
+    assert request.ignored == ()
+    task["encrypted_content"] = "gAAAAABo"
+    with pytest.raises(ApiError, match="encrypted by another provider"):
+        read("responses", input=items)
+
+
+def test_claude_code_tool_changes() -> None:
+    tools = [{"name": "removed"}, TOOL, *({"name": name, "defer_loading": True} for name in ("added", "hidden"))]
+    blocks = [
+        {"type": "tool_removal", "tool": {"type": "tool_reference", "name": "removed"}},
+        {"type": "tool_addition", "tool": {"type": "tool_reference", "name": "added"}},
+        {"type": "tool_addition", "tool": {"type": "tool_definition", "definition": TOOL | {"description": "new"}}},
+    ]
+    request = read("messages", tools=tools, messages=[USER, {"role": "system", "content": blocks}])
+    functions = [tool["function"] for tool in request.tools]
+    assert [(each["name"], each["description"]) for each in functions] == [("abc", "new"), ("added", "")]
+    assert (request.messages, request.ignored) == ((USER,), ())
+
+
+def test_a_temporary_system_message_ends_at_the_next_user_message() -> None:
+    old, new = ({"role": "system", "content": text, "clear_at": "next_user_message"} for text in ("old", "new"))
+    request = read("messages", messages=[USER, old, {"role": "assistant", "content": "a"}, USER, new])
+    assert [message["content"] for message in request.messages] == ["hello", "a", "hello", "new"]
