@@ -61,6 +61,14 @@ def is_reported(request: Request, place: Place) -> bool:
     return any(f"{path}.".startswith((f"{name}.", f"{name}[")) for name in names)
 
 
+def has_no_effect(body: dict[str, Any], request: Request, place: Place) -> bool:
+    """Return whether a field is a label, or concerns a tool that the client itself withholds or has loaded."""
+    if LABELS & set(place) or place[-2:] in (("json_schema", "name"), ("format", "name")):
+        return True
+    withheld = "tool_choice" in body or any(tool.get("defer_loading") for tool in body.get("tools", ()))
+    return ("tools" in place and withheld and not request.tools) or place[-2:] == ("definition", "defer_loading")
+
+
 def in_context(body: dict[str, Any]) -> dict[str, Any]:
     """Add what a field needs in order to have an effect."""
     if "tool_choice" in body:
@@ -83,10 +91,12 @@ def test_no_change_to_an_official_clients_request_goes_unnoticed(api: str) -> No
             continue
         num_accepted += 1
         for place, value in places(body):
-            if isinstance(value, list) or LABELS & set(place) or is_reported(request, place):
+            if isinstance(value, list) or has_no_effect(body, request, place) or is_reported(request, place):
                 continue
             if isinstance(value, dict):
                 new = value | {"zzz": next(unknown_values)}
+            elif isinstance(value, str):
+                new = value + "z"
             else:
                 new = not value if isinstance(value, bool) else value * 2
             if new != value and outcome(api, changed(body, place, new)) == request:

@@ -153,6 +153,7 @@ async def test_thoughts_come_apart_from_the_text(town: Town, tmp_path: Path) -> 
         assert "".join(event.delta for event in found if event.type == "response.reasoning_text.delta") == "Say rain."
 
         cold: Any = {"messages": HELLO, "max_tokens": 99, "extra_body": {"temperature": 0}, **asked}
+        cold["thinking"] = {"type": "adaptive"}
         async with second.messages.stream(**cold) as stream:
             blocks = (await stream.get_final_message()).content
         for content in (blocks, (await second.messages.create(**cold)).content):

@@ -33,6 +33,8 @@ class _State:
     """The request's tools, then those that the conversation defines."""
     loaded: dict[str, bool] = field(default_factory=dict)
     """By tool name: whether the conversation last added or removed it."""
+    references: list[Fields] = field(default_factory=list)
+    """The tools that it adds or removes by name."""
     ttls: list[object] = field(default_factory=list)
 
     def read_cache_control(self, fields: Fields) -> None:
@@ -157,6 +159,7 @@ def _change_tool(tool: Fields, added: bool, state: _State) -> None:
     """Apply a ``tool_addition`` or ``tool_removal``, whose tool is a name or a whole definition."""
     if tool.choose("type", ("tool_reference", "tool_definition"), "tool_reference") == "tool_reference":
         state.loaded[tool.need("name", str)] = added
+        state.references.append(tool)
         return
     definition = Fields(tool.need("definition", dict), tool.name("definition"))
     state.tools.append(definition)
@@ -165,6 +168,10 @@ def _change_tool(tool: Fields, added: bool, state: _State) -> None:
 
 def _tools(body: Translation, state: _State) -> None:
     """Translate the tools. Deferred tools are included once loaded, and come last to keep the prefix stable."""
+    names = {str(tool.left.get("name")) for tool in state.tools}
+    for reference in state.references:
+        if reference.tracked["name"] not in names:
+            reference.report(".name")
     # Anthropic's hosted search cannot load deferred tools here, so the model gets them all.
     load_all = any(str(tool.left.get("type")).startswith("tool_search") for tool in state.tools)
     for tool in sorted(state.tools, key=lambda each: bool(each.left.get("defer_loading"))):
