@@ -44,7 +44,8 @@ async def serving(folder, family):
         return answer
 
     with actor.loaded():
-        async with open_node(town.config(Role.LEADER, Role.VERIFIER, target=actor.folder)) as node:
+        config = town.config(Role.LEADER, Role.VERIFIER, Role.VOTER, target=actor.folder, store=folder / "votes.db")
+        async with open_node(config) as node:
             config = town.config(Role.CLIENT, Role.DRAFTER, target=actor.folder, draft="ngram")
             async with open_node(replace(config, peers=(str(node.address),))) as client:
                 await node.wait_for(Role.DRAFTER, 1)
@@ -114,6 +115,7 @@ async def test_other_limits_still_hold(tmp_path):
     async with serving(tmp_path, "Ministral 3") as (actor, ask):
         for budget, fields, expected in (
             (0, {}, ("", "Cut.", "stop", 9)),
+            (2, {"commit": "quorum"}, ("01", "Cut.", "stop", 11)),
             (99, {}, ("0123", "Own.", "stop", 11)),
             (2, {"stop": "t"}, ("01", "Cu", "stop", 9)),
             (2, {"max_tokens": 3}, ("01", "", "length", 3)),
