@@ -115,4 +115,4 @@ class Request:
     chat_defaults: bool = False
     """Whether the model's recommended chat settings replace ``sampling`` and ``parameters``."""
     reasoning_budget: int | None = None
-    """Maximum number of reasoning tokens, after which the reasoning is closed and the model answers; None is unlimited."""
+    """Number of reasoning tokens after which the reasoning is closed and the model answers; None is unlimited."""
