@@ -6,7 +6,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any, Protocol
 
 import trio
@@ -84,6 +84,8 @@ class Node:
         """models that a local client is waiting for, and that some machine of the cluster should load"""
         self.api: str | None = None
         """address of its HTTP API"""
+        self.embedding_contexts: Callable[[], dict[str, int]] = dict
+        """returns the context length of each embedding model that its HTTP API has loaded, by name"""
         self.problems: dict[str, Problem] = {}
         """local faults by code; whoever adds one removes it when it is resolved"""
 

@@ -87,6 +87,10 @@ def status_document(node: Node) -> dict[str, Any]:
         ],
         "notices": [notice.document() for notice in notices(node)],
     }
+    if contexts := node.embedding_contexts():
+        document["embedding_models"] = [
+            {"role": "embedding", "name": name, "max_context": tokens} for name, tokens in contexts.items()
+        ]
     if node.asks:
         document["asks"] = sorted(set(node.asks))
     if node.upkeep is not None:

@@ -16,18 +16,24 @@ from dsdpmodels.llamacpp.devices import choose_device
 from dsdpmodels.llamacpp.library import complaint, load_library
 from dsdpmodels.llamacpp.structs import BOOL, FLOAT, INT, POINTER, Batch
 
-from ._base import MAX_CONTEXT
+from ._limits import CHUNK_TOKENS, limits_of
 
 ALL_LAYERS = 1 << 16
+POOL_FIRST = 2
+POOL_LAST = 3
 
 
 class LlamaCppEncoder:
-    """An `Encoder` that computes one text per forward pass. Its memory is freed when the process exits."""
+    """An `Encoder` that computes one text at a time. Its memory is freed when the process exits."""
 
     normalize: bool | None = None
+    truncates_left = False
 
     def __init__(self, path: Path, compute: Compute) -> None:
         """Raises UnsupportedModel and BackendError."""
+        limits = limits_of(path)
+        self.max_tokens = limits.max_tokens
+        self._chunk_tokens = CHUNK_TOKENS if limits.chunked else limits.max_tokens
         library = self._library = load_library()
         device = choose_device(library, compute.device)
         devices = (POINTER * 2)(device.handle, None)
@@ -37,11 +43,11 @@ class LlamaCppEncoder:
         model = library.llama_model_load_from_file(bytes(path), params)
         if not model:
             raise UnsupportedModel(f"llama.cpp cannot load it: {complaint()}")
-        self.max_tokens: int = min(library.llama_model_n_ctx_train(model), MAX_CONTEXT)
 
         params = library.llama_context_default_params()
         params.embeddings = True
-        params.n_ctx = params.n_batch = params.n_ubatch = self.max_tokens  # An encoder cannot prefill in chunks.
+        params.n_ctx = self.max_tokens
+        params.n_batch = params.n_ubatch = self._chunk_tokens
         params.n_threads = params.n_threads_batch = compute.threads or usual_threads()
         params.offload_kqv = params.op_offload = device.handle is not None
         self._context = library.llama_init_from_model(model, params)
@@ -50,6 +56,7 @@ class LlamaCppEncoder:
 
         width = "llama_model_n_embd_out" if hasattr(library, "llama_model_n_embd_out") else "llama_model_n_embd"
         self._width = self._declare(width, INT, POINTER)(model)
+        self._pooling = self._declare("llama_pooling_type", INT, POINTER)(self._context)
         self._pooled = self._declare("llama_get_embeddings_seq", ctypes.POINTER(FLOAT), POINTER, INT)
         self._tokenize = self._declare("llama_tokenize", INT, POINTER, ctypes.c_char_p, INT, POINTER, INT, BOOL, BOOL)
         self._vocabulary = library.llama_model_get_vocab(model)
@@ -76,6 +83,17 @@ class LlamaCppEncoder:
         library = self._library
         if cache := library.llama_get_memory(self._context):
             library.llama_memory_clear(cache, False)
+        chunks = [tokens[start : start + self._chunk_tokens] for start in range(0, len(tokens), self._chunk_tokens)]
+        if self._pooling == POOL_FIRST:
+            return self._decode(chunks[0])
+        vectors = [self._decode(chunk) for chunk in chunks]
+        if self._pooling == POOL_LAST:
+            return vectors[-1]
+        return np.average(vectors, axis=0, weights=list(map(len, chunks))).astype(np.float32)
+
+    def _decode(self, tokens: list[int]) -> np.ndarray:
+        """Append tokens to the text, and return the vector that is pooled over them alone."""
+        library = self._library
         if library.llama_decode(self._context, Batch(n_tokens=len(tokens), token=(INT * len(tokens))(*tokens))):
             raise BackendError(f"llama.cpp failed to compute {len(tokens)} tokens: {complaint()}")
         return np.ctypeslib.as_array(self._pooled(self._context, 0), (self._width,)).copy()

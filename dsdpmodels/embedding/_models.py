@@ -5,7 +5,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 
 from dsdpmodels import shelf
@@ -13,10 +14,17 @@ from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.choice import EXTRAS, ON_WINDOWS, is_installed
 from dsdpmodels.engines import LLAMA_CPP, TORCH
 from dsdpmodels.files._embedding import is_embedding
-from dsdpmodels.files._store import served_name, weights_in
+from dsdpmodels.files._store import resolve, resolve_hub, served_name, weights_in
+from dsdpmodels.files.hub_cache import parse_name
 from dsdpmodels.files.models_store import meant
 from dsdpmodels.files.ollama_models import PREFIX
 from dsdpsystem._install import install_command
+
+from ._limits import Limits, limits_of
+
+TORCH_BYTES = 600 << 20
+LLAMA_CPP_BYTES = 300 << 20
+"""Estimated memory of a worker process with its tokenizer."""
 
 
 @dataclass(frozen=True)
@@ -28,27 +36,57 @@ class EmbeddingModel:
     """Its folder or GGUF file."""
     size: int
     """Bytes of the weights."""
-    modified_ns: int
+    version: int
+    """Changes when a file of weights or settings does."""
+    limits: Limits = field(default_factory=Limits)
+    refusal: str = ""
+    """Why it is not supported; empty if it is."""
 
     @classmethod
     def at(cls, name: str, path: Path) -> EmbeddingModel | None:
         """Return the current version at `path`, or None if that is not a readable embedding model."""
         with suppress(OSError, ModelError, UnsupportedModel):
-            if is_embedding(path) and (stats := [file.path.stat() for file in weights_in(path)]):
-                return cls(name, path, sum(each.st_size for each in stats), max(each.st_mtime_ns for each in stats))
+            if is_embedding(path) and (weights := weights_in(path)):
+                files = {*(file.path for file in weights), *path.glob("*.json"), *path.glob("[0-9]*_*/*")}
+                version = hash(frozenset((file, file.stat().st_mtime_ns, file.stat().st_size) for file in files))
+                return cls(name, path, sum(file.size for file in weights), version, *_inspect(path, version))
         return None
 
+    @property
+    def memory_bytes(self) -> int:
+        """The memory budget of its worker process at the full context length."""
+        # PyTorch widens 16-bit weights.
+        loaded = TORCH_BYTES + 2 * self.size if self.path.is_dir() else LLAMA_CPP_BYTES + self.size
+        return loaded + self.limits.working_bytes
+
     def is_current(self) -> bool:
-        """Return whether the weights are still on disk and unchanged."""
+        """Return whether its files are still on disk and unchanged."""
         return self == self.at(self.name, self.path)
 
+    def is_latest(self) -> bool:
+        """Return whether it is current, and the store still resolves its name to these files."""
+        with suppress(OSError, ModelError, UnsupportedModel):
+            manifest = resolve(self.name)
+            return manifest is not None and manifest.path == self.path and self.is_current()
+        return False
+
     def check_engine(self) -> None:
-        """Raise ModelError with the install command if the model's engine is missing."""
+        """Raise UnsupportedModel if no engine can run it, or ModelError with the command that installs its engine."""
+        if self.refusal:
+            raise UnsupportedModel(self.refusal)
         engine = TORCH if self.path.is_dir() else LLAMA_CPP
         if not is_installed(engine):
             windows = engine == LLAMA_CPP and sys.platform == "win32"
             advice = ON_WINDOWS if windows else f"run {install_command(EXTRAS[engine][0])}"
             raise ModelError(f"{self.name} needs the engine {engine}, which is not installed: {advice}")
+
+
+@lru_cache(maxsize=256)
+def _inspect(path: Path, version: int) -> tuple[Limits, str]:
+    try:
+        return limits_of(path), ""
+    except UnsupportedModel as error:
+        return Limits(), str(error)
 
 
 def stored_models() -> list[EmbeddingModel]:
@@ -58,14 +96,15 @@ def stored_models() -> list[EmbeddingModel]:
 
 
 def find_model(name: str, models: Collection[EmbeddingModel]) -> EmbeddingModel | None:
-    """Return the one model that `name` means, or None. The name is untrusted, so it is only compared."""
+    """Return the one model that `name` means, or None. The name is untrusted, so it is never opened as a path."""
     bare = name.removesuffix(":latest")
-    for spelling in (bare, PREFIX + bare):
-        found = [
-            model
-            for model in models
-            if meant(spelling, [model.name.removesuffix(":latest")]) or spelling == str(model.path)
-        ]
-        if len({model.path for model in found}) == 1:
-            return found[0]
-    return None
+    found = [model for model in models if str(model.path) == bare]
+    if hub := parse_name(bare):
+        with suppress(UnsupportedModel):
+            path = resolve_hub(hub).path
+            found = [model for model in models if model.path == path]
+    if not found:
+        names = {model.name for model in models if not parse_name(model.name)}
+        known = meant(bare, names) or meant(PREFIX + bare, names)
+        found = [model for model in models if model.name == known]
+    return found[0] if len({model.path.resolve() for model in found}) == 1 else None

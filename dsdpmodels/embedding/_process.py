@@ -27,9 +27,8 @@ class EncoderProcess:
     """A worker process for one model. Its methods block, and may be called from any thread."""
 
     def __init__(self, model: EmbeddingModel, compute: Compute) -> None:
-        """Start the process; the first `encode` loads the model. Raises OSError."""
+        """Start the process. Raises OSError."""
         self.model = model
-        self.loaded = False
         self._compute = compute
         self._lock = threading.Lock()
         self._process = subprocess.Popen(
@@ -44,12 +43,13 @@ class EncoderProcess:
     def is_alive(self) -> bool:
         return self._process.poll() is None
 
+    def load(self) -> None:
+        """Load the model. Raises UnsupportedModel and BackendError."""
+        self._call(self.model.path, self._compute)
+
     def encode(self, texts: Sequence[str], truncate: bool) -> Embeddings:
-        """Embed at least one text. Raises InputError and BackendError."""
+        """Embed at least one text with the loaded model. Raises InputError and BackendError."""
         with self._lock:
-            if not self.loaded:
-                self._call(self.model.path, self._compute)
-                self.loaded = True
             result = self._call(texts, truncate)
         if not self.model.is_current():  # The weights are memory-mapped.
             raise BackendError("its files changed during the request; try again")

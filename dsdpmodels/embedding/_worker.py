@@ -8,7 +8,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from dsdpmodels.base import BackendError
+from dsdpmodels.base import BackendError, UnsupportedModel
 from dsdpmodels.compute import NO_GPU, Compute
 from dsdpsystem._processes import lower_priority
 
@@ -43,6 +43,8 @@ def main() -> None:
                 reply = encode(encoder, *arguments)
         except InputError as error:
             reply = error
+        except UnsupportedModel as error:
+            reply = UnsupportedModel(str(error))
         except Exception as error:  # Unpickling an engine's own exception would import the engine into the node.
             reply = BackendError(f"{type(error).__name__}: {error}")
         pickle.dump(reply, replies)

@@ -15,8 +15,9 @@ from dsdpsystem._files import changed
 from .gguf_reader import read_gguf
 
 MODULES = "modules.json"
+ADAPTER = "adapter_config.json"
 MODULE_FILE = re.compile(
-    r"(sentence_bert_config|config_sentence_transformers)\.json|\d+_\w+/(config\.json|model\.safetensors)"
+    r"((sentence_[\w-]+|adapter)_config|config_sentence_transformers)\.json|\d+_\w+/(config\.json|model\.safetensors)"
 )
 GGUF_POOLINGS = (1, 2, 3)
 """Mean, first token and last token. Rerankers have type 4."""
@@ -34,12 +35,13 @@ def module_files(files: Collection[str]) -> list[str]:
     return [*sorted(filter(MODULE_FILE.fullmatch, files)), MODULES] if MODULES in files else []
 
 
-def modules_of(folder: Path) -> list[tuple[str, Path]]:
-    """Return the class name and folder of each sentence-transformers module, or [] if there is no valid list."""
+def modules_of(folder: Path) -> list[tuple[str, str, Path]]:
+    """Return the package, class and folder of each sentence-transformers module, or [] without a valid list."""
     try:
         modules = from_json((folder / MODULES).read_bytes())
         if all(re.fullmatch(r"\w*", each["path"]) for each in modules):
-            return [(each["type"].rpartition(".")[2], folder / each["path"]) for each in modules]
+            types = [each["type"].split(".") for each in modules]
+            return [(parts[0], parts[-1], folder / each["path"]) for parts, each in zip(types, modules)]
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         pass
     return []
@@ -48,7 +50,7 @@ def modules_of(folder: Path) -> list[tuple[str, Path]]:
 def is_embedding(model: Path) -> bool:
     """Return whether a folder or GGUF file is an embedding model. An unreadable one is not."""
     if model.is_dir():
-        return "Pooling" in dict(modules_of(model))
+        return any(kind == "Pooling" for _, kind, _ in modules_of(model))
     try:
         return _is_embedding_file(model, changed(model))
     except (OSError, ValueError, struct.error, RecursionError, OverflowError):

@@ -73,6 +73,8 @@ def run(args: argparse.Namespace) -> int:
     print(f"{files.name} is in {place}")
     try:
         if files.kind == "embedding" and (model := EmbeddingModel.at(files.name, files.directory)):
+            if model.refusal:
+                raise UnsupportedModel(f"this model is not supported, so requests for it will fail: {model.refusal}")
             say("This is an embedding model. A node on this machine serves it at /v1/embeddings and /api/embed.")
             model.check_engine()
         else:

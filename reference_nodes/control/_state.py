@@ -16,7 +16,7 @@ from reference_nodes.control._roles import assign_roles
 from reference_nodes.control._saved_state import Memory
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control.placement import Machine, Reason, Room, Span, Speed, Steward, answers, plan
-from reference_nodes.network._keep_alive import KeepAliveRequests
+from reference_nodes.network._keep_alive import IdleTimers
 from reference_nodes.network._legacy_reports import ACTIVE_S
 from reference_nodes.plain import clipped
 
@@ -50,11 +50,9 @@ class NodeState:
         self.models: list[Model] = []
         self.disk: Mapping[str, str] = {}
         """locations of the models on this machine's disk, by name"""
-        self.last_used: dict[str, float] = {}
-        self.keep_alive_s: dict[str, float] = {}
-        """by target: the idle time after which it is unloaded, unless it is the desired model"""
-        self.keep_alive_requests = KeepAliveRequests()
-        """the reported requests that have been applied"""
+        self.idle_timers = IdleTimers()
+        """for the targets other than the desired model"""
+        self.last_used = self.idle_timers.last_used
         self.draining: str | None = None
         """the target for which clients should open no new sessions (clause PL-11)"""
         self.failures: dict[str, tuple[str, float]] = {}
@@ -219,7 +217,7 @@ class NodeState:
             others = [peer.hello for peer in self.seen.peers if not (peer.report and peer.report.node)]
             served = {offer.name for hello in others for offer in hello.models if offer.role == Role.VERIFIER}
             states += [(name, ModelState.STORED) for name in self.disk if name not in failed and name not in served]
-        expiries = {name: ceil(self.last_used[name] + seconds) for name, seconds in self.keep_alive_s.items()}
+        expiries = {name: ceil(self.idle_timers.deadline(name)) for name in self.idle_timers.keep_alive_s}
         return tuple(
             m.LocalModel(
                 name=name,

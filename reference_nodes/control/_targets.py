@@ -146,7 +146,7 @@ def _drain(state: NodeState, model: Model, deadline: float) -> Steps[bool]:
 
 def retire(state: NodeState, model: Model) -> Steps[bool]:
     """Unload an :func:`unneeded` model. With a short keep-alive, another request may be about to use it."""
-    if model.role == Role.VERIFIER and state.keep_alive_s.get(model.source.name, inf) < IDLE_UNLOAD_S:
+    if model.role == Role.VERIFIER and state.idle_timers.keep_alive_s.get(model.source.name, inf) < IDLE_UNLOAD_S:
         return _drain(state, model, state.now)
     return unload(state, model)
 
@@ -154,11 +154,8 @@ def retire(state: NodeState, model: Model) -> Steps[bool]:
 def update_keep_alive(state: NodeState) -> None:
     """Apply new keep-alive requests to the loaded targets (clause PL-12)."""
     loaded = [model.source.name for model in state.having(Role.VERIFIER) if model.source.name != state.model]
-    state.keep_alive_s = {name: state.keep_alive_s.get(name, IDLE_UNLOAD_S) for name in loaded}
-    for request in state.keep_alive_requests.take_new(state.seen.peers, state.seen.keep_alive):
-        if request.name in loaded:
-            state.keep_alive_s[request.name] = request.seconds
-            state.last_used[request.name] = state.now
+    state.idle_timers.track(loaded)
+    state.idle_timers.apply(state.now, state.seen.peers, state.seen.keep_alive)
 
 
 def install(state: NodeState, model: Model, *, force: bool = False) -> Steps[None]:
@@ -225,7 +222,7 @@ def unneeded(state: NodeState, previous: str | None) -> Model | None:
         elif name == previous and since is not None and state.last_used[name] <= since:
             due = since + SETTLE
         else:
-            due = state.last_used[name] + state.keep_alive_s.get(name, IDLE_UNLOAD_S)
+            due = state.idle_timers.deadline(name)
         if name not in state.seen.active and state.reached(due):
             return model
     return None

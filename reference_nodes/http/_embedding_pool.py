@@ -11,16 +11,23 @@ import numpy as np
 import trio
 
 from dsdpmodels import memory
-from dsdpmodels.base import ModelError
+from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
-from dsdpmodels.embedding import EmbeddingModel, Embeddings, EncoderProcess, InputError, find_model, stored_models
+from dsdpmodels.embedding import (
+    EmbeddingModel,
+    Embeddings,
+    EncoderProcess,
+    InputError,
+    find_model,
+    mark_in_use,
+    stored_models,
+)
 from dsdpmodels.files.scratch import size_text
-from reference_nodes.network._keep_alive import IDLE_UNLOAD_S, KeepAliveRequests
+from reference_nodes.network._keep_alive import IdleTimers
 from reference_nodes.network._peer_reports import PeerReports
+from reference_nodes.text._on_demand import LOAD_TIMEOUT_S
 
 MAX_LOADED = 2
-WORKER_BYTES = 400 << 20
-"""Estimated memory of a worker process without its weights."""
 TURN_TEXTS = 64
 TURN_CHARACTERS = 8192
 """Requests take turns of this size, so that a query does not wait for a whole batch of documents."""
@@ -29,20 +36,19 @@ TURN_CHARACTERS = 8192
 @dataclass(eq=False)
 class _Worker:
     process: EncoderProcess
-    keep_alive_s: float = IDLE_UNLOAD_S
+    loaded: bool = False
+    failure: BackendError | None = None
+    """Why loading failed."""
     num_requests: int = 0
     draining: bool = False
     expiry: trio.CancelScope = field(default_factory=trio.CancelScope)
     closed: trio.Event = field(default_factory=trio.Event)
     turn: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
 
-    def reset_expiry(self) -> None:
-        if self.num_requests:
-            self.expiry.deadline = inf
-        elif self.process.loaded and self.keep_alive_s and not self.draining:
-            self.expiry.deadline = trio.current_time() + self.keep_alive_s
-        else:
-            self.expiry.cancel()
+    def encode(self, texts: Sequence[str], truncate: bool) -> Embeddings:
+        if self.failure:
+            raise self.failure
+        return self.process.encode(texts, truncate)
 
 
 class EmbeddingPool:
@@ -52,37 +58,36 @@ class EmbeddingPool:
         self._nursery = nursery
         self._compute = compute
         self._workers: dict[EmbeddingModel, _Worker] = {}
+        self._timers = IdleTimers()
         self._admission = trio.StrictFIFOLock()
 
     def loaded(self) -> dict[EmbeddingModel, float]:
         """Return the loaded models, each with the seconds until it is unloaded."""
         return {
-            model: min(worker.keep_alive_s, worker.expiry.deadline - trio.current_time())
+            model: min(self._timers.keep_alive_s[model.name], worker.expiry.deadline - trio.current_time())
             for model, worker in self._workers.items()
-            if worker.process.loaded and not worker.expiry.cancel_called
+            if worker.loaded and not worker.expiry.cancel_called
         }
 
     async def find(self, name: str) -> EmbeddingModel | None:
         """Return the stored embedding model of this name, or None."""
-        loaded = find_model(name, self._workers)
+        # This saves a scan of the store. An abbreviation needs one, because it may also match other models.
+        loaded = next((model for model in self._workers if model.name == name), None)
         return await trio.to_thread.run_sync(
-            lambda: loaded if loaded and loaded.is_current() else find_model(name, stored_models())
+            lambda: loaded if loaded and loaded.is_latest() else find_model(name, stored_models())
         )
 
     def keep_alive(self, name: str, seconds: float) -> None:
         """Unload a model after `seconds` without a request. Does nothing if it is not loaded."""
-        for model, worker in self._workers.items():
-            if model.name == name:
-                worker.keep_alive_s = seconds
-                worker.reset_expiry()
+        self._timers.restart(name, seconds, trio.current_time())
+        self._schedule()
 
     async def follow_keep_alive(self, reports: PeerReports) -> None:
         """Apply the keep-alive requests of peers, such as ``dsdp stop MODEL``, until cancelled."""
-        requests = KeepAliveRequests()
         while True:
             await reports.wait_for_report()
-            for request in requests.take_new(reports.peers()):
-                self.keep_alive(request.name, request.seconds)
+            self._timers.apply(trio.current_time(), reports.peers())
+            self._schedule()
 
     async def embed(self, model: EmbeddingModel, texts: Sequence[str], truncate: bool) -> Embeddings:
         """Embed at least one text. Raises InputError, ModelError, BackendError and OSError."""
@@ -94,7 +99,7 @@ class EmbeddingPool:
                 batch = [texts[index] for index in turn]
                 try:
                     part = await trio.to_thread.run_sync(
-                        worker.process.encode, batch, truncate, limiter=worker.turn, abandon_on_cancel=True
+                        worker.encode, batch, truncate, limiter=worker.turn, abandon_on_cancel=True
                     )
                 except InputError as error:
                     raise InputError(turn[error.index], error.num_tokens, error.max_tokens) from None
@@ -111,40 +116,74 @@ class EmbeddingPool:
                 model.check_engine()
                 await self._free_capacity(model)
                 worker = self._workers[model] = _Worker(EncoderProcess(model, self._compute))
-                self._nursery.start_soon(self._close_at_expiry, worker)
-        worker.num_requests += 1
-        worker.reset_expiry()
+                self._timers.track(each.name for each in self._workers)
+                worker.turn.acquire_on_behalf_of_nowait(worker)  # Loading takes the first turn.
+                self._nursery.start_soon(self._run, worker)
+            worker.num_requests += 1
+        self._touch(model)
         try:
             yield worker
         finally:
             worker.num_requests -= 1
-            worker.reset_expiry()
+            self._touch(model)
+
+    def _touch(self, model: EmbeddingModel) -> None:
+        self._timers.last_used[model.name] = trio.current_time()
+        self._schedule()
+
+    def _schedule(self) -> None:
+        """Set the time at which each worker ends."""
+        for model, worker in self._workers.items():
+            if worker.num_requests:
+                worker.expiry.deadline = inf
+            elif worker.draining or not self._timers.keep_alive_s[model.name]:
+                worker.expiry.cancel()
+            elif worker.loaded:
+                worker.expiry.deadline = self._timers.deadline(model.name)
+            else:  # The client has timed out. Its retry should find the model loaded.
+                worker.expiry.deadline = self._timers.last_used[model.name] + LOAD_TIMEOUT_S
 
     async def _free_capacity(self, model: EmbeddingModel) -> None:
         for outdated in [worker for other, worker in self._workers.items() if other.name == model.name]:
             await self._evict(outdated)
-        needed = WORKER_BYTES + model.size * (2 if model.path.is_dir() else 1)  # PyTorch widens 16-bit weights.
-        while len(self._workers) >= MAX_LOADED or memory.free_bytes() < needed:
+        needed = model.memory_bytes
+        while len(self._workers) >= MAX_LOADED or memory.free_bytes() < needed + self._reserved_bytes():
             if not self._workers:
                 raise ModelError(f"{model.name} needs {size_text(needed)} of free memory; unload another model")
             await self._evict(min(self._workers.values(), key=lambda each: (each.num_requests, each.expiry.deadline)))
 
+    def _reserved_bytes(self) -> int:
+        """Return the memory that the workers may still allocate."""
+        workers = self._workers.items()
+        return sum(model.limits.working_bytes if worker.loaded else model.memory_bytes for model, worker in workers)
+
     async def _evict(self, worker: _Worker) -> None:
         worker.draining = True
-        worker.reset_expiry()
+        self._schedule()
         try:
             await worker.closed.wait()
         finally:
             worker.draining = False
 
-    async def _close_at_expiry(self, worker: _Worker) -> None:
+    async def _run(self, worker: _Worker) -> None:
+        """Load a worker's model, and close the worker when it expires."""
+        model = worker.process.model
         try:
-            with worker.expiry:
+            with worker.expiry, mark_in_use(model.name):
+                try:
+                    await trio.to_thread.run_sync(worker.process.load, abandon_on_cancel=True)
+                    worker.loaded = True
+                except BackendError as error:
+                    worker.failure = error
+                    worker.expiry.cancel()
+                worker.turn.release_on_behalf_of(worker)
+                self._touch(model)
                 await trio.sleep_forever()
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(worker.process.close)
-            del self._workers[worker.process.model]
+            del self._workers[model]
+            self._timers.track(each.name for each in self._workers)
             worker.closed.set()
 
 

@@ -17,8 +17,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
-from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
 from dsdpmodels.embedding import EmbeddingModel, Embeddings, InputError, stored_models
+from dsdpmodels.embedding._base import MAX_TEXT_BYTES
 from dsdpmodels.files.models_store import meant
 from reference_nodes.http._listing import listed
 from reference_nodes.http._retention import parse_duration
@@ -129,10 +130,16 @@ class _Handler:
                 result = await pool.embed(model, request.texts, request.truncate)
         except InputError as error:
             field = "prompt" if self._endpoint is Endpoint.OLLAMA_LEGACY else f"input[{error.index}]"
+            if error.num_tokens is None:
+                text = f"has over {MAX_TEXT_BYTES} bytes, and the context length is {error.max_tokens} tokens."
+                raise invalid(field, f"{text} Split it.", "context_length_exceeded") from error
             if not error.num_tokens:
                 raise invalid(field, "is empty.") from error
             text = f"has {error.num_tokens} tokens, which exceeds the context length of {error.max_tokens}."
             raise invalid(field, f"{text} Split it, or set `truncate` to true.", "context_length_exceeded") from error
+        except UnsupportedModel as error:
+            text = f"is not supported: {error}. Use another embedding model, or another format of this one."
+            raise invalid("model", text, "unsupported_value") from error
         except ModelError as error:
             raise ApiError(503, str(error), param="model", code="model_unavailable") from error
         except (BackendError, OSError) as error:
@@ -148,7 +155,7 @@ class _Handler:
     async def _find(self, name: str) -> EmbeddingModel:
         if model := await self._service.embeddings.find(name):
             return model
-        names = ", ".join(repr(each.name) for each in await trio.to_thread.run_sync(stored_models))
+        names = ", ".join(repr(each.name) for each in await trio.to_thread.run_sync(stored_models) if not each.refusal)
         advice = f"Available: {names}." if names else f"To get one, run `dsdp pull {SUGGESTED_MODEL}` there."
         if meant(name.removesuffix(":latest"), [each.name for each in await listed(self._service)]):
             raise invalid("model", f"is not an embedding model on this machine. {advice}", "unsupported_value")

@@ -38,6 +38,13 @@ class ListedModel:
     loaded: bool
     embedding: EmbeddingModel | None = None
 
+    @property
+    def max_context(self) -> int:
+        """The context length in tokens, or 0 if it is not known before loading."""
+        if self.embedding:
+            return self.embedding.limits.max_tokens
+        return self.target.max_context if self.target and self.loaded else 0
+
 
 def is_loaded(service: Service, target: Target) -> bool:
     """Return whether a target is loaded. Always true under ``dsdp serve``, where a node may see only the leader."""
@@ -60,6 +67,7 @@ async def all_models(service: Service) -> list[ListedModel]:
     """Return :func:`listed`, then this machine's embedding models. ``dsdp serve`` lists only loaded ones."""
     loaded = service.embeddings.loaded()
     stored = [] if service.node.upkeep is None else await trio.to_thread.run_sync(stored_models)
+    stored = [each for each in stored if not each.refusal]
     embedding = {each.name: ListedModel(each.name, None, each in loaded, each) for each in (*stored, *loaded)}
     return [*await listed(service), *embedding.values()]
 

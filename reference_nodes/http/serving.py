@@ -40,6 +40,7 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
     port = listeners[0].socket.getsockname()[1]
     address = _address(options.host, port)
     node.api = f"{address}/v1"
+    node.embedding_contexts = lambda: {each.name: each.limits.max_tokens for each in service.embeddings.loaded()}
     if guests is not None:
         guests.open()
     ready(address)

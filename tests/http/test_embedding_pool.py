@@ -8,13 +8,15 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.embedding import EmbeddingModel, Embeddings
+from dsdpmodels.embedding._limits import Limits
 from reference_nodes.http import _embedding_pool
 from reference_nodes.http._embedding_pool import TURN_TEXTS, EmbeddingPool
 from tests.live import in_trio
 
-A, B = (EmbeddingModel(name, Path(name), 0, 0) for name in "ab")
+A, B, BROKEN = (EmbeddingModel(name, Path(name), 0, 0) for name in "abc")
 
 
 @pytest.fixture
@@ -25,14 +27,17 @@ def fake(monkeypatch):
 
         def __init__(self, model, compute):
             self.model = model
-            self.loaded = False
 
         def is_alive(self):
             return True
 
-        def encode(self, texts, truncate):
+        def load(self):
             self.may_reply.wait()
-            self.loaded = True
+            self.loads.append(self.model)
+            if self.model is BROKEN:
+                raise UnsupportedModel("broken")
+
+        def encode(self, texts, truncate):
             self.log.append(texts[0])
             return Embeddings(np.ones((len(texts), 1)), len(texts), None)
 
@@ -40,6 +45,7 @@ def fake(monkeypatch):
             self.closed.set()
 
     FakeProcess.log = []
+    FakeProcess.loads = []
     monkeypatch.setattr(_embedding_pool, "EncoderProcess", FakeProcess)
     monkeypatch.setattr(_embedding_pool, "MAX_LOADED", 1)
     monkeypatch.setattr(EmbeddingModel, "check_engine", lambda self: None)
@@ -63,9 +69,41 @@ async def test_requests_and_models_take_turns(fake):
 
 
 @in_trio
-async def test_abandoned_request_cancels_the_load(fake):
-    async with trio.open_nursery() as workers, trio.open_nursery() as requests:
-        requests.start_soon(EmbeddingPool(workers, Compute()).embed, A, ["text"], True)
-        await wait_all_tasks_blocked()
-        requests.cancel_scope.cancel()
-    assert fake.closed.is_set() and not fake.log
+async def test_load_survives_its_request(fake):
+    async with trio.open_nursery() as workers:
+        pool = EmbeddingPool(workers, Compute())
+        async with trio.open_nursery() as requests:
+            requests.start_soon(pool.embed, A, ["abandoned"], True)
+            await wait_all_tasks_blocked()
+            requests.cancel_scope.cancel()
+        fake.may_reply.set()
+        await pool.embed(A, ["retry"], True)
+        assert (fake.loads, fake.log, fake.closed.is_set()) == ([A], ["retry"], False)
+        pool.keep_alive(A.name, 0)
+    assert fake.closed.is_set()
+
+
+@in_trio
+async def test_failed_load_is_reported_and_retried(fake):
+    fake.may_reply.set()
+    async with trio.open_nursery() as workers:
+        pool = EmbeddingPool(workers, Compute())
+        for _ in range(2):
+            with pytest.raises(UnsupportedModel):
+                await pool.embed(BROKEN, ["text"], True)
+    assert fake.loads == [BROKEN, BROKEN]
+
+
+@in_trio
+async def test_admission_reserves_memory_for_the_full_context(fake, monkeypatch):
+    monkeypatch.setattr(_embedding_pool, "MAX_LOADED", 2)
+    monkeypatch.setattr(_embedding_pool.memory, "free_bytes", lambda: 4 << 30)
+    first, second, huge = (EmbeddingModel(str(n), A.path, 0, 0, Limits(working_bytes=n << 30)) for n in (2, 3, 4))
+    fake.may_reply.set()
+    async with trio.open_nursery() as workers:
+        pool = EmbeddingPool(workers, Compute())
+        for model in (first, second):
+            await pool.embed(model, ["text"], True)
+            assert list(pool.loaded()) == [model]
+        with pytest.raises(ModelError, match="free memory"):
+            await pool.embed(huge, ["text"], True)

@@ -1,6 +1,7 @@
 """A real embedding model, compared with sentence-transformers and used for retrieval by LangChain and LlamaIndex."""
 
 import os
+import random
 import subprocess
 import sys
 import time
@@ -10,10 +11,14 @@ import psutil
 import pytest
 from huggingface_hub import constants
 
+from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.embedding import stored_models
 from dsdpmodels.embedding._base import encode
+from dsdpmodels.embedding._config import ACTIVATIONS, POOLING_FLAGS
+from dsdpmodels.embedding._limits import limits_of
 from dsdpmodels.embedding._worker import load_encoder
+from dsdpmodels.files.known import note, noted
 from tests.support.embedding_models import varied_texts
 from tests.support.http_side import living
 
@@ -72,6 +77,65 @@ def test_modules_match_sentence_transformers(mode, folder, tmp_path):
     texts = varied_texts(10)
     vectors = encode(load_encoder(tmp_path, ONE_THREAD), texts, truncate=True).vectors
     np.testing.assert_allclose(vectors, reference.encode(texts), atol=1e-4)
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_random_folder_matches_sentence_transformers_or_is_refused(seed, folder, tmp_path):
+    import torch
+    from sentence_transformers import SentenceTransformer, models
+    from transformers import AutoConfig, AutoModel, AutoTokenizer
+
+    rng = random.Random(seed)
+    torch.manual_seed(seed)
+    odd = rng.choice([None] * 12 + ["template", "processing", "prompt", "residual", "module", "tokens"])
+    base = str(tmp_path / "base")
+    side = rng.choice(["left", "right"])
+    tokenizer = AutoTokenizer.from_pretrained(folder, do_lower_case=False, truncation_side=side)
+    tokenizer.chat_template = "Text: {{ messages[-1].content }}" if odd == "template" else None
+    tokenizer.save_pretrained(base)
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "vocab_size": len(tokenizer)}
+    family = rng.choice(["bert", "distilbert", "mpnet", "xlm-roberta", "qwen3"])
+    config = AutoConfig.for_model(family, num_attention_heads=2, num_key_value_heads=2, initializer_range=0.3, **sizes)
+    AutoModel.from_config(config).save_pretrained(base)
+
+    processing = {"text": {"add_special_tokens": False}} if odd == "processing" else None
+    modes = rng.sample(list(POOLING_FLAGS), rng.randint(1, 3))
+    width = 16 * len(modes)
+    modules = [
+        models.Transformer(
+            base, max_seq_length=rng.randint(8, 200), do_lower_case=rng.random() < 0.5, processing_kwargs=processing
+        ),
+        models.Pooling(16, modes, include_prompt=odd != "prompt"),
+    ]
+    for _ in range(rng.randint(odd == "residual", 2)):
+        activation = getattr(torch.nn, rng.choice(ACTIVATIONS))()
+        modules.append(models.Dense(width, 12, rng.random() < 0.5, activation, use_residual=odd == "residual"))
+        width = 12
+    if odd == "module":
+        modules.append(models.LayerNorm(width))
+    if odd == "tokens" or rng.random() < 0.5:
+        modules.append(models.Normalize("token_embeddings" if odd == "tokens" else "sentence_embedding"))
+    SentenceTransformer(
+        modules=modules,
+        prompts={"query": "Find: "},
+        default_prompt_name="query" if odd == "prompt" else rng.choice([None, "query"]),
+        truncate_dim=rng.choice([None, 8, 100]),
+    ).save(str(tmp_path), create_model_card=False)
+    if rng.random() < 0.5:  # The settings of older versions.
+        path = tmp_path / "sentence_bert_config.json"
+        note(path, noted(path) | {"do_lower_case": True, "max_seq_length": rng.randint(8, 200)})
+        path.rename(tmp_path / f"sentence_{rng.choice(['bert', 'roberta'])}_config.json")
+
+    if odd:
+        with pytest.raises(UnsupportedModel):
+            limits_of(tmp_path)
+        return
+    texts = varied_texts(12)
+    texts.append(texts[-1] * 60)  # This is cut before it is tokenized.
+    reference = SentenceTransformer(str(tmp_path), device="cpu")
+    vectors = encode(load_encoder(tmp_path, ONE_THREAD), texts, truncate=True).vectors
+    np.testing.assert_allclose(vectors, reference.encode(texts), atol=1e-4)
+    assert limits_of(tmp_path)[:2] == (vectors.shape[1], reference.max_seq_length)
 
 
 @pytest.mark.parametrize("api", ["ollama", "openai"])

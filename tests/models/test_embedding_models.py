@@ -1,18 +1,24 @@
 """Embedding models in the store, and the modules of sentence-transformers folders."""
 
+import json
+from contextlib import closing
+
 import numpy as np
+import psutil
 import pytest
 from huggingface_hub import constants
 
 from dsdpmodels import shelf
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.compute import ONE_THREAD
-from dsdpmodels.embedding import find_model, stored_models
-from dsdpmodels.embedding._base import encode
+from dsdpmodels.embedding import EmbeddingModel, EncoderProcess, InputError, _llamacpp, find_model, stored_models
+from dsdpmodels.embedding._base import MAX_CONTEXT, MAX_TEXT_BYTES, encode
 from dsdpmodels.embedding._worker import load_encoder
 from dsdpmodels.files._embedding import EmbeddingOnly
+from dsdpmodels.files.known import note, noted
 from dsdpmodels.files.models_store import locate
 from reference_nodes.cli.main import main
+from tests.support import tiny_gguf
 from tests.support.embedding_models import CONTEXT, write_bert_gguf, write_modules
 from tests.support.hub_server import allow_only, serving
 from tests.support.tiny_hf import write_folder
@@ -65,3 +71,99 @@ def test_unknown_module_is_rejected(tmp_path):
     pytest.importorskip("torch")
     with pytest.raises(UnsupportedModel, match="LSTM"):
         load_encoder(write_modules(tmp_path, {}, "LSTM"), ONE_THREAD)
+
+
+def update(path, settings):
+    path.parent.mkdir(exist_ok=True)
+    note(path, noted(path) | settings)
+
+
+@pytest.mark.parametrize(
+    ("file", "name", "value"),
+    [
+        ("config.json", "auto_map", {"AutoModel": "own.Model"}),
+        ("tokenizer_config.json", "auto_map", {"AutoTokenizer": ["own.Tokenizer", None]}),
+        ("adapter_config.json", "adapter", 1),
+        ("config_sentence_transformers.json", "model_type", "CrossEncoder"),
+        ("config_sentence_transformers.json", "future", 1),
+        ("sentence_bert_config.json", "modality_config", {"message": {"format": "flat"}}),
+        ("sentence_bert_config.json", "processing_kwargs", {"text": {"add_special_tokens": False}}),
+        ("1_Pooling/config.json", "pooling_mode_future", True),
+        ("2_Dense/config.json", "module_output_name", "scores"),
+        ("2_Dense/config.json", "use_residual", True),
+        ("2_Dense/config.json", "activation_function", "own.GELU"),
+        ("3_Normalize/config.json", "module_input_name", "token_embeddings"),
+    ],
+)
+def test_unsupported_setting_is_refused_by_name(file, name, value, tmp_path):
+    folder = write_modules(write_folder(tmp_path / "model"), {}, "Dense", "Normalize")
+    update(folder / "2_Dense/config.json", {"in_features": 8, "out_features": 4})
+    assert EmbeddingModel.at("model", folder).limits[:2] == (4, CONTEXT)
+    update(folder / file, {name: value})
+    with pytest.raises(UnsupportedModel, match=name):
+        EmbeddingModel.at("model", folder).check_engine()
+
+
+def test_custom_module_with_a_standard_name_is_refused(tmp_path):
+    folder = write_modules(write_folder(tmp_path / "model"), {})
+    modules = json.loads((folder / "modules.json").read_bytes())
+    modules[0]["type"] = "custom_st.Transformer"
+    (folder / "modules.json").write_text(json.dumps(modules))
+    assert "custom_st" in EmbeddingModel.at("model", folder).refusal
+
+
+def test_truncate_dim_follows_normalization(tmp_path):
+    pytest.importorskip("torch")
+    folder = write_modules(write_folder(tmp_path / "model"), {}, "Normalize")
+    whole = encode(load_encoder(folder, ONE_THREAD), ["abc"], False).vectors
+    update(folder / "config_sentence_transformers.json", {"truncate_dim": 16})
+    result = encode(load_encoder(folder, ONE_THREAD), ["abc"], False)
+    np.testing.assert_allclose(result.vectors, whole[:, :16] / np.linalg.norm(whole), atol=1e-6)
+    assert result.normalize is False
+
+
+@pytest.mark.parametrize("side", ["left", "right"])
+def test_huge_text_is_cut_before_tokenizing(side, tmp_path, monkeypatch):
+    pytest.importorskip("torch")
+    folder = write_modules(write_folder(tmp_path / "model"), {})
+    update(folder / "tokenizer_config.json", {"truncation_side": side})
+    encoder = load_encoder(folder, ONE_THREAD)
+    tokenize = encoder.tokenize
+
+    def bounded(text, truncate):
+        assert len(text.encode()) <= MAX_TEXT_BYTES
+        return tokenize(text, truncate)
+
+    monkeypatch.setattr(encoder, "tokenize", bounded)
+    short, huge = (f"first {'é ' * count}last" for count in (CONTEXT, MAX_TEXT_BYTES))
+    np.testing.assert_allclose(*encode(encoder, [short, huge], True).vectors, atol=1e-6)
+    with pytest.raises(InputError):
+        encode(encoder, [huge], False)
+
+
+def write_decoder(path, fields, rows=300):
+    tokens = [*tiny_gguf.TOKENS, *(f"<{n}>" for n in range(len(tiny_gguf.TOKENS), rows))]
+    fields = {f"llama.{key}": value for key, value in (fields | {"vocab_size": rows}).items()}
+    fields |= {"tokenizer.ggml.tokens": tokens, "tokenizer.ggml.token_type": [1] * rows}
+    return tiny_gguf.write_gguf(path, fields=fields, tensors=tiny_gguf.llama_tensors(rows=rows))
+
+
+@pytest.mark.parametrize("causal", [True, False])
+@pytest.mark.parametrize("pooling", [1, 2, 3])
+def test_chunks_give_the_vector_of_a_single_pass(pooling, causal, tmp_path, monkeypatch):
+    pytest.importorskip("xllamacpp")
+    path = write_decoder(tmp_path / "model.gguf", {"pooling_type": pooling, "attention.causal": causal})
+    texts = [" ".join(map(str, range(count))) for count in (3, 25, 70)]
+    chunked = encode(load_encoder(path, ONE_THREAD), texts, False).vectors
+    monkeypatch.setattr(_llamacpp, "CHUNK_TOKENS", 512)
+    np.testing.assert_allclose(chunked, encode(load_encoder(path, ONE_THREAD), texts, False).vectors, atol=0.02)
+
+
+def test_worker_stays_within_its_budget_at_the_full_context(tmp_path):
+    pytest.importorskip("xllamacpp")
+    path = write_decoder(tmp_path / "model.gguf", {"pooling_type": 3, "context_length": MAX_CONTEXT}, rows=16000)
+    model = EmbeddingModel.at("model", path)
+    with closing(EncoderProcess(model, ONE_THREAD)) as worker:
+        worker.load()
+        assert worker.encode(["x " * MAX_TEXT_BYTES], True).num_tokens == MAX_CONTEXT
+        assert psutil.Process(worker._process.pid).memory_info().rss < model.memory_bytes < 400 << 20

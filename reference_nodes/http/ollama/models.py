@@ -45,7 +45,7 @@ def model_routes(service: Service) -> list[Route]:
             seconds = min(remaining_s.get(model.name, inf), LOADED.total_seconds())
             entry["expires_at"] = (now + timedelta(seconds=max(seconds, 0))).isoformat()
             entry["size_vram"] = 0
-            entry["context_length"] = model.target.max_context if model.target else 0
+            entry["context_length"] = model.max_context
         return JSONResponse({"models": found})
 
     async def version(http: Http) -> Response:
@@ -61,7 +61,9 @@ def model_routes(service: Service) -> list[Route]:
         name = fields.take("model", str) or fields.take("name", str)
         model = await describe_model(service, await listed_name(service, name))
         entry, target = _entry(service, model, 0), model.target
-        context = {"dsdp.context_length": target.max_context} if target and model.loaded else {}
+        context = {"dsdp.context_length": model.max_context} if model.max_context else {}
+        if model.embedding:
+            context["dsdp.embedding_length"] = model.embedding.limits.dimensions
         purpose = "embedding" if model.embedding else "completion"
         return JSONResponse({
             "details": entry["details"],
