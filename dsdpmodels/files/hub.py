@@ -34,6 +34,7 @@ from .hub_cache import (
     cache_folder,
     has_size,
     is_whole,
+    name_at,
     point_to,
     snapshot,
     snapshots_with,
@@ -174,8 +175,9 @@ def _fetch_huge(name: HubName, file: str, remote: Remote, bar: Bytes, force: boo
     """Download a file larger than `HUGE` with the hub's client, which has a separate protocol for such files."""
     from huggingface_hub import hf_hub_download
 
+    cached = name_at(cache_folder(name) / "snapshots" / remote.commit) or name  # Its letter case may differ.
     link = Path(
-        hf_hub_download(name.repository, file, revision=remote.commit, force_download=force, tqdm_class=bar.part)
+        hf_hub_download(cached.repository, file, revision=remote.commit, force_download=force, tqdm_class=bar.part)
     )
     with link.open("rb") as data:
         right = has_digest(data, remote.etag)

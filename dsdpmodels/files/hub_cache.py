@@ -11,12 +11,13 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import replace_file
 from dsdpsystem._files import changed
 
+from ._names import existing_spelling
 from .gguf_reader import parts_of
 from .hf_weights import weight_files
 from .known import noted
@@ -58,11 +59,18 @@ def parse_name(text: str) -> HubName | None:
     return HubName(found[1], found[2] or "")
 
 
+def as_requested(stored: str, requested: str) -> str:
+    """Return a stored model's full name in the requested spelling, so that all machines of a cluster announce that."""
+    hub = parse_name(requested)
+    return str(HubName(hub.repository, stored.partition(":")[2])) if hub else requested
+
+
 def cache_folder(name: HubName) -> Path:
-    """Return the repository's folder in the cache, which may not exist."""
+    """Return the repository's folder in the cache, in the letter case of its first download. It may not exist."""
     from huggingface_hub import constants
 
-    return Path(constants.HF_HUB_CACHE) / f"models--{name.repository.replace('/', '--')}"
+    folder = Path(constants.HF_HUB_CACHE) / f"models--{name.repository.replace('/', '--')}"
+    return existing_spelling(folder)
 
 
 def snapshot(name: HubName) -> Path | None:
@@ -222,7 +230,7 @@ def fitting(wanted: str, files: Iterable[str]) -> list[str]:
     if not wanted or wanted in found:
         return [wanted] if wanted else found
     ending = re.compile(rf"(^|[-._/]){re.escape(wanted)}(-\d{{5}}-of-\d{{5}})?\.gguf$", re.IGNORECASE)
-    return [file for file in found if ending.search(file) or PurePosixPath(file).name == wanted]
+    return [file for file in found if ending.search(file) or f"/{file}".lower().endswith(f"/{wanted}".lower())]
 
 
 def is_generative(model: Path) -> bool:

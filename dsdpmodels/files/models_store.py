@@ -18,13 +18,14 @@ from dsdpmodels.disk import home
 
 from ._embedding import EmbeddingOnly, is_embedding
 from ._families import BLOCK_ARCHITECTURES
+from ._names import name_key, spellings
 from ._store import PART_OF, PULLABLE, TEXT_OF, Manifest, Origin, find_part, peer_copy, resolve, resolve_hub
 from .converted import FORMAT, build, is_pulled, mark_of, open_gguf
 from .gguf_files import Progress
 from .gguf_reader import is_gguf
 from .hf_files import own_architecture, read_json, refusal
 from .hf_weights import check_folder, weight_files
-from .hub_cache import Q4, SHORT, fitting, model_files, parse_name
+from .hub_cache import Q4, SHORT, USUAL, as_requested, fitting, model_files, parse_name
 from .ollama_models import PREFIX, ollama_file
 from .rounded import write_rounded
 from .scratch import Say, check_space, silent
@@ -87,6 +88,7 @@ def pull(name: str, progress: Progress = quiet, say: Say = silent, look: Look | 
     Raises ModelError: unknown name, download failed, wrong digest, disk full; UnsupportedModel.
     """
     name = name.removesuffix(Q4)  # which is made of the whole model
+    name = name.lower() if name.lower() in PULLABLE else name
     hub = parse_name(name)
     if name not in PULLABLE and hub is None:
         known = ", ".join(sorted(PULLABLE))
@@ -211,10 +213,12 @@ def locate_layers(name: str) -> ModelFiles | None:
     folder = None if whole in PULLABLE or Path(name).expanduser().exists() else find_part(whole, PART_OF)
     if folder is None:
         return None
-    if first := (mark := mark_of(folder)).get("first"):
-        files = judged(ModelFiles("gguf", mark["part_of"], folder, gguf=folder / first), mark.get("refusal", ""))
+    mark = mark_of(folder)
+    served = as_requested(mark["part_of"], whole)
+    if first := mark.get("first"):
+        files = judged(ModelFiles("gguf", served, folder, gguf=folder / first), mark.get("refusal", ""))
     else:
-        files = _files(folder, mark["part_of"])
+        files = _files(folder, served)
     return replace(files, name=files.name + Q4, options="q4") if name.endswith(Q4) else files
 
 
@@ -290,16 +294,19 @@ def meant(text: str, names: Iterable[str]) -> str | None:
     several are.
     """
     known = list(names)
-    if text in known:
-        return text
-    if (hub := parse_name(text.removesuffix(Q4))) is None:
-        return None
-    found = []
+    hub = parse_name(text.removesuffix(Q4))
+    if hub is None or text in known:
+        found = spellings(text, known)
+        return found[0] if len(found) == 1 else None
+    files: dict[str, str] = {}
     for name in known:
         other = parse_name(name.removesuffix(Q4))
-        if other is not None and other.repository == hub.repository and text.endswith(Q4) == name.endswith(Q4):
-            found += [name] if fitting(hub.file, [other.file]) else []
-    return found[0] if len(found) == 1 else None
+        if other and name_key(other.repository) == name_key(hub.repository) and text.endswith(Q4) == name.endswith(Q4):
+            files.setdefault(other.file, name)
+    found = fitting(hub.file, files)
+    if not hub.file and len(found) > 1:  # The same order as in `cached_model`.
+        found = [""] if "" in files else fitting(USUAL, files)
+    return files[found[0]] if len(found) == 1 else None
 
 
 def _files(path: Path, name: str) -> ModelFiles:

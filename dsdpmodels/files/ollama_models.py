@@ -7,6 +7,7 @@ from pathlib import Path
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 
+from ._names import existing_spelling
 from .safetensors_files import read_json
 
 PREFIX = "ollama:"
@@ -29,7 +30,9 @@ def ollama_file(name: str) -> Path:
         raise ModelError(f"{name!r} is not a valid Ollama model name; see `ollama list`")
     place = [*["registry.ollama.ai", "library"][: max(0, 3 - len(parts))], *parts, tag or "latest"]
     for folder in folders():
-        manifest = folder.joinpath("manifests", *place)
+        manifest = folder / "manifests"
+        for part in place:
+            manifest = existing_spelling(manifest / part)
         if not manifest.is_file():
             continue
         listed = read_json(manifest).get("layers", [])

@@ -88,4 +88,5 @@ def export_for_other_programs(files: ModelFiles, path: Path) -> None:
 def _name(files: ModelFiles) -> str:
     """Return the name under which `dsdp models` lists and removes the export: for a user's files, their path."""
     path, name = files.gguf or files.directory, files.name.removesuffix(Q4)
-    return str(path.absolute() if name in (path.stem, path.resolve().name) else name) + Q4 * bool(files.options)
+    is_local = name in (path.stem, path.name, path.resolve().name)
+    return str(path.absolute() if is_local else name) + Q4 * bool(files.options)

@@ -221,4 +221,4 @@ def _name(files: ModelFiles) -> str:
     assert path is not None
     if not files.options:
         return str(path.absolute())
-    return f"{path.absolute() if name in (path.stem, path.resolve().name) else name}{Q4}"
+    return f"{path.absolute() if name in (path.stem, path.name, path.resolve().name) else name}{Q4}"

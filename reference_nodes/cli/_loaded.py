@@ -6,12 +6,15 @@ import argparse
 from collections.abc import AsyncIterator, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import trio
 
 from dsdpmodels.base import ModelError, UnsupportedModel
-from dsdpmodels.files._store import find
+from dsdpmodels.embedding import is_in_use
+from dsdpmodels.files._names import spellings
+from dsdpmodels.files._store import find, own_models
 from dsdpmodels.files.models_store import Q4
 from reference_nodes._display.status_view import StatusView, names_in, short, trusted_fields
 from reference_nodes.cli.network import client_config
@@ -50,7 +53,7 @@ def loaded_models(documents: Iterable[dict[str, Any]]) -> list[LoadedModel]:
             int(offer["max_context"].number),
         )
         for node in nodes
-        for offer in node["models"]
+        for offer in (*node["models"], *node["embedding_models"])
     )
 
 
@@ -89,6 +92,9 @@ def names_of(model: str) -> set[str]:
     with suppress(ModelError, UnsupportedModel):
         if manifest := find(whole):
             names.add(manifest.served_name)
+            if manifest.path and not manifest.external:  # Deleting its files would break links to them.
+                target = manifest.path.resolve()
+                names |= {name for path, name in own_models().items() if Path(path).resolve() == target}
     return {name + Q4 for name in names} | (names if model == whole else set())
 
 
@@ -96,10 +102,13 @@ async def removal_risk(args: argparse.Namespace, models: Iterable[str]) -> str:
     """Return why removing these models could break a node on this machine, or an empty string."""
     nodes = await loaded_here(args)
     for model in models:
+        names = names_of(model)
+        if any(map(is_in_use, names)):
+            return f"a node is using {model} for embeddings."
         for name, loaded in nodes.items():
             if loaded is None:
                 return f"node {name!r} is running but did not respond, and may be using {model}."
-            if names_of(model) & loaded:
+            if any(spellings(each, loaded) for each in names):
                 return f"node {name!r} is using {model}."
     return ""
 

@@ -7,7 +7,8 @@ import json
 
 import trio
 
-from dsdpmodels.embedding import stored_models
+from dsdpmodels.embedding import find_model, stored_models
+from dsdpmodels.files._names import spellings
 from dsdpmodels.files.models_store import meant
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Hello
@@ -20,7 +21,7 @@ from reference_nodes.text._on_demand import expiries, unload
 from reference_nodes.trust._home import local_identities
 
 SETTLE_S = 0.5
-"""Seconds to allow for links to other machines, and for a report to be sent."""
+"""Seconds to allow for links to other machines."""
 ADVICE = "To stop the node anyway, omit the model."
 
 
@@ -37,12 +38,12 @@ async def unload_model(args: argparse.Namespace) -> bool:
         hello = next((peer.hello for peer in peers if peer.hello.node_id == local.node_id), None)
         if hello is None:
             raise NodeError("nothing was stopped: this machine's node did not respond.", ADVICE)
-        unloaded = False
+        names |= {offer.name for peer in peers for offer in peer.hello.models if spellings(offer.name, names)}
         if name := meant(args.model, expiries(node)) or min(names & expiries(node).keys(), default=None):
             unloaded = await unload(node, name)
-        elif name := next((each.name for each in stored_models() if each.name in names), None):
-            node.reports.request_keep_alive(name, 0)
-            await trio.sleep(SETTLE_S)
+        elif model := next(filter(None, (find_model(each, stored_models()) for each in sorted(names))), None):
+            name = model.name
+            unloaded = await unload(node, name)
         else:
             _check_only_model(args.model, names, hello, [peer.hello for peer in peers])
             return False

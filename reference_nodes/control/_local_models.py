@@ -106,7 +106,8 @@ def on_disk() -> dict[str, str]:
         for name, model in _target_names(each.name, each.size) if each.ready else ():
             found.setdefault(name, set()).add(model)
     # Skip ambiguous names: two folders of the same name hold different weights, and a request could get either.
-    return {name: models.pop() for name, models in found.items() if len(models) == 1}
+    targets = {name: {Path(model.removesuffix(Q4)).resolve() for model in models} for name, models in found.items()}
+    return {name: min(models) for name, models in found.items() if len(targets[name]) == 1}
 
 
 @lru_cache(maxsize=1024)

@@ -158,7 +158,9 @@ def _initial_register(state: NodeState, source: Source, chosen: bool, unix_time:
         return ModelRegister(guess) if dedicated or saved.wish is None else register
     had_weights = old.weights and old.model == source.name and saved.weights in (None, old.weights)
     replaced_in_place = had_weights and source.available and not register.pending and source.weights != old.weights
-    if chosen or replaced_in_place:
+    # Up to 0.6.0, a link to a folder was served under the folder's name.
+    same_files = source.weights and (saved.sources.get(old.model), old.weights) == (source.location, source.weights)
+    if chosen or replaced_in_place or (same_files and old.model != source.name):
         register = register.propose(source.name, source.weights, unix_time)
         # A split model waits for machines that have yet to join, so it must not be abandoned.
         return register.commit(register.desired) if state.part.layers else register

@@ -6,7 +6,11 @@ from collections.abc import Callable, Collection
 
 import trio
 
-from dsdpmodels.files.models_store import meant
+from dsdpmodels.embedding import is_in_use
+from dsdpmodels.files._names import spellings
+from dsdpmodels.files.hub_cache import parse_name
+from dsdpmodels.files.models_store import Q4, meant
+from dsdpmodels.files.ollama_models import PREFIX
 from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import LocalModel
 from reference_nodes._display.status_view import StatusView
@@ -46,6 +50,28 @@ async def loadable(node: Node) -> list[str]:
     return names(await model_states(node), "loadable")
 
 
+def offered_spelling(name: str, offered: Collection[str]) -> str:
+    """Return the spelling in which a hub or Ollama model is served, so that it is not loaded twice."""
+    is_local = not (parse_name(name.removesuffix(Q4)) or name.startswith(PREFIX))
+    return name if is_local else min(spellings(name, offered), default=name)
+
+
+async def full_name(node: Node, text: str, offered: Collection[str]) -> str:
+    """Return the model that ``text`` means, whichever ones are loaded, or ``text`` if there is none.
+
+    Raises :class:`RequestError` if it matches several.
+    """
+    if text in offered:
+        return text
+    stored = names(await model_states(node), "loadable", "loading", "refused", "served")
+    known = sorted({offered_spelling(name, offered) for name in (*offered, *stored)})
+    name = meant(text, known)
+    if name is None and (matches := [each for each in known if meant(text, [each])]):
+        why = f"{text!r} matches several models. Choose one of {', '.join(map(repr, matches))}."
+        raise RequestError(why, param="model", code="model_not_found")
+    return name or text
+
+
 def reported_models(node: Node) -> list[LocalModel]:
     """Return the model entries in the latest reports of this machine and the linked ones."""
     members = [node.placement, *(peer.report.node for peer in node.reports.peers() if peer.report)]
@@ -63,12 +89,13 @@ def expiries(node: Node) -> dict[str, int]:
 
 
 async def unload(node: Node, name: str) -> bool:
-    """Unload one of :func:`expiries`. Return False if it is still loaded; it then follows when its responses end."""
+    """Unload one of :func:`expiries` or a local embedding model. Return False if that waits for responses to end."""
     node.reports.request_keep_alive(name, 0)
     with trio.move_on_after(UNLOAD_TIMEOUT_S):
-        while name in expiries(node):
+        while name in expiries(node) or is_in_use(name):
             await trio.sleep(POLL_INTERVAL_S)
-    return name not in expiries(node)
+        return True
+    return False
 
 
 async def load_on_demand(

@@ -25,7 +25,14 @@ from dsdproto.wire.messages import ModelOffer
 from reference_nodes._display.overview import tokenizer_advice
 from reference_nodes.errors import UsageError
 from reference_nodes.running import Node
-from reference_nodes.text._on_demand import cluster_model, load_on_demand, loadable, not_draining
+from reference_nodes.text._on_demand import (
+    cluster_model,
+    full_name,
+    load_on_demand,
+    loadable,
+    not_draining,
+    offered_spelling,
+)
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -156,7 +163,9 @@ class Catalogue:
 
     async def loadable(self) -> list[str]:
         """Return the models that are not served now, but that some machine would load on request."""
-        return [name for name in await loadable(self._node) if name not in self.offers()]
+        names = await loadable(self._node)
+        offers = self.offers()
+        return [name for name in names if offered_spelling(name, offers) not in offers]
 
     def chosen(self) -> str | None:
         """Return the locally configured model that is being served, or None unless there is exactly one."""
@@ -165,18 +174,19 @@ class Catalogue:
         return found.pop() if len(found) == 1 else None
 
     async def served_name(self, name: str | None) -> str | None:
-        """Return the served name for a path that `dsdp models` lists, or else ``name``. Raises RequestError.
+        """Return the served name for any spelling or listed path of a model, or else ``name``. Raises RequestError.
 
         Ollama's default tag is dropped unless it is part of the name, since its clients send it to every API.
         """
         if name and (untagged := name.removesuffix(":latest")) != name:
             known = [*self.offers(), *self._seen, *await self.loadable()]
             if name not in known and meant(untagged, known):
-                return untagged
+                name = untagged
         try:
-            return await trio.to_thread.run_sync(alias, name) if name and os.path.isabs(name) else name
+            name = await trio.to_thread.run_sync(alias, name) if name and os.path.isabs(name) else name
         except ModelError as error:
             raise RequestError(f"{error}.", param="model", code="model_not_found") from error
+        return name and await full_name(self._node, name, self.offers())
 
     async def find(self, name: str | None, *, load: bool = True) -> Target:
         """Return the named target; for None, the cluster's default or only one. Raises :class:`RequestError`.
@@ -184,12 +194,13 @@ class Catalogue:
         :param load: if a ``dsdp up`` machine has the model on disk, wait until it has loaded it.
         """
         name = None if name in PLACEHOLDER_NAMES else await self.served_name(name)
-        wanted = name or await self._cluster_model()
-        if wanted is not None and meant(wanted, not_draining(self._node, self.offers())) is None and load:
+        wanted = name or await self.served_name(await self._cluster_model())
+        if wanted is not None and wanted not in not_draining(self._node, self.offers()) and load:
             await load_on_demand(self._node, wanted, self.offers)
         name = wanted  # No other model may answer for the default, even if it is the only one that is served.
         targets = {target.name: target for target in await self.all()}
-        name = name and (meant(name, targets) or name)
+        if name and name not in targets and name not in await self.loadable():
+            name = meant(name, targets) or name
         if name is None and len(targets) == 1:
             return next(iter(targets.values()))
         if name in targets:

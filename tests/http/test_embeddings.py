@@ -12,12 +12,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdpmodels.embedding import _models
+from dsdpmodels.embedding._base import MAX_TEXT_BYTES
+from dsdproto.registry import Role
 from dsdpsystem._install import install_command
+from reference_nodes.cli._loaded import loaded_models
 from reference_nodes.cli.main import main
+from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.http._embeddings import MAX_TEXTS, Endpoint, parse_request
 from reference_nodes.http.refusals import ApiError
-from tests.support.embedding_models import CONTEXT, WIDTH, WORDS, write_bert_gguf
+from reference_nodes.node import open_node
+from reference_nodes.status import status_document
+from reference_nodes.text._on_demand import unload
+from tests.live import Town, in_trio
+from tests.support.embedding_models import CONTEXT, WIDTH, WORDS, write_bert_gguf, write_modules
 from tests.support.http_side import JSON, living
+from tests.support.tiny_hf import write_folder
 
 pytest.importorskip("xllamacpp")
 
@@ -78,6 +87,7 @@ def test_truncation_keeps_the_final_special_token(client):
     ("body", "status", "param", "code"),
     [
         ({"input": ["a", OVERLONG]}, 400, "input[1]", "context_length_exceeded"),
+        ({"input": "a" + " " * MAX_TEXT_BYTES + "b", "truncate": True}, 400, "input[0]", "context_length_exceeded"),
         ({"input": []}, 400, "input", "invalid_value"),
         ({"input": [[1, 2]]}, 400, "input", "unsupported_value"),
         ({"input": ["a", None]}, 400, "input[1]", "invalid_type"),
@@ -119,6 +129,38 @@ def test_keep_alive_and_ollama_stop(client):
     assert "bert" not in running()
     default = client.post("/api/generate", json={"keep_alive": 0}, headers={"User-Agent": "ollama/0.24.0"})
     assert default.status_code == 409
+
+
+def test_loaded_model_is_described_and_protected(client, capsys):
+    embed(client, "a", model="BERT")
+    info = post(client, "/api/show")["model_info"]
+    assert (info["dsdp.embedding_length"], info["dsdp.context_length"]) == (WIDTH, CONTEXT)
+    assert {each["name"]: each["context_length"] for each in client.get("/api/ps").json()["models"]}["bert"] == CONTEXT
+    assert main(["rm", "Bert"]) == 1
+    assert "is using Bert" in capsys.readouterr().err
+
+
+@in_trio
+async def test_ps_shows_the_model_until_a_peer_unloads_it(client, tmp_path):
+    assert main(["pull", str(write_bert_gguf(tmp_path / "brief.gguf"))]) == 0
+    town = Town.found(tmp_path / "town")
+    async with open_node(town.config(Role.CLIENT, Role.LEADER)) as node:
+        side = await node.nursery.start(serve_http, node, HttpOptions(port=0))
+        async with httpx.AsyncClient(base_url=side.address, timeout=120, trust_env=False) as http:
+            await http.post("/api/embed", json={"model": "brief"})
+        (row,) = loaded_models([status_document(node)])
+        assert (row.model, row.role, row.max_context) == ("brief", "embedding", CONTEXT)
+        async with open_node(town.config(Role.CLIENT, peers=[node.address])) as peer:
+            await peer.leader_link(None, 60)
+            while not await unload(peer, "brief"):
+                pass
+        assert loaded_models([status_document(node)]) == []
+
+
+def test_unsupported_model_is_refused(client, tmp_path, capsys):
+    assert main(["pull", str(write_modules(write_folder(tmp_path / "odd"), {"future": 1}))]) == 0
+    assert "future is set" in capsys.readouterr().err
+    assert "future is set" in post(client, "/api/embed", 400, model="odd", input="a")["error"]
 
 
 FIELDS = ["input", "prompt", "dimensions", "truncate", "encoding_format", "keep_alive", "options"]

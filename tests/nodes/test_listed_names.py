@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -12,22 +13,27 @@ from huggingface_hub import constants
 
 from dsdpmodels import shelf
 from dsdpmodels.base import ModelError
+from dsdpmodels.embedding import find_model, stored_models
 from dsdpmodels.files import ollama_models
 from dsdpmodels.files.hub_cache import SHORT
-from dsdpmodels.files.models_store import Q4, locate
+from dsdpmodels.files.models_store import Q4, locate, meant
 from dsdpmodels.files.served import alias, remember, served_name
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.loading import load_target
 from dsdproto.registry import Role
+from reference_nodes.cli._loaded import names_of
 from reference_nodes.cli.leader import _served_name
 from reference_nodes.cli.main import main
 from reference_nodes.control._local_models import on_disk
 from reference_nodes.draft_models.here import relatives
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
+from reference_nodes.text._on_demand import full_name
+from reference_nodes.text.errors import RequestError
 from reference_nodes.trust import create_identity
 from tests.http.test_http_programs import ask
 from tests.live import Town, in_trio
+from tests.support.embedding_models import write_bert_gguf
 from tests.support.http_side import Kept
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
@@ -197,3 +203,63 @@ def test_registered_folder_is_not_chosen_as_a_draft_model(tmp_path):
     write_folder(in_cache(tmp_path / "cache", "acme/tiny"))
     assert main(["pull", str(write_folder(tmp_path / "private"))]) == 0
     assert list(relatives(locate("acme/tiny"))) == ["acme/tiny"]
+
+
+@pytest.mark.parametrize("typed", KINDS, indirect=True)
+def test_letter_case_does_not_matter(typed):
+    files = locate(typed)
+    other = files.name.swapcase()
+    assert locate(other).path == files.path
+    assert meant(other, on_disk()) == files.name
+    serve_once(other + Q4)
+    assert len(shelf.stored()) == 2
+    shelf.remove(other)
+    assert shelf.stored() == []
+
+
+def test_hub_model_is_announced_as_the_cluster_spells_it(tmp_path):
+    write_gguf(in_cache(tmp_path / "cache", "Acme/Tiny") / "Tiny-F32.gguf")
+    assert locate("acme/tiny").name == "acme/tiny:Tiny-F32.gguf"
+
+
+@pytest.mark.parametrize("second", ["F16", "Q4_K_M"])
+@in_trio
+async def test_abbreviation_does_not_follow_the_loaded_file(second, tmp_path):
+    snapshot = in_cache(tmp_path / "cache", "acme/e")
+    names = [f"acme/e:{write_bert_gguf(snapshot / f'e-{kind}.gguf').name}" for kind in ("Q8_0", second)]
+    expected = names[1] if second == "Q4_K_M" else None
+    assert getattr(find_model("acme/e", stored_models()), "name", None) == expected
+    assert find_model("acme/e", [each for each in stored_models() if each.name == names[0]]) is None
+    node = SimpleNamespace(upkeep=Kept(None, names))
+    for loaded in ([], names[:1], names[1:], names):
+        if expected:
+            assert await full_name(node, "acme/e", loaded) == expected
+        else:
+            with pytest.raises(RequestError, match="several"):
+                await full_name(node, "acme/e", loaded)
+
+
+def test_link_is_served_under_its_own_name(tmp_path):
+    snapshot = write_folder(in_cache(tmp_path / "cache", "acme/tiny"))
+    links = [tmp_path / "mine.v1", tmp_path / "cache" / "mine.v1"]
+    for link in links:
+        link.symlink_to(snapshot)
+        serve_once(f"{link}{Q4}")
+    assert locate("mine.v1").name == "mine.v1"
+    assert "mine.v1" in on_disk() and "mine.v1" in names_of("acme/tiny")
+    for _ in links:
+        shelf.remove("mine.v1")
+    assert [(each.name, each.ready) for each in shelf.stored()] == [("acme/tiny", True)]
+
+
+@pytest.mark.parametrize("moved", ["", "blobs"])
+def test_remove_follows_a_repository_to_another_disk(moved, tmp_path):
+    snapshot = in_cache(tmp_path / "cache", "acme/tiny")
+    root = snapshot.parents[1]
+    (root / "blobs").mkdir()
+    size = write_gguf(root / "blobs" / "abc").stat().st_size
+    (snapshot / "tiny.gguf").symlink_to("../../blobs/abc")
+    disk = (root / moved).rename(tmp_path / "disk")
+    (root / moved).symlink_to(disk)
+    assert shelf.remove("acme/tiny").size >= size
+    assert (list(disk.iterdir()), shelf.stored()) == ([], [])

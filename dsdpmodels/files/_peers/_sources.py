@@ -13,6 +13,7 @@ from time import monotonic, sleep
 from typing import BinaryIO
 
 from dsdpmodels.files._hub_requests import OffsetCallback
+from dsdpmodels.files._names import spellings
 from dsdpmodels.files._store import PULLABLE
 from dsdpmodels.files.gguf_files import Progress
 from dsdpmodels.files.hf_weights import INDEX
@@ -98,11 +99,12 @@ def find_model(
 def _is_valid(manifest: Manifest, name: str) -> bool:
     asked = parse_name(name)
     full = parse_name(manifest.model)
-    abbreviated = asked and full and asked.repository == full.repository and fitting(asked.file, [full.file])
+    abbreviated = asked and full and spellings(asked.repository, [full.repository]) and fitting(asked.file, [full.file])
+    same = abbreviated or spellings(name, [manifest.model])
     text = {file.name for file in manifest.files if not is_weight_file(file.name)}
     # Any other JSON file could pose as the folder's metadata.
     known = all(file in (*TEXT, INDEX) or file.startswith(f"{TEMPLATES}/") for file in text)
-    if (manifest.model == name or abbreviated) and has_valid_names(manifest) and known and "config.json" in text:
+    if same and has_valid_names(manifest) and known and "config.json" in text:
         return True
     log.warning("ignoring a peer's manifest for %s, because it names other files than a model has", name)
     return False

@@ -6,6 +6,7 @@ Its `DeleteCacheStrategy` deletes them, because only it knows who else uses a fi
 
 from __future__ import annotations
 
+import shutil
 from collections import defaultdict
 from collections.abc import Collection
 from contextlib import suppress
@@ -68,8 +69,13 @@ def delete(name: HubName, paths: Collection[Path]) -> None:
     none: frozenset[Path] = frozenset()
     # Versions without this field have no cache-wide blob store.
     extra: dict[str, Any] = {"cache_dir": root.parent} if hasattr(DeleteCacheStrategy, "cache_dir") else {}
+    # Deleting a repository does not follow links, and its folder or its blobs may have been moved to another disk.
+    DeleteCacheStrategy(0, blobs=blobs, refs=none, repos=none, snapshots=empty, **extra).execute()
     if links or files_by_model(name):
-        DeleteCacheStrategy(0, blobs=blobs, refs=none, repos=none, snapshots=empty, **extra).execute()
+        return
+    if root.is_symlink():  # The link is the user's, and directs the next download.
+        for folder in ("blobs", "refs", "snapshots"):
+            shutil.rmtree(root / folder, ignore_errors=True)
     else:
         DeleteCacheStrategy(0, blobs=none, refs=none, repos=frozenset([root]), snapshots=none, **extra).execute()
 

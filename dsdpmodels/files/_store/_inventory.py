@@ -12,6 +12,7 @@ from pathlib import Path
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.files import hub_cache
 from dsdpmodels.files._embedding import is_embedding
+from dsdpmodels.files._names import spellings
 from dsdpmodels.files.converted import mark_of
 from dsdpmodels.files.hub_cache import Q4, HubName, cache_folder, parse_name
 from dsdpmodels.files.ollama_models import PREFIX
@@ -114,7 +115,7 @@ def _scan() -> dict[str, _Entry]:
     for record in sorted(records(), key=lambda each: each.kind == "text_of"):
         name = record.model.removesuffix(Q4)
         hub = parse_name(name)
-        entry = entries.get(name)
+        entry = _lookup(name, entries) if hub or name.startswith(PREFIX) else entries.get(name)
         if hub and (hub.file or record.kind == "text_of"):
             with suppress(UnsupportedModel):
                 entry = _match_hub(hub, entries)
@@ -155,16 +156,21 @@ def _match(name: str, entries: Mapping[str, _Entry]) -> _Entry | None:
     if name in entries:
         return entries[name]
     if name.startswith(PREFIX):
-        return entries.get(name.removesuffix(":latest")) or entries.get(f"{name}:latest")
+        return _lookup(name, entries)
     manifest = resolve(name)
     return entries.get(manifest.name if manifest else local_name(Path(name)))
 
 
+def _lookup(name: str, entries: Mapping[str, _Entry]) -> _Entry | None:
+    return next((entries[each] for each in spellings(name, entries)), None)
+
+
 def _match_hub(name: HubName, entries: Mapping[str, _Entry]) -> _Entry | None:
-    exact = entries.get(str(name))
+    exact = _lookup(str(name), entries)
     if exact and (exact.listed or exact.records or any(path.suffix == ".safetensors" for path in exact.hub_files)):
         return exact
-    prefix = f"{name.repository}:"
+    repositories = spellings(name.repository, (key.partition(":")[0] for key in entries if ":" in key))
+    prefix = f"{min(repositories, default=name.repository)}:"
     files = hub_cache.model_files(key.removeprefix(prefix) for key in entries if key.startswith(prefix))
     return entries[prefix + hub_cache.pick_gguf(name, files)] if hub_cache.fitting(name.file, files) else exact
 

@@ -100,10 +100,12 @@ def served_name(model: str) -> str:
     path = Path(model.removesuffix(Q4))
     if not path.is_absolute():
         return model
-    return (path.resolve().name if path.is_dir() else path.stem) + Q4 * model.endswith(Q4)
+    return (Path(local_name(path)).name if path.is_dir() else path.stem) + Q4 * model.endswith(Q4)
 
 
 def local_name(path: Path) -> str:
     """Return the canonical name of a user's file or folder. Links are kept, since their names are the served names."""
     path = path.expanduser().absolute()
+    if path.name == "..":
+        return str(path.resolve())
     return str(path.parent.resolve() / path.name if ".." in path.parts else path)

@@ -12,8 +12,10 @@ from pathlib import Path
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import home
+from dsdpmodels.files._names import name_key
 from dsdpmodels.files.converted import mark_of
-from dsdpmodels.files.hub_cache import parse_name, pick_gguf
+from dsdpmodels.files.hub_cache import as_requested, parse_name, pick_gguf
+from dsdpmodels.files.ollama_models import PREFIX
 
 from ._manifest import Manifest, Origin
 
@@ -37,15 +39,17 @@ def find_part(name: str, field: str) -> Path | None:
     folder = part_path(name)
     if mark_of(folder).get(field) == name:
         return folder
-    if hub is not None:
+    files = {}
+    for other in sorted(folder.parent.glob("part-*")):
+        mark = mark_of(other)
+        if field in mark and name_key(str(mark[field])) == name_key(name) and (hub or name.startswith(PREFIX)):
+            return other
         # A GGUF folder is keyed by file name, but users may give only the quantization, or omit the file.
-        files = {}
-        for other in folder.parent.glob("part-*"):
-            mark = mark_of(other)
-            repository, _, file = str(mark.get(field)).partition(":")
-            if file and repository == hub.repository:
-                first = mark.get("first", "")  # Unlike the name, this includes a subfolder.
-                files[first if first.endswith(file) else file] = other
+        repository, _, file = str(mark.get(field)).partition(":")
+        if file and hub and name_key(repository) == name_key(hub.repository):
+            first = mark.get("first", "")  # Unlike the name, this includes a subfolder.
+            files[first if first.endswith(file) else file] = other
+    if hub is not None:
         with suppress(UnsupportedModel):
             return files[pick_gguf(hub, files)]
     return None
@@ -56,5 +60,5 @@ def peer_copy(name: str) -> Manifest | None:
     if (folder := find_part(name, COPY_OF)) is None:
         return None
     mark = mark_of(folder)
-    manifest = Manifest(mark[COPY_OF], Origin.PEERS, folder / mark.get("first", ""))
+    manifest = Manifest(as_requested(mark[COPY_OF], name), Origin.PEERS, folder / mark.get("first", ""))
     return manifest if manifest.is_ready() else None

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
+from dsdpmodels.files._names import spellings
 from dsdpmodels.files.converted import MARK, mark_of, place
 from dsdpmodels.files.hub_cache import Q4, HubName, name_at
 from dsdpmodels.files.known import noted
@@ -107,8 +108,10 @@ def own_models() -> dict[str, str]:
 
 def path_of(name: str) -> Path | None:
     """Return the one of :func:`own_models` that is served as `name`, or None. Raises ModelError if several are."""
-    paths = [path for path, served in own_models().items() if served == name]
-    if len(paths) > 1:
+    models = own_models()
+    names = spellings(name, models.values())
+    paths = [path for path, served in models.items() if served in names]
+    if len(set(map(os.path.realpath, paths))) > 1:
         raise ModelError(f"{' and '.join(paths)} are both served as {name!r}; rename one of them")
     return Path(paths[0]) if paths else None
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from dsdpmodels.base import ModelError
 from dsdpmodels.disk import home
 from dsdpmodels.files.converted import is_pulled
-from dsdpmodels.files.hub_cache import Q4, HubName, cached_model, name_at, parse_name
+from dsdpmodels.files.hub_cache import Q4, HubName, as_requested, cached_model, name_at, parse_name
 from dsdpmodels.files.ollama_models import PREFIX, ollama_file
 
 from ._manifest import Manifest, Origin, local_name
@@ -40,13 +40,13 @@ def resolve(name: str) -> Manifest | None:
         return resolve_hub(hub)
     if registered := path_of(name):
         return Manifest(str(registered), Origin.LOCAL, registered)
-    return peer_copy(name)
+    return peer_copy(name) or (resolve(name.lower()) if name.lower() in PULLABLE else None)
 
 
 def resolve_hub(name: HubName) -> Manifest:
     """Return a hub model's manifest, even if a path has its name. Raises UnsupportedModel if several files match."""
     path = cached_model(name)
-    cached = Manifest(str(name_at(path) if path else name), Origin.HUB, path)
+    cached = Manifest(as_requested(str(name_at(path) if path else name), str(name)), Origin.HUB, path)
     copy = peer_copy(str(name))
     return copy if copy and not cached.is_ready() else cached
 
