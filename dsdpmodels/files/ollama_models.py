@@ -13,7 +13,8 @@ from .safetensors_files import read_json
 PREFIX = "ollama:"
 USUAL = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")
 """Ollama's default model folders: the user's, and that of the Linux system service."""
-WEIGHTS, ADAPTER = "application/vnd.ollama.image.model", "application/vnd.ollama.image.adapter"
+MEDIA_TYPE = "application/vnd.ollama.image."
+WEIGHTS, ADAPTER = f"{MEDIA_TYPE}model", f"{MEDIA_TYPE}adapter"
 
 
 def folders() -> list[Path]:
@@ -24,6 +25,17 @@ def folders() -> list[Path]:
 
 def ollama_file(name: str) -> Path:
     """Return the GGUF file for NAME[:TAG], as shown by `ollama list`. Raises ModelError and UnsupportedModel."""
+    layers = ollama_layers(name)
+    if any(kind == ADAPTER for kind, _ in layers):
+        raise UnsupportedModel(f"Ollama's {name} has an adapter in addition to its weights, which is not supported")
+    files = [path for kind, path in layers if kind == WEIGHTS]
+    if len(files) != 1:
+        raise ModelError(f"Ollama's {name} is not a single GGUF file")
+    return files[0]
+
+
+def ollama_layers(name: str) -> list[tuple[str, Path]]:
+    """Return the media type and file of each layer of NAME[:TAG]. Raises ModelError and UnsupportedModel."""
     model, _, tag = name.partition(":")
     parts = model.split("/")
     if not all(parts) or ".." in parts or "/" in tag:
@@ -38,10 +50,9 @@ def ollama_file(name: str) -> Path:
         listed = read_json(manifest).get("layers", [])
         if not isinstance(listed, list) or not all(isinstance(layer, dict) for layer in listed):
             raise ModelError(f"{manifest} is damaged: run `ollama pull {name}`")
-        if any(layer.get("mediaType") == ADAPTER for layer in listed):
-            raise UnsupportedModel(f"Ollama's {name} has an adapter in addition to its weights, which is not supported")
-        layers = [layer for layer in listed if layer.get("mediaType") == WEIGHTS]
-        if len(layers) != 1 or "digest" not in layers[0]:
-            raise ModelError(f"Ollama's {name} is not a single GGUF file")
-        return folder / "blobs" / str(layers[0]["digest"]).replace(":", "-")
+        return [
+            (str(layer.get("mediaType")), folder / "blobs" / str(layer["digest"]).replace(":", "-"))
+            for layer in listed
+            if "digest" in layer
+        ]
     raise ModelError(f"Ollama has no {name} in {' or '.join(map(str, folders()))}: run `ollama pull {name}`")

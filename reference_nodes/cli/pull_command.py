@@ -87,6 +87,7 @@ def run(args: argparse.Namespace) -> int:
 def _register(model: str) -> ModelFiles | None:
     """Return the user's own model of this path or name, and record where it is; None: it is no such model."""
     from dsdpmodels.files import served
+    from dsdpmodels.files._modelfile import read_modelfile
     from dsdpmodels.files._store import register, resolve
     from dsdpmodels.files.models_store import Q4, locate_any
     from dsdpmodels.files.tokens import vocabulary_of
@@ -100,6 +101,8 @@ def _register(model: str) -> ModelFiles | None:
         register(manifest)
     if files.kind in ("draft", "embedding"):
         return files
+    if read_modelfile(files.name).has_template:
+        say("note: the GGUF file's chat template is used, not the Modelfile's TEMPLATE")
     if served.recall(files.name, digest := vocabulary_of(files)[1]) is None:
         served.remember(files.name, digest, files)
     return files

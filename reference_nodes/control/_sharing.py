@@ -12,6 +12,7 @@ from pathlib import Path
 import trio
 
 from dsdpmodels.base import ModelError
+from dsdpmodels.files._modelfile import shared_modelfile
 from dsdpmodels.files._peers import Source, shared_files
 from dsdpmodels.files._store import resolve
 from dsdpmodels.files.known import note, noted
@@ -138,4 +139,7 @@ class Sharing:
         if is_private(location) and not implied and not has_consent(self._directory, use, location):
             raise ModelError(f"another machine asked for {location}; to allow that, restart with `--share-weights on`")
         is_target = use == TARGET or found == (desired or "").removesuffix(Q4)
-        return SharedModel(found, shared_files(files.path, files.gguf), is_target) if files.path else None
+        if files.path is None:
+            return None
+        modelfile = shared_modelfile(found, files.path) if is_target else {}
+        return SharedModel(found, shared_files(files.path, files.gguf) | modelfile, is_target)

@@ -19,12 +19,14 @@ from typing import Any
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
 from dsdpmodels.files import _gguf_layers, hub_layers
+from dsdpmodels.files._generation_config import FILE as GENERATION_CONFIG
 from dsdpmodels.files._store import COPY_OF, PART_OF, TEXT_OF, find_part, part_path, peer_copy
 from dsdpmodels.files.converted import FORMAT, KNOWN, mark_of, place, set_mark
 from dsdpmodels.files.gguf_files import Progress
 from dsdpmodels.files.hf_weights import INDEX, weight_files
 from dsdpmodels.files.hub_cache import parse_name
 from dsdpmodels.files.known import Seen
+from dsdpmodels.files.ollama_models import PREFIX
 from dsdpmodels.files.scratch import Say, check_space
 from dsdproto._weights import is_weight_file, model_digest
 from dsdproto.policy.splitting import gaps
@@ -104,7 +106,10 @@ def _create_folder(name: str, files: Mapping[str, PeerFile], progress: Progress)
         mark = {"format": FORMAT, PART_OF: name}
         if weights and all(file.endswith(".gguf") for file in weights):
             shards = {file: files[file] for file in weights}
-            return mark | _gguf_layers.download_headers(shards, work, progress, allow_whole=True)
+            mark |= _gguf_layers.download_headers(shards, work, progress, allow_whole=True)
+            if name.startswith(PREFIX) and GENERATION_CONFIG in files:  # It has the Modelfile's settings.
+                hub_layers.download_headers({GENERATION_CONFIG: files[GENERATION_CONFIG]}, work, progress)
+            return mark
         held = hub_layers.download_headers(files, work, progress)
         if not weights:
             (work / INDEX).unlink(missing_ok=True)

@@ -1,0 +1,103 @@
+"""Read what an Ollama model adds to its weights: a system prompt, example messages and parameters.
+
+These belong to the name, since several of Ollama's models can share one GGUF file and its derived folder.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from dsdpmodels.base import ModelError
+from dsdpmodels.disk import from_json
+
+from ._generation_config import FILE
+from ._store import COPY_OF, PART_OF, TEXT_OF, find_part, part_path
+from .hub_cache import Q4
+from .known import note, noted
+from .ollama_models import MEDIA_TYPE, PREFIX, ollama_layers
+
+KEY = "modelfile"
+"""The field of generation_config.json in which peers get these settings."""
+RANGES = {
+    "temperature": (0, 100),
+    "top_k": (0, 1 << 20),
+    "top_p": (1e-4, 1),
+    "min_p": (0, 1),
+    "repeat_penalty": (0.25, 4),
+    "repeat_last_n": (-1, 1 << 31),
+    "frequency_penalty": (-2, 2),
+    "presence_penalty": (-2, 2),
+    "num_predict": (-2, 1 << 31),
+    "seed": (-1, 1 << 63),
+}
+"""The minimum and maximum of each supported numeric parameter."""
+MAX_STOPS = 32
+log = logging.getLogger("dsdp.models")
+
+
+@dataclass(frozen=True)
+class Modelfile:
+    """The supported instructions of a Modelfile."""
+
+    system: str = ""
+    messages: tuple[Mapping[str, str], ...] = ()
+    parameters: Mapping[str, Any] = field(default_factory=dict)
+    """Those in `RANGES`, and `stop`."""
+    has_template: bool = False
+    """Whether Ollama has its own chat template for the model. That is never used."""
+
+    def conversation(self, messages: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+        """Add the example messages, and the system prompt unless the conversation begins with its own."""
+        if messages and messages[0].get("role") == "system":
+            return [messages[0], *self.messages, *messages[1:]]
+        system = [{"role": "system", "content": self.system}] if self.system else []
+        return [*system, *self.messages, *messages]
+
+
+def read_modelfile(name: str) -> Modelfile:
+    """Return a served name's settings, and warn about unsupported ones. Raises ModelError if they are damaged."""
+    if not name.startswith(PREFIX):
+        return Modelfile()
+    try:
+        layers = _layers(name.removesuffix(Q4))
+        given = from_json(layers.get("params", "{}"))
+        parameters = {key: value for key, value in given.items() if _is_supported(key, value)}
+        examples = from_json(layers.get("messages", "[]"))
+        messages = tuple({key: str(each[key]) for key in ("role", "content")} for each in examples)
+    except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+        raise ModelError(f"cannot read the Modelfile of {name} ({error}): pull or create it again in Ollama") from error
+    if ignored := sorted(given.keys() - parameters.keys()):
+        log.warning("%s: ignoring Modelfile parameters that are unsupported or out of range: %s", name, ignored)
+    return Modelfile(str(layers.get("system", "")), messages, parameters, "template" in layers)
+
+
+def shared_modelfile(name: str, folder: Path) -> dict[str, Path]:
+    """Return the files that replace those of a model's derived `folder` for peers. Raises OSError."""
+    if not name.startswith(PREFIX) or not (layers := _layers(name)):
+        return {}
+    path = folder / f"{part_path(name).name}.{FILE}"
+    config = noted(folder / FILE) | {KEY: layers}
+    if noted(path) != config:
+        note(path, config)
+    return {FILE: path}
+
+
+def _layers(name: str) -> dict[str, str]:
+    """Return the text of each layer by kind: Ollama's own, or else those that a peer sent."""
+    try:
+        layers = [(kind.removeprefix(MEDIA_TYPE), path) for kind, path in ollama_layers(name.removeprefix(PREFIX))]
+    except ModelError:
+        folder = find_part(name, COPY_OF) or find_part(name, PART_OF) or find_part(name, TEXT_OF)
+        return noted(folder / FILE).get(KEY, {}) if folder else {}
+    kinds = ("system", "params", "messages", "template")
+    return {kind: path.read_bytes().decode(errors="replace") for kind, path in layers if kind in kinds}
+
+
+def _is_supported(name: str, value: Any) -> bool:
+    if name == "stop":
+        return isinstance(value, list) and len(value) <= MAX_STOPS and all(x and isinstance(x, str) for x in value)
+    return name in RANGES and type(value) in (int, float) and RANGES[name][0] <= value <= RANGES[name][1]
