@@ -8,6 +8,7 @@ import trio
 
 from reference_nodes.control import _targets
 from reference_nodes.control.placement import Room
+from reference_nodes.network import _keep_alive
 from reference_nodes.text._on_demand import expiries, not_draining, unload
 from reference_nodes.text.catalogue import Catalogue
 from tests.live import TARGET
@@ -61,6 +62,7 @@ async def test_abandoned_request_evicts_nothing(swarm, monkeypatch: pytest.Monke
 @in_swarm
 async def test_keep_alive_reaches_the_machine_with_the_model(swarm, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(_targets, "IDLE_UNLOAD_S", 10.0)
+    monkeypatch.setattr(_keep_alive, "IDLE_UNLOAD_S", 10.0)
     one = await swarm.up(sources=SOURCES)
     two = await swarm.up(room=Room())
     await trio.sleep(3)

@@ -258,3 +258,10 @@ def test_download_is_retried_with_backoff():
 )
 def test_assign_roles(loaded, first, pinned, roles):
     assert assign_roles(loaded, first=first, pinned=pinned) == roles
+
+
+def test_upgrade_renames_a_model_that_is_served_through_a_link():
+    weights = "ab" * 32
+    saved = replace(FIRST, wish=DesiredModel(20, "folder", weights), sources={"folder": "b"}, weights=weights)
+    driver = Driver(saved, {e.Identify: e.Source("b", "link", weights)}, first=True)
+    assert driver.state.model == "link"

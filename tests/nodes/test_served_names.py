@@ -165,6 +165,8 @@ def test_what_people_write_for_a_served_model() -> None:
     served = [FULL, f"{FULL}:q4", four, eight, "mine"]
     assert meant("smollm2-360m", served) == FULL and meant("smollm2-360m:q4", served) == f"{FULL}:q4"
     assert meant("acme/a-GGUF:q8_0", served) == eight and meant("acme/a-GGUF", [four]) == four
-    assert meant("acme/a-GGUF", served) is meant("smollm2", served) is meant("acme/b", served) is None
+    assert meant("acme/a-GGUF", served) == four  # As for `--model`.
+    assert meant("acme/a-GGUF", [eight, "acme/a-GGUF:a-F16.gguf"]) is None
+    assert meant("smollm2", served) is meant("acme/b", served) is None
     assert meant("mine", served) == "mine"
     assert vocabulary_for("smollm2-360m", [FULL]).name == FULL

@@ -24,6 +24,7 @@ from reference_nodes.control._model_request import write_request
 from reference_nodes.control._options import read_options
 from reference_nodes.control._saved_state import recall
 from reference_nodes.control.placement import AGREE, GRACE, SETTLE, Room
+from reference_nodes.network import _keep_alive
 from reference_nodes.network._legacy_reports import to_facts
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.text.catalogue import Catalogue, announced_targets
@@ -237,6 +238,7 @@ async def test_a_failed_download_is_retried_when_its_source_returns(swarm, monke
 @in_swarm
 async def test_a_request_loads_a_model_of_the_disk_for_a_while(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_targets, "IDLE_UNLOAD_S", 30.0)
+    monkeypatch.setattr(_keep_alive, "IDLE_UNLOAD_S", 30.0)
     one, two = await swarm.up(), await swarm.up(room=Room(), sources={OTHER: OTHER})
     async with open_node(swarm.town.config(Role.CLIENT, host=None, peers=(one.node.address, two.node.address))) as node:
         catalogue = Catalogue(node)
