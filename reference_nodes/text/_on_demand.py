@@ -47,7 +47,13 @@ async def cluster_model(node: Node) -> str | None:
 
 async def loadable(node: Node) -> list[str]:
     """Return the models that some machine has on disk and would load on demand."""
-    return names(await model_states(node), "loadable")
+    return _distinct(await model_states(node), "loadable")
+
+
+def _distinct(sections: list[StatusView], *keys: str) -> list[str]:
+    """Like :func:`names`, but list the default model only as the cluster spells it."""
+    default = names(sections, "model")
+    return list(dict.fromkeys(offered_spelling(name, default) for name in names(sections, *keys)))
 
 
 def offered_spelling(name: str, offered: Collection[str]) -> str:
@@ -63,7 +69,7 @@ async def full_name(node: Node, text: str, offered: Collection[str]) -> str:
     """
     if text in offered:
         return text
-    stored = names(await model_states(node), "loadable", "loading", "refused", "served")
+    stored = _distinct(await model_states(node), "loadable", "loading", "refused", "served")
     known = sorted({offered_spelling(name, offered) for name in (*offered, *stored)})
     name = meant(text, known)
     if name is None and (matches := [each for each in known if meant(text, [each])]):

@@ -28,7 +28,7 @@ from reference_nodes.control._local_models import on_disk
 from reference_nodes.draft_models.here import relatives
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
-from reference_nodes.text._on_demand import full_name
+from reference_nodes.text._on_demand import full_name, loadable
 from reference_nodes.text.errors import RequestError
 from reference_nodes.trust import create_identity
 from tests.http.test_http_programs import ask
@@ -217,9 +217,12 @@ def test_letter_case_does_not_matter(typed):
     assert shelf.stored() == []
 
 
-def test_hub_model_is_announced_as_the_cluster_spells_it(tmp_path):
+@in_trio
+async def test_hub_model_is_announced_as_the_cluster_spells_it(tmp_path):
     write_gguf(in_cache(tmp_path / "cache", "Acme/Tiny") / "Tiny-F32.gguf")
     assert locate("acme/tiny").name == "acme/tiny:Tiny-F32.gguf"
+    node = SimpleNamespace(upkeep=Kept("acme/tiny", ["Acme/Tiny", "acme/tiny"]))
+    assert await loadable(node) == [await full_name(node, "Acme/Tiny", [])] == ["acme/tiny"]
 
 
 @pytest.mark.parametrize("second", ["F16", "Q4_K_M"])
