@@ -34,7 +34,7 @@ from reference_nodes.client import Started, make_contract, open_session
 from reference_nodes.node import open_node
 from reference_nodes.plain import Styled, echo
 from reference_nodes.sessions import SessionFailed
-from reference_nodes.text._on_demand import cluster_model, load_on_demand, not_draining
+from reference_nodes.text._on_demand import cluster_model, full_name, load_on_demand, not_draining
 from reference_nodes.text._reasons import explain
 from reference_nodes.text.answer import open_answer, prompt_of
 from reference_nodes.text.catalogue import Target, engine_of
@@ -167,7 +167,9 @@ async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: 
 
     text = await trio.to_thread.run_sync(_served_name, args.model) if args.model else await cluster_model(node)
     ready = not_draining(node, served())
-    name = text and (meant(text, ready) or await load_on_demand(node, text, served, _silent if args.quiet else say))
+    name = text and await full_name(node, text, served())
+    if name and name not in ready:
+        name = await load_on_demand(node, name, served, _silent if args.quiet else say)
     if not name:
         return link, served(link)
     leaders = node.nearest(Role.LEADER, *([Role.VOTER] if voting else []))
