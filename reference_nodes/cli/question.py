@@ -90,6 +90,7 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
 
 def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, str]]) -> Request:
     """Build a request from messages or a raw prompt, and the options of :func:`add_question`. Raises UsageError."""
+    from reference_nodes.text._model_defaults import given_in
     from reference_nodes.text.request import Request
 
     return Request(
@@ -100,6 +101,7 @@ def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, str]
         sampling=sampling_of(args),
         seed=args.seed,
         stop=tuple(args.stop),
+        given=given_in({name: getattr(args, name) for name in getattr(args, "given", ())}),
         stream=True,
         include_usage=False,
         drafts=True,

@@ -30,6 +30,7 @@ from reference_nodes.http.several import answer_several
 from reference_nodes.http.tools import Call
 from reference_nodes.sessions import NoLeader, SessionFailed
 from reference_nodes.text._lanes import in_lane, lane_for
+from reference_nodes.text._model_defaults import given_in
 from reference_nodes.text.answer import Answer, Item, Said, open_answer
 from reference_nodes.text.calls import Wanted
 from reference_nodes.text.catalogue import Target
@@ -152,7 +153,8 @@ class Answering:
 
 async def _read(api: Api, body: bytes) -> Request:
     def read() -> Request:
-        return api.read(read_json(body))
+        document = read_json(body)
+        return replace(api.read(document), given=given_in(document))
 
     # Parsing a large body or analyzing schema alternatives would block the event loop.
     schemas = b'"oneOf"' in body or b'"$ref"' in body

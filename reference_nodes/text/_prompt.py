@@ -136,6 +136,7 @@ def _encode(target: Target, request: Request) -> list[int]:
 
 
 def _conversation(target: Target, request: Request) -> tuple[Sequence[Message], Sequence[Tool]]:
+    request = replace(request, messages=tuple(target.vocabulary.modelfile.conversation(request.messages)))
     if request.tools and not target.vocabulary.takes_tools:
         return told(request.messages, request.tools), ()
     return request.messages, request.tools

@@ -27,6 +27,7 @@ from reference_nodes.sessions import Session
 from reference_nodes.text._chat_sampling import chat_sampling
 from reference_nodes.text._infill import infill_ends
 from reference_nodes.text._lanes import in_lane, lane_for, size_of_request
+from reference_nodes.text._model_defaults import with_model_defaults
 from reference_nodes.text._prompt import fitted
 from reference_nodes.text._prompt import prompt_of as prompt_of
 from reference_nodes.text._voters import gather_voters
@@ -200,6 +201,7 @@ async def open_answer(
 
     Raises :class:`RequestError` for a prompt that the target cannot accept; NoLeader, SessionFailed.
     """
+    request = with_model_defaults(request, target.vocabulary)
     if request.quorum == "auto":
         # Wait for voters only just after the node starts, so that later messages of a chat are not delayed.
         possible = not request.receipt and request.logprobs is None

@@ -67,6 +67,8 @@ class Request:
     """Tools that the model may call."""
     parameters: Parameters | None = None
     """Extra contract parameters: grammar, logit bias and penalties."""
+    given: Mapping[str, Any] | None = field(default=None, kw_only=True)
+    """The Modelfile parameters that the client set. The model's values replace the others; None replaces nothing."""
     cache_salt: str | None = None
     """Only requests with the same salt share a prefix cache. Requests without a salt share one with each other."""
     one_call: bool = False

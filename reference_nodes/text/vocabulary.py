@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
+from dsdpmodels.files._modelfile import read_modelfile
 from dsdpmodels.files.models_store import ModelError, ModelFiles, Progress, locate_text, quiet
 from dsdpmodels.files.served import recall
 from dsdpmodels.files.tokens import Text, TooLong, vocabulary_of
@@ -43,6 +44,7 @@ class Vocabulary:
                 f"the local model {name} has a different vocabulary: give the path to the served model's files"
             )
         self.name = self.files.name
+        self.modelfile = read_modelfile(self.name)
         self._text: Text | None = None
         if self.files.kind == "tm-1":
             self.name = TestModel.parse(f"tm-1:{self.files.options}".rstrip(":")).target.name

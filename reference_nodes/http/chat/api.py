@@ -13,7 +13,7 @@ A unit is a fragment of rendered Markdown, such as a paragraph or a table row. E
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 
 import trio
@@ -39,7 +39,7 @@ from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.http.requests import read_chat
 from reference_nodes.http.service import Service
 from reference_nodes.text._callers import OWNER, current_caller
-from reference_nodes.text._chat_sampling import chat_sampling
+from reference_nodes.text._chat_sampling import ui_sampling
 from reference_nodes.text.answer import Answer
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -179,7 +179,7 @@ async def _sampling(service: Service, http: Http) -> Response:
     target = None
     with suppress(RequestError):  # The web UI asks again when the model becomes available.
         target = (await describe_model(service, http.query_params.get("model"))).target
-    return JSONResponse(asdict(chat_sampling(target.vocabulary.files.path if target else None)))
+    return JSONResponse(ui_sampling(target.vocabulary if target else None))
 
 
 def chat_routes(service: Service) -> list[Route]:

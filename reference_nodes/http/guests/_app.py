@@ -7,7 +7,7 @@ A guest is a browser that joined by scanning a QR code. It can chat, and can dow
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Any
 
 import trio
@@ -28,7 +28,7 @@ from reference_nodes.http.guests._registry import MAX_FORM_BYTES, GuestRegistry
 from reference_nodes.http.live import Watching
 from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.service import Service
-from reference_nodes.text._chat_sampling import chat_sampling
+from reference_nodes.text._chat_sampling import ui_sampling
 from reference_nodes.text._prompt import TOO_LONG
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -94,7 +94,7 @@ class GuestApp:
             draft = offer.image and {name: offer.image.manifest[name] for name in ("name", "bytes", "digest")}
             said = {"model": target.name, "draft": draft, "why": offer.why}
             said["target_ms"] = self._offering.token_ms(target)
-            said["sampling"] = asdict(chat_sampling(target.vocabulary.files.path))
+            said["sampling"] = ui_sampling(target.vocabulary)
         guest = self._book.guests.get(self._guest)
         said |= {"id": self._guest.hex(), "name": guest and guest.name}
         said["linked"] = self._guest in self.service.node.guests.links

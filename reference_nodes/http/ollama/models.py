@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from math import inf
@@ -70,6 +71,7 @@ def model_routes(service: Service) -> list[Route]:
             "modified_at": entry["modified_at"],
             "model_info": {"general.architecture": "dsdp", "general.basename": model.name, **context},
             "capabilities": [purpose, *(_abilities(target.vocabulary) if target else ())],
+            **(_modelfile_fields(target.vocabulary) if target else {}),
         })  # fmt: skip
 
     return [
@@ -97,6 +99,17 @@ def _abilities(vocabulary: Vocabulary) -> list[str]:
         "insert": fim_tokens_of(vocabulary),
     }
     return [name for name, has in able.items() if has]
+
+
+def _modelfile_fields(vocabulary: Vocabulary) -> dict[str, Any]:
+    modelfile = vocabulary.modelfile
+    lines = [
+        f"{name} {json.dumps(each, ensure_ascii=False)}"
+        for name, value in modelfile.parameters.items()
+        for each in (value if isinstance(value, list) else [value])
+    ]
+    fields = {"system": modelfile.system, "parameters": "\n".join(lines), "messages": modelfile.messages}
+    return {name: value for name, value in fields.items() if value}
 
 
 async def _entries(service: Service, models: list[ListedModel]) -> list[dict[str, Any]]:
