@@ -45,8 +45,3 @@ def with_retention(request: Request, field: str, value: object) -> Request:
     if seconds is not None:
         return replace(request, retention_s=max(seconds, request.retention_s or 0))
     return request if field in request.ignored else replace(request, ignored=(*request.ignored, field))
-
-
-def ttl_of(options: object) -> object:
-    """Return the ``ttl`` of ``cache_control`` or ``prompt_cache_options``, or None."""
-    return options.get("ttl") if isinstance(options, dict) else None

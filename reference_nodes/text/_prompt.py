@@ -119,7 +119,8 @@ def _encode(target: Target, request: Request) -> list[int]:
 
 
 def _conversation(target: Target, request: Request) -> tuple[Sequence[Message], Sequence[Tool]]:
-    messages = [with_typed_output(target.vocabulary, message) for message in request.messages]
+    conversation = target.vocabulary.modelfile.conversation(request.messages)
+    messages = [with_typed_output(target.vocabulary, message) for message in conversation]
     if request.tools and not target.vocabulary.takes_tools:
         return told(messages, request.tools), ()
     return messages, request.tools

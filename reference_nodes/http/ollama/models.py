@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from math import inf
@@ -45,7 +46,7 @@ def model_routes(service: Service) -> list[Route]:
             seconds = min(remaining_s.get(model.name, inf), LOADED.total_seconds())
             entry["expires_at"] = (now + timedelta(seconds=max(seconds, 0))).isoformat()
             entry["size_vram"] = 0
-            entry["context_length"] = model.target.max_context if model.target else 0
+            entry["context_length"] = model.max_context
         return JSONResponse({"models": found})
 
     async def version(http: Http) -> Response:
@@ -61,13 +62,16 @@ def model_routes(service: Service) -> list[Route]:
         name = fields.take("model", str) or fields.take("name", str)
         model = await describe_model(service, await listed_name(service, name))
         entry, target = _entry(service, model, 0), model.target
-        context = {"dsdp.context_length": target.max_context} if target and model.loaded else {}
+        context = {"dsdp.context_length": model.max_context} if model.max_context else {}
+        if model.embedding:
+            context["dsdp.embedding_length"] = model.embedding.limits.dimensions
         purpose = "embedding" if model.embedding else "completion"
         return JSONResponse({
             "details": entry["details"],
             "modified_at": entry["modified_at"],
             "model_info": {"general.architecture": "dsdp", "general.basename": model.name, **context},
             "capabilities": [purpose, *(_abilities(target.vocabulary) if target else ())],
+            **(_modelfile_fields(target.vocabulary) if target else {}),
         })  # fmt: skip
 
     return [
@@ -95,6 +99,17 @@ def _abilities(vocabulary: Vocabulary) -> list[str]:
         "insert": fim_tokens_of(vocabulary),
     }
     return [name for name, has in able.items() if has]
+
+
+def _modelfile_fields(vocabulary: Vocabulary) -> dict[str, Any]:
+    modelfile = vocabulary.modelfile
+    lines = [
+        f"{name} {json.dumps(each, ensure_ascii=False)}"
+        for name, value in modelfile.parameters.items()
+        for each in (value if isinstance(value, list) else [value])
+    ]
+    fields = {"system": modelfile.system, "parameters": "\n".join(lines), "messages": modelfile.messages}
+    return {name: value for name, value in fields.items() if value}
 
 
 async def _entries(service: Service, models: list[ListedModel]) -> list[dict[str, Any]]:
