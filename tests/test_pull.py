@@ -13,7 +13,6 @@ import numpy as np
 import pytest
 from backend_models import SMALL, random_weights, write_model
 from huggingface_hub import constants
-from platformdirs import user_data_dir
 
 from dsdpmodels.base import TreeRequest, UnsupportedModel
 from dsdpmodels.files import models_store
@@ -132,11 +131,16 @@ def test_pull_fetches_and_rounds_once(hub: Hub, data_directory: Path) -> None:
         assert np.abs(from_bf16(bits) - from_bf16(whole[name])).max() <= np.abs(from_bf16(whole[name])).max() / 14
 
 
+@pytest.fixture(scope="module")
+def smollm2_folder() -> Path:
+    """Resolved before `data_directory` replaces the run's data directory."""
+    return locate("smollm2").directory
+
+
 @pytest.mark.model
-def test_smollm2_is_what_version_0_1_0_served() -> None:
+def test_smollm2_is_what_version_0_1_0_served(smollm2_folder: Path) -> None:
     """It made the model of a .gguf file. Other bits would keep nodes of both versions apart."""
-    folder = Path(user_data_dir("dsdp", appauthor=False)) / "models" / "smollm2-135m-instruct"
-    digest = hashlib.sha256((folder / "model.safetensors").read_bytes()).hexdigest()
+    digest = hashlib.sha256((smollm2_folder / "model.safetensors").read_bytes()).hexdigest()
     assert digest == "a0efc45b71d0592322e7ca97b04b681e59ac6b9d96cd7f1b4f60623ea7dd2b5b"
 
 
