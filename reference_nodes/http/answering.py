@@ -32,7 +32,6 @@ from reference_nodes.sessions import NoLeader, SessionFailed
 from reference_nodes.text._lanes import in_lane, lane_for
 from reference_nodes.text._model_defaults import given_in
 from reference_nodes.text.answer import Answer, Item, Said, open_answer
-from reference_nodes.text.calls import Wanted
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.parsing import THINK, Kind
@@ -113,9 +112,6 @@ class Answering:
 
     async def _respond(self, api: Api, request: Request, sender: Sender) -> None:
         target = await self.find(api, request.model)
-        if request.tools and not (target.vocabulary.takes_tools or request.calls.demanded):
-            # Some clients send tools with every chat. Unless a call is required, respond without them.
-            request = replace(request, tools=(), calls=Wanted(), ignored=(*request.ignored, "tools"))
         if request.tools and not request.calls.demanded and target.vocabulary.dialect.strange:
             request = replace(request, ignored=(*request.ignored, "tool_calls"))  # They may come as text.
         self._report_ignored(request, sender)

@@ -122,7 +122,7 @@ def _conversation(target: Target, request: Request) -> tuple[Sequence[Message], 
     conversation = target.vocabulary.modelfile.conversation(request.messages)
     messages = [with_typed_output(target.vocabulary, message) for message in conversation]
     if request.tools and not target.vocabulary.takes_tools:
-        return told(messages, request.tools), ()
+        return told(messages, request.tools, request.calls.demanded), ()
     return messages, request.tools
 
 

@@ -125,10 +125,13 @@ def _name(tool: Mapping[str, Any]) -> str:
     return name
 
 
-def told(messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]]) -> tuple[Mapping[str, Any], ...]:
+def told(
+    messages: Sequence[Mapping[str, Any]], tools: Sequence[Mapping[str, Any]], required: bool = True
+) -> tuple[Mapping[str, Any], ...]:
     """Return the messages with the tools listed in the system prompt, for a template without tool support."""
     listed = "\n".join(json.dumps(tool["function"], ensure_ascii=False) for tool in tools)
-    text = f'Answer with a call of one of these functions, as {{"name": ..., "arguments": {{...}}}}:\n{listed}'
+    lead = "Answer" if required else "Answer in plain text or, only if you need to,"
+    text = f'{lead} with a call of one of these functions, as {{"name": ..., "arguments": {{...}}}}:\n{listed}'
     if messages and messages[0]["role"] == "system":
         first = {**messages[0], "content": f"{messages[0]['content']}\n\n{text}"}
         return (first, *messages[1:])

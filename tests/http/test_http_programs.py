@@ -69,7 +69,7 @@ async def test_programs_get_their_answer(town: Town, tmp_path: Path, tools: str)
                 continue
             if program["path"] == CHAT:
                 assert "Hi" in (answer if isinstance(answer, str) else json.dumps(answer)), program["program"]
-            left_out = "tools" if '"tools"' in program["body"] and not tools else None
+            left_out = None
             if '"cache_control"' in program["body"]:
                 left_out = "messages%5B0%5D.content%5B0%5D.cache_control"
             assert headers["dsdp-ignored"] == left_out, program["program"]

@@ -144,7 +144,8 @@ async def test_a_model_calls_a_tool(tmp_path: Path) -> None:
                     model=target.name, messages=[HELLO], temperature=0, tools=[WEATHER]
                 )
                 assert answer.parse().choices[0].message.content == "Grüße, 日本!!"
-                assert answer.headers["dsdp-ignored"] == "tools"
+                assert "dsdp-ignored" not in answer.headers
+                assert answer.parse().usage.prompt_tokens > (await ask()).usage.prompt_tokens + len("weather")
                 continue
             choice = (await ask(tools=[WEATHER])).choices[0]
             assert (choice.message.content, choice.finish_reason) == ("I look now.", "tool_calls")
