@@ -12,8 +12,8 @@ import pytest
 
 from dsdplab.bench.chromium import Browser, found
 from reference_nodes.http import HttpSide
-from reference_nodes.http.chat.api import PageApi
 from reference_nodes.http.chat.growing import units_of
+from reference_nodes.http.requests import read_chat
 from tests.support.guest_page import GREEDY
 from tests.support.http_side import ROOM, living, write_caller
 
@@ -215,7 +215,7 @@ def test_reasoning_settings_are_sent(page: Browser) -> None:
         page.js(f"document.getElementById('reasoning').value = {mode!r}; window.sent = null")
         ask(page)
         page.until(f"sent && {ENDED}")
-        request = PageApi().read(page.js("sent"))
+        request = read_chat(page.js("sent"))
         assert (request.variables.get("enable_thinking"), request.reasoning_budget) == expected
 
 

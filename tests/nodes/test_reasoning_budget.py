@@ -44,11 +44,14 @@ async def serving(folder, family):
         return answer
 
     with actor.loaded():
-        config = town.config(Role.LEADER, Role.VERIFIER, Role.VOTER, target=actor.folder, store=folder / "votes.db")
+        config = town.config(Role.LEADER, Role.VERIFIER, Role.VOTER, target=actor.folder, store=folder / "a.db")
         async with open_node(config) as node:
-            config = town.config(Role.CLIENT, Role.DRAFTER, target=actor.folder, draft="ngram")
-            async with open_node(replace(config, peers=(str(node.address),))) as client:
-                await node.wait_for(Role.DRAFTER, 1)
+            roles = (Role.CLIENT, Role.DRAFTER, Role.VOTER)
+            config = town.config(*roles, target=actor.folder, draft="ngram", store=folder / "b.db")
+            peers = (str(node.address),)
+            voter = town.config(Role.VOTER, peers=peers, store=folder / "c.db")
+            async with open_node(replace(config, peers=peers)) as client, open_node(voter):
+                await node.wait_for(Role.VOTER, 2)
                 await client.wait_for(Role.LEADER, 1)
                 engine = engine_of(client.links_to(Role.LEADER)[0].peer.models, "m")
                 target = Target("m", actor.vocabulary, 4096, True, engine)
