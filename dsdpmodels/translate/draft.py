@@ -82,7 +82,7 @@ class TranslatingDraft:
             return []
         tail = path[-SEAM:]
         ids = self._text.encode(self._text.whole(tail) + written, begin=False)
-        said = ids[len(tail) :] if ids[: len(tail)] == tail else self._text.encode(written, begin=False)
+        said = ids[len(tail) :] if ids[: len(tail)] == tail else self._text.encode_more(written)
         return [token for token in said if token < self.vocab_size]
 
 

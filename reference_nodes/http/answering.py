@@ -29,6 +29,7 @@ from reference_nodes.http.service import Service
 from reference_nodes.http.several import answer_several
 from reference_nodes.http.tools import Call
 from reference_nodes.sessions import NoLeader, SessionFailed
+from reference_nodes.text._continuation import ends_in_reasoning
 from reference_nodes.text._lanes import in_lane, lane_for
 from reference_nodes.text._model_defaults import given_in
 from reference_nodes.text.answer import Answer, Item, Said, open_answer
@@ -228,7 +229,10 @@ async def tell(answer: Answer, request: Request, sender: Sender, writer: Writer)
     """Send reasoning, text and tool calls, either as one document or as a stream."""
     await answer.begun()
     # If the API has no reasoning field, reasoning goes inline in the text, unless the output is constrained.
-    placed = _ReasoningRouter(apart=writer.thinks, shown=request.shape is None and not request.calls.binds)
+    shown = request.shape is None and not request.calls.binds
+    prefix = request.prefix
+    opened = bool(prefix and prefix.text and ends_in_reasoning(answer.target.vocabulary.dialect.thought, prefix))
+    placed = _ReasoningRouter(apart=writer.thinks, shown=shown, opened=opened)
     if not request.stream:
         parts = placed([part async for item in answer if isinstance(item, Said) for part in item.parts])
         thought, text = ("".join(text for its, text in parts if its is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
@@ -255,10 +259,15 @@ async def tell(answer: Answer, request: Request, sender: Sender, writer: Writer)
 
 
 class _ReasoningRouter:
-    """Routes reasoning for a writer: to its own field if ``apart``, else inline if ``shown``, else nowhere."""
+    """Routes reasoning for a writer: to its own field if ``apart``, else inline if ``shown``, else nowhere.
 
-    def __init__(self, apart: bool, shown: bool) -> None:
-        self._apart, self._shown, self._thinking = apart, shown, False
+    :param opened: whether the output continues a text that already has the opening tag.
+    """
+
+    def __init__(self, apart: bool, shown: bool, opened: bool) -> None:
+        self._apart = apart
+        self._shown = shown
+        self._thinking = opened and not apart
 
     def __call__(self, parts: Iterable[Part]) -> list[tuple[Kind, str]]:
         found = []

@@ -59,6 +59,13 @@ def test_reasoning_is_continued_until_the_text_starts(gemma, field, tag):
     assert last_prompt(gemma) == f"{PROMPT}<|channel>thought\nClouds, and"
 
 
+def test_continued_inline_reasoning_has_one_opening_tag(gemma):
+    gemma.actor.will_say(f" so.\n<channel|>Yes.{DONE}")
+    partial = {"role": "assistant", "content": "<think>\nClouds, and", "prefix": True}
+    response = gemma.post(CHAT, {"messages": [QUESTION, partial], "reasoning_format": "none"})
+    assert response["choices"][0]["message"]["content"] == " so.</think>\n\nYes."
+
+
 def test_a_continuation_can_call_a_tool(gemma):
     gemma.actor.will_say(f" wait.<|tool_call>call:count{{}}<tool_call|>{DONE}")
     tools = [{"type": "function", "function": {"name": "count"}}]
