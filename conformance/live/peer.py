@@ -123,8 +123,8 @@ class Peer:
         self.name = name
         self.trial = trial
         self.stream = stream
-        # OpenSSL refuses to return it once the connection has failed.
-        self._certificate = stream.getpeercert(binary_form=True)
+        # OpenSSL refuses to return it once the connection has failed. A guest's link has no TLS.
+        self._certificate = stream.getpeercert(binary_form=True) if hasattr(stream, "getpeercert") else b""
         self.identity = identity
         self.judge = Judge(name, hello, dialer=dialer)
         self.site: Any = None

@@ -129,7 +129,8 @@ async def test_a_model_calls_a_tool(tmp_path: Path) -> None:
         "</tool_call>",
     ]
     model = write_parrot(tmp_path / "parrot", pieces)
-    plain = write_parrot(tmp_path / "plain", ["Grüße, ", "日本", "!!"], "{{ messages[0].content + '\n' }}")
+    without_tools = "{% for message in messages %}{{ message.content + '\n' }}{% endfor %}"
+    plain = write_parrot(tmp_path / "plain", ["Grüße, ", "日本", "!!"], without_tools)
     town = Town.found(tmp_path / "town")
     for target in (model, plain):
         async with (

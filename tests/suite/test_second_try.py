@@ -158,7 +158,7 @@ def test_a_join_that_the_suite_sent_slowly_is_a_delay() -> None:
         now[0] += 0.05
 
     trial = Trial(load()["join-authority/unknown-and-in-pieces"], seed=1, clock=lambda: now[0])
-    stream: Any = SimpleNamespace(send_all=send_all)
+    stream: Any = SimpleNamespace(send_all=send_all, getpeercert=lambda binary_form: None)
     line = Line("newcomer", trial, stream, object)
     trio.run(line.raw, bytes(220))
     assert trial.delays == []
