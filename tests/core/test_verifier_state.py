@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from dsdproto.effects import Compute, Computed, LinkUp, Received, Send, SetTimer, TimerFired
@@ -71,9 +71,12 @@ class Bench:
 
 
 steps = st.lists(st.tuples(st.sampled_from(["assign", "verify", "release", "compute"]), st.integers(0, 5)), max_size=60)
+RELEASED_IN_PREFILL = [("assign", 2), ("compute", 0), ("compute", 0), ("release", 0)]
 
 
 @given(steps, st.sampled_from([300, 700, 5000]))
+@example([*RELEASED_IN_PREFILL, ("assign", 0), ("assign", 0)], 300)
+@example([*RELEASED_IN_PREFILL, ("assign", 5), ("release", 0), ("assign", 3), ("assign", 3)], 300)
 @settings(max_examples=200, deadline=None)
 def test_nothing_is_held_that_nobody_knows_of(steps: list[tuple[str, int]], positions: int) -> None:
     bench, live, channel = Bench(positions), {}, 0
@@ -111,3 +114,4 @@ def test_nothing_is_held_that_nobody_knows_of(steps: list[tuple[str, int]], posi
     while bench.job is not None:
         bench.compute()
     assert not bench.held and not bench.verifier.sessions and not bench.verifier.memory.cache.kept
+    assert not bench.verifier.memory.allocated

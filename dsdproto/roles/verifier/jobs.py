@@ -155,6 +155,7 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
     for session in task.batch:
         verifier.requests.remove(session)
         session.in_job = True
+        verifier.memory.allocated[session.key] = session.chain.position
     if follower is not None:
         verifier.followers.begin(follower)
     elif prefill is not None:
@@ -178,6 +179,7 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
         if job.pipeline is not None:
             tokens = job.pipeline.tokens
         read = PrefillItem(prefill.key, tokens, budget, start, tuple(blocks), job.pipeline)
+        verifier.memory.allocated[prefill.key] = min(prefill.cached + budget, len(tokens))
     release, adopt, share = verifier.memory.errands()
     forgotten: tuple[Hashable, ...] = (PIPELINE,) if verifier.pipeline.abandoned else ()
     verifier.pipeline.abandoned = False

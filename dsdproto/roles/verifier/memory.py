@@ -40,6 +40,8 @@ class Memory:
     """positions that forked sequences share, so that they are counted once"""
     _timer: float | None = None
     """the last result of :meth:`new_expiry`"""
+    allocated: dict[Key, int] = field(default_factory=dict)
+    """positions that a verifier's model holds per sequence, once the jobs in flight have finished"""
 
     @property
     def shelf(self) -> PrefixCache:
@@ -101,6 +103,13 @@ class Memory:
             self.adopt.append((old, key))
         self.share = [(key if a == old else a, key if b == old else b, count) for a, b, count in self.share]
         self.overlap.rename(old, key, length)
+        if old in self.allocated:
+            self.allocated[key] = self.allocated.pop(old)
+
+    @property
+    def _surplus(self) -> int:
+        """Positions held beyond the cached tokens. A job can outlast its session, and a rename truncates nothing."""
+        return sum([max(self.allocated.get(left.key, 0) - len(left.tokens), 0) for left in self.cache.kept])
 
     def used(self, layout: CacheLayout) -> int:
         """Positions that cached prefixes add to the sum of the running sessions' lengths."""
@@ -120,7 +129,8 @@ class Memory:
             self._evict(key)
         while self.cache.kept:
             too_many = layout.max_sequences is not None and running + len(self.cache.kept) > layout.max_sequences
-            if not too_many and (free is None or self.cache.positions <= free or self.used(layout) <= free):
+            room = None if free is None else free - self._surplus
+            if not too_many and (room is None or self.cache.positions <= room or self.used(layout) <= room):
                 break
             self._evict(self.cache.evict(too_many))
 
@@ -162,6 +172,7 @@ class Memory:
         """
         computed, prompt = session.chain.tokens[: session.cached], len(session.contract.prompt)
         session.kept = self.cache.keep(session.key, name, computed, now, seconds, shares, prompt, session.leader)
+        self.allocated.setdefault(session.key, len(computed))
         return session.kept
 
     def doubt(self, key: Key, sessions: Mapping[Key, Session]) -> None:
@@ -172,6 +183,7 @@ class Memory:
     def forget(self, key: Key, sessions: Mapping[Key, Session]) -> None:
         """Queue the release of a KV cache. If a rename to ``key`` is pending, release the old key instead."""
         self.overlap.truncate(key, 0)
+        self.allocated.pop(key, None)
         self._cancel_forks(key, sessions)
         for handed in self.adopt:
             if handed[1] == key:
@@ -186,6 +198,7 @@ class Memory:
         self.share = [each for each in self.share if key not in each[:2]]
         for orphan in orphans:
             self.cache.drop(orphan)
+            self.allocated.pop(orphan, None)
             self.overlap.truncate(orphan, 0)
             self._cancel_forks(orphan, sessions)
             if orphan in sessions:
