@@ -102,6 +102,14 @@ def open_to_others(path: Path) -> bool:
     return sys.platform != "win32" and bool(path.stat().st_mode & 0o077)
 
 
+def is_private(descriptor: int) -> bool:
+    """Return whether an open file belongs to this user, and no other has access. Always True on Windows."""
+    if sys.platform == "win32":
+        return True
+    status = os.fstat(descriptor)
+    return status.st_uid == os.geteuid() and not status.st_mode & 0o077
+
+
 def inherit_owner_recursively(path: Path) -> None:
     """As root, give a directory and root's files in it to the owner of its parent. Links are never followed."""
     if sys.platform == "win32" or os.geteuid() != 0:

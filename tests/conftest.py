@@ -37,6 +37,9 @@ if "DSDP_TESTS_USER_HOME" not in os.environ:
     os.environ["DSDP_HOME"] = os.path.realpath(tempfile.mkdtemp(prefix="dsdp-tests-"))
     atexit.register(shutil.rmtree, os.environ["DSDP_HOME"], ignore_errors=True)
 
+# All processes and runs in a checkout share compiled kernels. `--cache-clear` and `make clean` remove them.
+os.environ.setdefault("DSDP_CACHE", str(Path(__file__).parents[1] / ".pytest_cache" / "d" / "dsdp"))
+
 # No test fails by the clock: on a fresh machine the first draw of a text builds Hypothesis's tables of Unicode.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")

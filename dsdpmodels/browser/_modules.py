@@ -12,6 +12,7 @@ from functools import lru_cache
 import llvmlite.binding as llvm
 from llvmlite import ir
 
+from dsdpmodels.own import _kernel_cache
 from dsdpmodels.own._isa import WebAssembly
 from dsdpmodels.own.jit import optimised
 from dsdpmodels.own.kernels import emit_four_bits
@@ -55,5 +56,10 @@ def source(shape: Shape, kind: str) -> str:
 @lru_cache(maxsize=2 * len(KINDS))
 def compiled(shape: Shape, kind: str) -> bytes:
     """Compile a module that exports `forward` and `gemm` of `own.kernels`, for 4-bit weights and one thread."""
-    machine = machine_for(kind)
-    return bytes(machine.emit_object(optimised(source(shape, kind), machine)))
+    key = _kernel_cache.cache_key(source(shape, kind))
+    code = _kernel_cache.load(key)
+    if code is None:
+        machine = machine_for(kind)
+        code = bytes(machine.emit_object(optimised(source(shape, kind), machine)))
+        _kernel_cache.store(key, code)
+    return code

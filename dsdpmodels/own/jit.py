@@ -19,6 +19,8 @@ from llvmlite import ir
 
 from dsdpsystem._native import arm_extensions
 
+from . import _kernel_cache
+
 LANES = 8  # width of the basic vector; part of the kernel class, since it orders the reductions
 
 i16, i32, i64, f32 = ir.IntType(16), ir.IntType(32), ir.IntType(64), ir.FloatType()
@@ -314,14 +316,25 @@ class Library:
         features = host_features() if features is None else features
         if vectorize and "+avx512f" in features.split(","):
             features += ",-prefer-256-bit"  # LLVM avoids 512 bits for the clock rate's sake, but the products use them.
+        cpu = host_cpu() if cpu is None else cpu
         machine = llvm.Target.from_triple(module.triple).create_target_machine(
-            cpu=host_cpu() if cpu is None else cpu,
+            cpu=cpu,
             features=features,
             opt=3,
         )
-        self._parsed = optimised(module, machine, vectorize)
+        source = str(module)
+        key = _kernel_cache.cache_key(source, cpu, features, vectorize)
+        cached = _kernel_cache.load(key)
+        if cached is None:
+            self._parsed = optimised(source, machine, vectorize)
+        else:  # The engine loads cached code in place of a module, so an empty one will do.
+            self._parsed = llvm.parse_assembly(f'target triple = "{module.triple}"')
+        compiled: list[bytes] = []
         self._engine = llvm.create_mcjit_compiler(self._parsed, machine)
+        self._engine.set_object_cache(lambda _, code: compiled.append(code), lambda _: cached)
         self._engine.finalize_object()
+        if compiled:
+            _kernel_cache.store(key, compiled[0])
 
     def function(self, name: str) -> Callable[..., None]:
         """The compiled function `name`; ctypes releases the interpreter lock while it runs."""
