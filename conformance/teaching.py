@@ -1,4 +1,4 @@
-"""The suggested order for implementing a node, which `--first` and the role pages follow: encoding, identifiers, the
+"""The suggested order for implementing a node, which `--first` follows: encoding, identifiers, the
 connection, a first session, refusals, and finally cases that wait for timeouts."""
 
 from __future__ import annotations
@@ -30,36 +30,6 @@ FIRST = {
     Role.STAGE: "stage/chain",
 }  # fmt: skip
 """The live case that a new node of a role should pass first."""
-TO_BEGIN = {
-    Role.CLIENT: "Receive a first stream",
-    Role.LEADER: "Serve a first stream",
-    Role.DRAFTER: "Get a first draft accepted",
-    Role.VERIFIER: "Send a first verdict",
-    Role.VOTER: "Cast a first vote",
-    Role.STAGE: "Compute the first rows",
-}
-"""The heading of the first part of each role's page."""
-EARLY: dict[Role | None, str] = {
-    None: "F-1 F-2 F-4 B-1 B-2 B-3 B-4 B-7 B-8 B-9 T-1 T-2 T-4 T-6 T-7 C-1 C-3 C-5 C-6 C-7 C-8 CH-1 CH-2 CH-3 CH-6 "
-    "CH-8 H-1 H-2 R-1 R-4 R-5 R-6 E-1 E-2 S-2 S-PFX-1 S-PFX-2 S-PFX-3 S-PFX-4 S-11",
-    Role.CLIENT: "S-1 S-7 S-8 S-10 S-14",
-    Role.LEADER: "S-1 S-7 S-8 S-9 S-10 S-12 L-1 L-5 L-6 L-13 V-2 V-3 V-4 V-6 K-2 K-3",
-    Role.DRAFTER: "D-1 D-2 D-3 D-4 D-6 D-7 D-10 D-11 D-14 D-16 R-8 S-3",
-    Role.VERIFIER: "V-1 V-2 V-3 V-4 V-5 V-10 S-3 S-9 S-16 S-SAMP-1 S-SAMP-2 S-SAMP-3 S-SAMP-12 S-TM1-1 S-TM1-2 S-TM1-3",
-    Role.VOTER: "Q-2 Q-10 Q-11 Q-17 Q-20 Q-22 Q-24 Q-25 Q-60",
-    Role.STAGE: "LY-1 LY-2 LY-4 LY-5 LY-6",
-}
-"""The clauses that each role needs to pass its first case. The key None applies to all roles."""
-SOON: dict[Role | None, str] = {
-    None: "HELLO READY PING PONG ERROR Limits ModelOffer Contract Sampling",
-    Role.CLIENT: "OPEN OPENED BLOCK END",
-    Role.LEADER: "OPEN OPENED BLOCK END ASSIGN ASSIGNED VERIFY VERDICT RELEASE",
-    Role.DRAFTER: "ATTACH ATTACHED PROPOSE ADVANCE DETACH",
-    Role.VERIFIER: "ASSIGN ASSIGNED VERIFY VERDICT RELEASE",
-    Role.VOTER: "ENLIST ENLISTED PREPARE VOTE",
-    Role.STAGE: "SEAT SEATED ROWS PASSED VACATE",
-}
-"""The messages and records that each role needs to pass its first case."""
 ROLES = (Role.DRAFTER, Role.VERIFIER, Role.CLIENT, Role.LEADER, Role.VOTER, Role.STAGE)
 """The roles, simplest first."""
 

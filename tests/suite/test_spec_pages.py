@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from conformance import pages, versions
-from conformance.case import load
-from conformance.clauses import Level, read
+from conformance._role_pages.outlines import EXTENSIONS, page_clauses
+from conformance.clauses import CORE, Level, known, read
 from conformance.spec_files import anchor, files, whole
-from dsdproto.registry import Role
+from dsdproto.registry import ErrorCode, Role
 from tests.spec_text import ROOT, between, spec
 
 REMEDY = "run: python -m conformance.update_spec"
@@ -26,18 +26,56 @@ def made() -> dict[str, str]:
 def test_the_files_are_those_of_this_specification(made: dict[str, str]) -> None:
     written = {path.name: path.read_text("utf-8") for path in (ROOT / "spec").iterdir() if path.name in made}
     assert written == made, REMEDY
-    assert between(spec(), "roles") == pages.roles_table(made, list(load())), REMEDY
+    assert between(spec(), "roles") == pages.roles_table(made), REMEDY
 
 
 @pytest.mark.parametrize("role", pages.FIRST)
 def test_a_role_reads_each_of_its_clauses_and_no_other_plane(role: Role, made: dict[str, str]) -> None:
     text = made[f"{role.name.lower()}.md"]
-    wanted = pages.clauses_of(role, list(load()))
-    assert wanted <= read(text).keys()
-    headings = set(re.findall(r"^#### ([A-Z_]+) \(", text, re.M))
+    copied = read(text)
+    assert list(copied) == page_clauses(role)
+    for name, clause in copied.items():
+        assert clause.text.startswith(known()[name].text), name
+        assert known()[name].document in (CORE, EXTENSIONS.get(role)), name
+    headings = set(re.findall(r"^\*\*([A-Z_]+) \(", text, re.M))
     assert ("VERIFY" in headings) == (role in (Role.LEADER, Role.VERIFIER))
     assert ("PROPOSE" in headings) == (role in (Role.LEADER, Role.DRAFTER))
     assert "HELLO" in headings
+
+
+@pytest.mark.parametrize("role", pages.FIRST)
+def test_role_page_has_every_clause_that_addresses_the_role(role: Role) -> None:
+    subject = re.compile(rf"\b(?:A|An|The|Each|Every|, a|, the) (?:{role.name.lower()}|endpoint) (?:MUST|SHOULD)")
+    clauses = [clause for clause in known().values() if clause.document in (CORE, EXTENSIONS.get(role))]
+    addressed = {clause.id for clause in clauses if subject.search(clause.text)}
+    assert len(addressed) > 10
+    if role not in (Role.LEADER, Role.DRAFTER):
+        addressed.remove("D-6")  # Its endpoints are those of a draft channel.
+    assert addressed <= set(page_clauses(role))
+
+
+def test_core_clauses_without_a_role_page() -> None:
+    core = {name for name, clause in known().items() if clause.document == CORE}
+    # No core message has an id in text form or a signature. R-3 addresses editors, and D-5 repeats S-SAMP-11.
+    unused = {"N-3", "N-4", "N-5", "N-6", "N-7", "R-3", "S-SAMP-11"}
+    assert core.difference(*map(page_clauses, pages.FIRST)) == unused
+
+
+@pytest.mark.parametrize("role", pages.FIRST)
+def test_role_page_defines_its_error_codes(role: Role, made: dict[str, str]) -> None:
+    text = made[f"{role.name.lower()}.md"]
+    named = {code.name for code in ErrorCode if code.name in text}
+    assert named == set(re.findall(r"^\| 0x\w{4} \| (\w+) ", text, re.M))
+
+
+def test_drafter_page_is_complete_and_short(made: dict[str, str]) -> None:
+    text = made["drafter.md"]
+    before_first_test, rest = text.split("dsdp-conformance issue")
+    assert {"T-3", "N-1", "R-10", "S-11", "D-14"} <= read(before_first_test).keys()
+    assert {"S-RNG-1", "S-RNG-2", "S-SAMP-5", "S-SAMP-7", "S-TM1-4"} <= read(rest).keys()
+    attach = text.partition("**ATTACH (")[2].partition("**ATTACHED (")[0]
+    assert re.findall(r"^\| (\d+) ", attach, re.M) == list("123456")
+    assert pages.count_words(text) < 10_200
 
 
 def test_every_must_is_in_the_list(made: dict[str, str]) -> None:

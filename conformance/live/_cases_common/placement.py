@@ -10,8 +10,9 @@ import trio
 from conformance.live.every_role import every_role, link_case
 from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee
+from conformance.live.voting import make_group
 from conformance.verdict import Failed
-from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_NEIGHBOURS, MAX_REASON, Feature, ModelState
+from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_NEIGHBOURS, MAX_REASON, Feature, ModelState, Role
 from dsdproto.wire import messages as m
 
 NEEDS = ("PLACEMENT",)
@@ -115,6 +116,19 @@ async def beyond_certificate(t: LiveTestee) -> None:
     await _alive(peer, "PL-3")
     if any(report.node and report.node.desired == desired for report in _reports(peer)):
         raise Failed("PL-3", "an unauthorized peer changed the cluster's model", "another model", desired.name)
+
+
+@link_case("voter-not-stopped", "A working voter is not reported as stopped", "PL-13", roles=(Role.VOTER,), needs=NEEDS)
+async def voter_not_stopped(t: LiveTestee) -> None:
+    peer = await _connect(t)
+    await peer.send(m.PeerReport(voter_stopped=1))  # This describes only the sender.
+    await _alive(peer, "PL-13")
+    group = await make_group(t)
+    leading = await group.lead()
+    await _alive(peer, "PL-13")
+    if _reports(peer)[-1].voter_stopped:
+        raise Failed("PL-13", "the node accepts ENLIST but reports `voter_stopped`", "absent or 0", 1)
+    await leading.dismiss(0)
 
 
 @every_role("any-status", "The node keeps running whatever a peer's STATUS contains", "C-12", waits=QUIET_S)
