@@ -292,6 +292,20 @@ class RemembersRows(Protocol):
     """`score` needs no forward for positions that `prefill` has read"""
 
 
+@runtime_checkable
+class ReadsImages(Protocol):
+    """A target that may accept :class:`~dsdproto._images.ImageToken` in a prefix."""
+
+    @property
+    def image_hidden(self) -> int | None:
+        """Values in each row of an image; None: this model reads no images."""
+
+
+def image_hidden_of(backend: object) -> int | None:
+    """See :class:`ReadsImages`."""
+    return backend.image_hidden if isinstance(backend, ReadsImages) else None
+
+
 Choose = Callable[[np.ndarray, Sequence[int]], int | None]
 """From logits, float32 [vocab_size], and the guesses before them, to the next guess; None: there are enough."""
 

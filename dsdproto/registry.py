@@ -84,6 +84,12 @@ MAX_REASON = 256
 CHUNK_BYTES = 1 << 19
 """Size of the chunks in which a model's files are transferred and verified."""
 MAX_FILE_BYTES = 1 << 40
+MAX_IMAGES = 64
+"""Images in one contract. Each tile of a picture counts as one."""
+MAX_IMAGE_ROWS = 4096
+"""Positions of one image."""
+MAX_IMAGE_BYTES = 1 << 26
+"""Total size of the rows of a contract's images."""
 FIRST_MANDATORY_PRIVATE_KEY = 64
 """Map keys 64 and above are for private use; the parity rule applies to them too."""
 

@@ -46,7 +46,7 @@ from dsdproto.roles.client import (
     Started,
 )
 from dsdproto.sampling import SamplingParameters
-from dsdproto.wire.messages import Contract, Sampling
+from dsdproto.wire.messages import Contract, Image, Sampling
 from dsdproto.wire.parameters import Parameters, encode_parameters
 from reference_nodes.resume import keep_going
 from reference_nodes.running import Node
@@ -93,6 +93,7 @@ def make_contract(
     profile: bytes | None = None,
     commit_profile: CommitProfile = CommitProfile.SOLO,
     parameters: Parameters | None = None,
+    images: Sequence[Image] = (),
 ) -> Contract:
     """A contract for coupled sampling.
 
@@ -104,6 +105,7 @@ def make_contract(
     :param commit_profile: QUORUM: the stream survives any minority of its leader's group of voters.
     :param parameters: a grammar, logit bias, penalties; only leaders and verifiers that know them take such a session.
         For those that a user types see :func:`dsdproto.sampling.adjust.parameters_from_floats`.
+    :param images: the prompt's images, with their rows attached. They need a ``model`` (clause IM-1).
     """
     sampling, parameters = sampling or SamplingParameters(), parameters or Parameters()
     if sampling.min_p_q16 and parameters.min_p is None:
@@ -125,6 +127,7 @@ def make_contract(
         commit_profile=int(commit_profile),
         profile=profile,
         parameters=None if parameters == Parameters() else encode_parameters(parameters),
+        images=tuple(images) or None,
     )
 
 

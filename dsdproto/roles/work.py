@@ -235,6 +235,10 @@ class LayersWork:
     """what these layers keep of the rows is wanted too"""
     restore: bool = False
     """``rows`` holds the KV state of the positions, which is stored instead of computed (clause PF-7)"""
+    coordinates: bytes = b""
+    """four u32be per row: its three rotary coordinates, and how many later positions it attends to (clause IM-8).
+    Empty: all coordinates equal the position, and attention is causal
+    """
 
 
 @dataclass(frozen=True, slots=True)

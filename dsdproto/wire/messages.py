@@ -11,6 +11,8 @@ ids for vocabularies above 255, and checked with one comparison. A *digest* is t
 
 from __future__ import annotations
 
+from dataclasses import field
+
 from dsdproto.registry import (
     CHUNK_BYTES,
     DEFAULT_RETENTION_S,
@@ -21,6 +23,8 @@ from dsdproto.registry import (
     MAX_FORCED,
     MAX_GROUP,
     MAX_GUESSES,
+    MAX_IMAGE_ROWS,
+    MAX_IMAGES,
     MAX_LAYERS,
     MAX_LIKELIEST,
     MAX_LOCAL_MODELS,
@@ -80,6 +84,8 @@ class ModelOffer:
     """positions that a stage has memory for; absent: any number"""
     guesses: int | None = uint(19, min=1, max=MAX_GUESSES, default=None)
     """the most that a verifier's own draft head gives in one VERDICT; absent: the target has none (clause GS-1)"""
+    image_hidden: int | None = uint(21, min=1, max=U16, default=None)
+    """values in each image row that a verifier's target reads; absent: it reads no images (clause IM-2)"""
 
 
 @record
@@ -370,6 +376,31 @@ class Sampling:
 
 @closed
 @record
+class Image:
+    """Positions of a prompt whose embeddings come from a picture (clause IM-1)."""
+
+    position: int = uint(1, max=MAX_PROMPT - 1)
+    height: int = uint(2, min=1, max=MAX_IMAGE_ROWS)
+    width: int = uint(3, min=1, max=MAX_IMAGE_ROWS)
+    hidden: int = uint(4, min=1, max=U16)
+    """values in each row"""
+    digest: bytes = bstr(5, size=DIGEST_BYTES)
+    data: bytes | None = field(default=None, compare=False, repr=False)
+    """the rows, little-endian bfloat16 [height, width, hidden], if this node has them. Not part of the encoding"""
+
+    @property
+    def span(self) -> range:
+        """Its positions in the prompt."""
+        return range(self.position, self.position + self.height * self.width)
+
+    @property
+    def size(self) -> int:
+        """Size of its rows in bytes."""
+        return 2 * self.height * self.width * self.hidden
+
+
+@closed
+@record
 class Contract:
     """All that determines a stream. The SHA-256 of its encoding names the empty prefix, d(0) (clause S-2)."""
 
@@ -387,6 +418,8 @@ class Contract:
     """numeric profile that the stream must come from; absent: any"""
     parameters: bytes | None = bstr(11, min=1, max=MAX_PARAMETERS, default=None)
     """the encoding of :class:`~dsdproto.wire.parameters.Parameters` (clause S-PAR-1); absent: none"""
+    images: tuple[Image, ...] | None = array(13, Image, max_items=MAX_IMAGES, default=None)
+    """in the order of their positions (clause IM-1); absent: the prompt is text"""
 
 
 # ---------------------------------------------------------------- session plane

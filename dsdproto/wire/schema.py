@@ -153,6 +153,8 @@ class Spec:
     opens: bool = False
     closed: bool = False
     """no key beside those of the table is allowed, odd or even"""
+    attached: tuple[str, ...] = ()
+    """attributes without a map key: they are not encoded, and are None after decoding"""
 
 
 SPECS: dict[type, Spec] = {}
@@ -168,8 +170,12 @@ def record(cls: type[T]) -> type[T]:
     """A map that only occurs inside messages (or on its own, as a statement to be hashed or signed)."""
     built = dataclass(frozen=True, slots=True, kw_only=True)(cls)
     fields = []
+    attached = []
     for item in dataclasses.fields(built):  # type: ignore[arg-type]
-        fields.append(Field(item.metadata["key"], item.name, item.metadata["kind"], item.default))
+        if item.metadata:
+            fields.append(Field(item.metadata["key"], item.name, item.metadata["kind"], item.default))
+        else:
+            attached.append(item.name)
     keys = [field.key for field in fields]
     if keys != sorted(set(keys)):
         raise LocalError(f"{cls.__name__}: map keys must ascend without repetition, not {keys}")
@@ -178,7 +184,7 @@ def record(cls: type[T]) -> type[T]:
         (field.key, field.name, field.kind.from_item, vars(built)[field.name].__set__, field.absent)
         for field in fields
     )
-    SPECS[built] = Spec(built, tuple(fields), frozenset(keys), encoders, decoders)
+    SPECS[built] = Spec(built, tuple(fields), frozenset(keys), encoders, decoders, attached=tuple(attached))
     return built
 
 
@@ -277,6 +283,8 @@ def record_from_item(cls: type[T], item: Any) -> T:
         else:
             missing = [f"{f.name} (key {f.key})" for f in spec.fields if not f.optional and f.key not in item]
             raise Fault(CLAUSE_MANDATORY, f"without the mandatory {', '.join(missing)}")
+    for name in spec.attached:
+        object.__setattr__(built, name, None)
     if known != len(item):
         for key in item:
             if key in spec.keys:

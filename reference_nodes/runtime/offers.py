@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from dsdpmodels.base import DraftBackend, TargetBackend, capacity_of, has_head
+from dsdpmodels.base import DraftBackend, TargetBackend, capacity_of, has_head, image_hidden_of
 from dsdpmodels.choice import PROCESSOR, choose
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._weights_guard import WeightsGuard
@@ -89,6 +89,7 @@ def offer_of(files: ModelFiles, backend: TargetBackend, grammars: Iterable[str])
         profile_text=backend.profile.text,
         grammars="\n".join(grammars),
         guesses=MAX_GUESSES if has_head(backend) else None,
+        image_hidden=image_hidden_of(backend),
     )
 
 
