@@ -42,6 +42,7 @@ _SECTIONS = {
     "retention": "14.13",
     "weights": "5.6",
     "probes": "14.14",
+    "images": "11.10",
     ADVICE: "15.4 17.7",
 }
 """The sections with clauses of each document in spec/; a test compares this with the files."""

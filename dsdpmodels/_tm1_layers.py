@@ -70,7 +70,7 @@ class LayersStage:
         """Replace the cache with an empty one of `slots` positions. `part` selects the layers to run (None: all)."""
         self._places, self._layers = Places(slots, max_context), Layers(part or self.held.part, slots)
 
-    def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes) -> bytes:
+    def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes, coordinates: bytes = b"") -> bytes:
         """Run the layers on encoded rows, and return the output rows. Raises BadRequest or ContextFull."""
         if len(rows) != ROW.itemsize * len(slots):
             raise BadRequest(f"got {len(rows)} bytes for {len(slots)} rows, which take {ROW.itemsize * len(slots)}")

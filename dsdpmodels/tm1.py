@@ -6,6 +6,7 @@ from collections.abc import Hashable, Sequence
 
 import numpy as np
 
+from dsdproto._images import ImageToken, with_placeholders
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.sampling.parameters import Q16
 from dsdproto.state.names import TM1_LAYOUT
@@ -31,6 +32,15 @@ MAX_CONTEXT = 1 << 14
 """Any number would do; this one lets a test fill the context."""
 
 
+def _input(token: int) -> int:
+    """Return the u64 that a token or an image row adds to the context (clause IM-9)."""
+    return int.from_bytes(token.row, "little") if isinstance(token, ImageToken) else int(token)
+
+
+def _text(prefix: Sequence[int]) -> Sequence[int]:
+    return with_placeholders(prefix) if isinstance(max(prefix, default=0), ImageToken) else prefix
+
+
 class _Contexts:
     """Each session's prefix and the TM-1 context after each of its tokens, so that a longer one costs what is new."""
 
@@ -53,7 +63,7 @@ class _Contexts:
             tokens, contexts = tokens[:common], contexts[:common]
         context = contexts[-1] if contexts else CONTEXT_START
         for token in prefix[len(tokens) : None if budget is None else len(tokens) + budget]:
-            context = advance(context, int(token))
+            context = advance(context, _input(token))
             tokens.append(int(token))
             contexts.append(context)
         self._known[key] = (tokens, contexts)
@@ -119,6 +129,7 @@ class Tm1Target:
     """
 
     max_rows = 256
+    image_hidden = 4
     layout, block_bytes = TM1_LAYOUT, STATE_BLOCK * ROW_BYTES
 
     def __init__(self, model: TestModel, capacity: int | None = None, max_context: int | None = None) -> None:
@@ -136,7 +147,7 @@ class Tm1Target:
 
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
         """Compute at most `budget` more positions of `prefix`; returns how many are now computed."""
-        check_tree(prefix, (), (), self.vocab_size)
+        check_tree(_text(prefix), (), (), self.vocab_size)
         self._contexts.of(key, prefix, budget)
         self._check_held()
         return self._contexts.cached(key, prefix)
@@ -171,7 +182,7 @@ class Tm1Target:
         rows = b"".join(blocks)[(have - start) * ROW_BYTES :]
         contexts = [int.from_bytes(rows[at : at + 8], "big") for at in range(0, len(rows), ROW_BYTES)]
         before = contexts[-2] if len(contexts) > 1 else self._contexts.of(key, prefix[:have])
-        if state_row(advance(before, int(prefix[end - 1]))) != rows[-ROW_BYTES:]:
+        if state_row(advance(before, _input(prefix[end - 1]))) != rows[-ROW_BYTES:]:
             raise StateDiffers(
                 f"the imported KV cache of position {end - 1} differs from the one computed here, so it is rejected"
             )
@@ -182,7 +193,7 @@ class Tm1Target:
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
         """Rows for every node of every request."""
         for r in requests:
-            check_tree(r.prefix, r.tokens, r.parents, self.vocab_size)
+            check_tree(_text(r.prefix), r.tokens, r.parents, self.vocab_size)
         self.counters.forwards += 1
         self.counters.rows += sum(1 + len(r.tokens) for r in requests)
         rows = [_Tm1Rows(self._model, self._contexts.nodes(r.key, r.prefix, r.tokens, r.parents)) for r in requests]
@@ -194,7 +205,7 @@ class Tm1Target:
         known = self._contexts.cached(key, prefix)
         context, guesses = self._contexts.of_positions(key, prefix[:known])[-1] if known else CONTEXT_START, list[int]()
         for token in prefix[known:]:
-            context = advance(context, int(token))
+            context = advance(context, _input(token))
         while len(guesses) < count * self.has_head and (guess := choose(self._head.row(context), guesses)) is not None:
             guesses.append(guess)
             context = advance(context, guess)

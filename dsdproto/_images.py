@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from dataclasses import replace
 from hashlib import sha256
 
 import numpy as np
 
-from dsdproto.errors import LocalError
-from dsdproto.registry import MAX_IMAGE_ROWS
-from dsdproto.wire.messages import Image
+from dsdproto.errors import LocalError, PeerError
+from dsdproto.registry import MAX_IMAGE_ROWS, ErrorCode
+from dsdproto.wire.messages import Contract, Image, ModelOffer
 
 LABEL = b"dsdp-image-1"
 MAX_MAGNITUDE = 0x4980
 """The bfloat16 bits of 2 ** 20. Infinity and NaN compare above it too."""
+MIN_BYTES_PER_S = 125_000
+"""The slowest transfer of rows that a leader waits for: 1 Mbit/s."""
 
 
 def digest_of(height: int, width: int, hidden: int, data: bytes) -> bytes:
@@ -50,6 +53,44 @@ def make_image(position: int, height: int, width: int, data: bytes) -> Image:
     hidden = len(data) // (2 * count)
     digest = digest_of(height, width, hidden, data)
     return Image(position=position, height=height, width=width, hidden=hidden, digest=digest, data=data)
+
+
+def rows_of(contract: Contract) -> bytes:
+    """Return the concatenated rows that are attached to a contract, for storage."""
+    return b"".join([image.data or b"" for image in contract.images or ()])
+
+
+def with_rows(contract: Contract, rows: bytes) -> Contract:
+    """Attach the result of :func:`rows_of` to a decoded contract. Raises LocalError if it does not match."""
+    images = []
+    offset = 0
+    for image in contract.images or ():
+        images.append(make_image(image.position, image.height, image.width, rows[offset : offset + image.size]))
+        offset += image.size
+    if offset != len(rows) or tuple(images) != (contract.images or ()):
+        raise LocalError("the image rows do not match their digests")
+    return replace(contract, images=tuple(images)) if images else contract
+
+
+def without_rows(contract: Contract) -> Contract:
+    """Return an equal contract that keeps no rows in memory."""
+    if not contract.images:
+        return contract
+    return replace(contract, images=tuple([replace(image, data=None) for image in contract.images]))
+
+
+def transfer_timeout_s(contract: Contract) -> float:
+    """Return the extra seconds that a peer gets to fetch a contract's rows before it responds."""
+    return sum([image.size for image in contract.images or ()]) / MIN_BYTES_PER_S
+
+
+def check_images(contract: Contract, offer: ModelOffer) -> None:
+    """Raise PeerError if a verifier's target cannot read the contract's images (clause IM-2)."""
+    for image in contract.images or ():
+        if image.hidden != offer.image_hidden:
+            reads = "no images" if offer.image_hidden is None else f"rows of {offer.image_hidden}, not {image.hidden}"
+            text = f"the prompt has an image, but the verifier of {offer.name!r} reads {reads}"
+            raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "IM-2", text)
 
 
 class ImageToken(int):

@@ -124,6 +124,11 @@ class Channels:
         spec = SPECS[kind]
         by_opener = channel.mine == sender_is_me
         speaker = plane.opener if by_opener else plane.answerer
+        if spec.plane == "images":
+            fetching = plane.opening in (m.Open, m.Assign, m.Enlist) and not channel.answered
+            if not fetching or by_opener != (kind is m.ImageData):
+                raise _unexpected("IM-3", "image rows cannot be transferred on this channel now", spec.type)
+            return
         if spec.plane != plane.name or speaker not in spec.senders or BY_OPENER.get(kind, by_opener) != by_opener:
             end = "opener" if by_opener else "answerer"
             text = (
@@ -141,7 +146,7 @@ class Channels:
     def remember(self, number: int, kind: type, sender_is_me: bool) -> None:
         """Such a message is legal on the open channel now: it stays so, unless it changes the channel."""
         channel = self.open[number]
-        if kind not in (channel.plane.answer, channel.plane.closing, m.Error):
+        if kind not in (channel.plane.answer, channel.plane.closing, m.Error, m.ImageRequest, m.ImageData):
             channel.routine[sender_is_me].add(kind)
 
     def is_routine(self, number: int, kind: type | None, sender_is_me: bool) -> bool:

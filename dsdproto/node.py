@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, Protocol, runtime_checkable
 
+from dsdproto import _image_transfer
 from dsdproto.effects import (
     LOCAL_FAR,
     LOCAL_NEAR,
@@ -104,6 +105,7 @@ class NodeMachine:
     """compute jobs in flight, except the drafter's"""
     _computed_at: float = -inf
     """when the last of those ended"""
+    _images: _image_transfer.ImageTransfer = field(default_factory=_image_transfer.ImageTransfer)
 
     def start(self, now: float) -> list[Effect]:
         """Bring up the local link. Call once, before any other event."""
@@ -161,6 +163,11 @@ class NodeMachine:
             role: Role | None = None
             if isinstance(event, Received):  # by far the most frequent
                 role = self._receiver(event, out)
+                if role is not None and self._images.intercepts(event):
+                    self._transfer_images(role, event, queue, out, now)
+                    continue
+                if type(event.message) in CLOSERS:
+                    self._images.close((event.link, event.channel))
             elif isinstance(event, Computed):
                 role, number = event.job
                 if event.job in self._jobs:
@@ -168,6 +175,10 @@ class NodeMachine:
                     self._computed_at = now
                 event = Computed(number, event.result, event.error)
             elif isinstance(event, TimerFired):
+                if event.key == _image_transfer.TIMER:
+                    self._images.timer_fired(now)
+                    self._advance_images(queue, out, now)
+                    continue
                 role, inner = event.key
                 event = TimerFired(inner)
             elif isinstance(event, _Told):
@@ -185,6 +196,30 @@ class NodeMachine:
                 self._route(role, roles[role].handle(event, now), queue, out)
         return out
 
+    def _transfer_images(
+        self, role: Role, event: Received, queue: deque[Event | _Told], out: list[Effect], now: float
+    ) -> None:
+        """Handle a message that carries image rows, or has to wait for them."""
+        key = (event.link, event.channel)
+        try:
+            if type(event.message) in CLOSERS:
+                self._images.close(key)
+            else:
+                self._images.receive(event, now)
+        except PeerError as error:
+            if key not in self._images.downloads and type(event.message) not in OPENERS:
+                queue.append(_Told(role, Received(*key, error.reply)))  # The role knows this channel.
+            self._route(role, [Refuse(*key, error)], queue, out)
+        self._advance_images(queue, out, now)
+
+    def _advance_images(self, queue: deque[Event | _Told], out: list[Effect], now: float) -> None:
+        queue.extend(self._images.advance(now))
+        for effect in self._images.taken():
+            if isinstance(effect, Send | Refuse):
+                self._route(self.owners[effect.link, effect.channel], [effect], queue, out)
+            else:
+                out.append(effect)
+
     def _is_guest(self, event: LinkUp) -> bool:
         """A link that came up as a guest's stays one when its models change."""
         return self.links.get(event.link, event).guest
@@ -197,6 +232,7 @@ class NodeMachine:
             return event.state
         link = self.links.pop(event.link, None)
         self._next.pop(event.link, None)
+        self._images.link_down(event.link)
         for books in (self.owners, self.capacities):
             for key in [key for key in books if key[0] == event.link]:
                 del books[key]  # type: ignore[attr-defined]
@@ -242,8 +278,11 @@ class NodeMachine:
                 link, kind = effect.link, type(effect.message)
                 if kind in OPENERS:
                     self.owners[(link, effect.channel)] = role
+                    if kind in _image_transfer.WITH_ROWS and effect.message.contract.images:
+                        self._images.offer((link, effect.channel), effect.message.contract.images)
                 elif kind in CLOSERS:
                     self.owners.pop((link, effect.channel), None)
+                    self._images.close((link, effect.channel))
                 other_end = OTHER_END.get(link)
                 if other_end is not None:
                     queue.append(Received(other_end, effect.channel, effect.message))
@@ -252,6 +291,7 @@ class NodeMachine:
                 continue
             match effect:
                 case Refuse(link, channel, error):
+                    self._images.close((link, channel))
                     self.owners.pop((link, channel), None)
                     if link in OTHER_END:
                         queue.append(Received(OTHER_END[link], channel, error.reply))

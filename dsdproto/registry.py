@@ -90,6 +90,8 @@ MAX_IMAGE_ROWS = 4096
 """Positions of one image."""
 MAX_IMAGE_BYTES = 1 << 26
 """Total size of the rows of a contract's images."""
+IMAGE_CHUNK_BYTES = 1 << 15
+"""Bytes of rows in one IMAGE_DATA."""
 FIRST_MANDATORY_PRIVATE_KEY = 64
 """Map keys 64 and above are for private use; the parity rule applies to them too."""
 
@@ -183,6 +185,9 @@ class MessageType(IntEnum):
     MANIFEST = 0xB2
     RANGE_REQUEST = 0xB4
     RANGE = 0xB6
+    # on channels of the session, verify and commit planes
+    IMAGE_REQUEST = 0xB8
+    IMAGE_DATA = 0xBA
 
 
 RESERVED_TYPES = range(0x5C, 0x70)
@@ -242,6 +247,8 @@ class Feature(IntEnum):
     """The sender accepts connections on which peers fetch a model's files."""
     PROBES = 45
     """Leaders share the passes that time an idle verifier: ``probe`` of ASSIGN, ``timings`` of ASSIGNED."""
+    IMAGES = 47
+    """Contracts may carry ``images``: IMAGE_REQUEST, IMAGE_DATA, and ``coordinates`` of ROWS."""
 
 
 class ModelState(IntEnum):

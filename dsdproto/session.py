@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import lru_cache
 
+from dsdproto._images import without_rows
 from dsdproto.errors import PeerError
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import ErrorCode, Finish, Method
@@ -19,7 +20,7 @@ SCORE_UNITS = 16
 
 def chain_of(contract: Contract, committed: tuple[int, ...] = ()) -> PrefixChain:
     """The session's prefix: d(0) names the contract, then the prompt, then what was committed (clause S-2)."""
-    chain = _prompt_chain(contract).copy()
+    chain = _prompt_chain(without_rows(contract)).copy()
     chain.extend(committed)
     return chain
 

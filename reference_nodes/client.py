@@ -181,6 +181,8 @@ async def open_session(
     """
     if Role.CLIENT not in node.host.machine.roles:
         raise LocalError("open_session() needs a node with the client role")
+    if any(image.data is None for image in contract.images or ()):
+        raise LocalError("open_session() needs the rows of every image of the contract")
     quorum = contract.commit_profile == CommitProfile.QUORUM
     if quorum and logprobs is not None:
         raise LocalError("logprobs require the commit profile `solo` (no replication): voters do not store them")
@@ -220,9 +222,10 @@ async def end_session(node: Node, session: Session) -> None:
 
 
 def _needed(contract: Contract, logprobs: int | None = None, receipt: bool = False) -> tuple[Feature, ...]:
-    """Features without which a session may not be opened (clauses S-PAR-1, S-23, S-24)."""
+    """Features without which a session may not be opened (clauses S-PAR-1, S-23, S-24, IM-2)."""
     wanted = {
         Feature.PARAMETERS: contract.parameters is not None,
+        Feature.IMAGES: contract.images is not None,
         Feature.LOGPROBS: logprobs is not None,
         Feature.RECEIPTS: receipt,
     }

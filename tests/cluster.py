@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -73,6 +74,7 @@ def offer(
         profile=profile if verifier else None,
         profile_text="tm-1" if verifier else None,
         grammars="table/1" if verifier else None,
+        image_hidden=4 if verifier else None,
     )
 
 
@@ -120,7 +122,10 @@ def alone(contract: Contract, options: str = TARGET) -> tuple[int, ...]:
     if asked.grammar is not None:
         matcher = TableEngine(model.vocabulary).open(asked.kind or 0, asked.grammar, contract.stop_tokens)
     adjuster = Adjuster(asked, len(contract.prompt), model.vocabulary, matcher)
-    context, position, out = context_of(contract.prompt), len(contract.prompt), []
+    inputs = list(contract.prompt)
+    for image in contract.images or ():
+        inputs[image.position : image.span.stop] = struct.unpack(f"<{len(image.span)}Q", image.data)
+    context, position, out = context_of(inputs), len(contract.prompt), []
     while len(out) < contract.max_tokens:
         adjuster.begin((*contract.prompt, *out))
         token = sampler.choose(adjuster.row(model.row(context)), position + len(out)).token

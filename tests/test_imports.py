@@ -55,8 +55,8 @@ dsdproto.old_paths dsdproto.registry
 dsdproto.errors
 dsdproto.wire
 dsdproto.channels dsdproto.effects dsdproto.grease dsdproto.identity dsdproto.phases dsdproto.prefix dsdproto.sampling
-    dsdproto.versions dsdproto._placement dsdproto._weights
-dsdproto.connection dsdproto.madeup dsdproto.session dsdproto.testmodel dsdproto.trie_types
+    dsdproto.versions dsdproto._coordinates dsdproto._images dsdproto._placement dsdproto._weights
+dsdproto.connection dsdproto.madeup dsdproto.session dsdproto.testmodel dsdproto.trie_types dsdproto._image_transfer
 dsdproto.commit dsdproto.node dsdproto.state dsdproto.trie
 dsdproto.policy
 dsdproto._scheduler
@@ -128,7 +128,7 @@ conformance.mutants._drafts conformance.mutants._entrance conformance.mutants._l
     conformance.mutants.broken_receipts conformance.mutants.broken_stages conformance.mutants.broken_state
     conformance.mutants.broken_workers conformance.mutants.odd_nodes
 conformance.mutants._bytes conformance.mutants._guests conformance.mutants._prefill conformance.mutants._remembering
-    conformance.mutants._probes conformance.mutants._retention conformance.mutants._weights
+    conformance.mutants._images conformance.mutants._probes conformance.mutants._retention conformance.mutants._weights
 conformance.mutants.table
 conformance.requirements
 conformance.referee

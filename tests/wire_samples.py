@@ -27,7 +27,7 @@ HELLO = m.Hello(
     instance=b"instance",
     roles=(1, 2, 3, 4, 5, 7),
     cluster=b"the-test-cluster",
-    features=(1, 3, 5, 7, 9, 11, 13, 23, 31, 35),
+    features=(1, 3, 5, 7, 9, 11, 13, 23, 31, 35, 47),
     limits=m.Limits(max_payload=1 << 20, max_channels=64, heartbeat_ms=2000),
     models=(),
     nonce=b"0123456789abcdef",
@@ -84,7 +84,13 @@ def _offer(values: dict[str, Any], full: bool) -> None:
         values["layers"] = (3, 4)
 
 
+def _contract(values: dict[str, Any], full: bool) -> None:
+    if full:
+        values["prompt"] = (0, 0)
+
+
 _FIXES = {
+    m.Contract: _contract,
     m.ModelOffer: _offer,
     m.Propose: _one_each("parents", "scores"),
     m.Verify: _one_each("parents"),
@@ -145,6 +151,10 @@ def _repair_hello(draw: st.DrawFn, values: dict[str, Any]) -> None:
 def _repair_contract(draw: st.DrawFn, values: dict[str, Any]) -> None:
     values["stop_tokens"] = tuple(sorted(set(values["stop_tokens"])))
     values["vocabulary_size"] = max(values["prompt"] + values["stop_tokens"]) + 1
+    if values["images"] is not None:
+        images = values["images"][: (len(values["prompt"]) - 1) // 2]
+        images = tuple(replace(image, position=2 * at, height=1, width=2) for at, image in enumerate(images))
+        values["images"] = images if images and values["model"] else None
 
 
 def _repair_assign(draw: st.DrawFn, values: dict[str, Any]) -> None:
@@ -212,6 +222,8 @@ def _repair_rows(draw: st.DrawFn, values: dict[str, Any]) -> None:
     count = len(values["slots"])
     values["parents"] = tuple(draw(st.sampled_from(values["slots"])) for _ in range(count))
     values["rows"] = draw(st.binary(min_size=1, max_size=9)) * count
+    if values["coordinates"] is not None:
+        values["coordinates"] = values["coordinates"][:16] * count
 
 
 _REPAIRS = {

@@ -18,7 +18,7 @@ LATER = {
     ),
     "ASSIGNED": ("computed", "certificate", "timings"),
     "BLOCK": ("logprobs",),
-    "Contract": ("parameters",),
+    "Contract": ("parameters", "images"),
     "ENLIST": ("followers",),
     "OPEN": ("domain", "followers", "logprobs", "receipt", "guest", "remember", "retention_s"),
     "ATTACH": ("domain", "cache_domain", "retention_s"),
@@ -26,7 +26,7 @@ LATER = {
     "Stretch": (),
     "JOIN": ("client_key", "client_proof", "certificate"),
     "JOINED": ("client_certificate",),
-    "ModelOffer": ("grammars", "layers", "digests", "slots", "guesses"),
+    "ModelOffer": ("grammars", "layers", "digests", "slots", "guesses", "image_hidden"),
     "VERIFY": ("guesses",),
     "VERDICT": ("forced", "logprobs", "signed_at", "signature", "cached", "guesses", "guess_scores", "guess_us"),
     "Stats": ("cached",),
@@ -37,6 +37,7 @@ LATER = {
     **dict.fromkeys(("FETCH", "HELD", "PART", "GRANT", "DONE"), ()),
     **dict.fromkeys(("SEAT", "SEATED", "ROWS", "PASSED", "VACATE", "KEPT"), ()),
     **dict.fromkeys(("MANIFEST_REQUEST", "MANIFEST", "ManifestEntry", "RANGE_REQUEST", "RANGE"), ()),
+    **dict.fromkeys(("Image", "IMAGE_REQUEST", "IMAGE_DATA"), ()),
 }
 """Optional fields, and messages of features, that came after 0.1.0: who does not know them is right to ignore them, so
 no vector of `messages` has them. Their keys and types are none that a vector holds to be unknown."""

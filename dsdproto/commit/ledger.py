@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from dsdproto._images import with_rows
 from dsdproto.commit.records import Accepted, Committed, Founded, Promised
 from dsdproto.errors import PeerError
 from dsdproto.prefix import PrefixChain, PrefixError
@@ -55,7 +56,7 @@ class Ledger:
     @classmethod
     def founded(cls, record: Founded, group: tuple[bytes, ...]) -> Ledger:
         """An empty ledger."""
-        return cls(record.session, record.contract, group)
+        return cls(record.session, with_rows(record.contract, record.image_rows or b""), group)
 
     @property
     def empty(self) -> bool:

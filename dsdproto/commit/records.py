@@ -6,7 +6,15 @@ its own business.
 
 from __future__ import annotations
 
-from dsdproto.registry import DIGEST_BYTES, MAX_FOLLOWERS, MAX_GROUP, MAX_TEXT, NODE_ID_BYTES, SESSION_ID_BYTES
+from dsdproto.registry import (
+    DIGEST_BYTES,
+    MAX_FOLLOWERS,
+    MAX_GROUP,
+    MAX_IMAGE_BYTES,
+    MAX_TEXT,
+    NODE_ID_BYTES,
+    SESSION_ID_BYTES,
+)
 from dsdproto.wire.messages import MAX_PROMPT, U16, U32, Contract
 from dsdproto.wire.schema import bstr, record, sub, tokens, tstr, uint
 
@@ -18,6 +26,8 @@ class Founded:
     session: bytes = bstr(1, size=SESSION_ID_BYTES)
     contract: Contract = sub(2, Contract)
     group: bytes = bstr(3, min=NODE_ID_BYTES, max=MAX_GROUP * NODE_ID_BYTES)
+    image_rows: bytes | None = bstr(5, min=1, max=MAX_IMAGE_BYTES, default=None)
+    """the rows of the contract's images, concatenated (clause IM-7)"""
 
 
 @record

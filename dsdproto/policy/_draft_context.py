@@ -9,6 +9,8 @@ Moving the window invalidates the KV cache, so that is left for when the node is
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 SINK_TOKENS = 32
 """Leading tokens that are never skipped, because models use them as attention sinks."""
 NEW_CONTEXT = 256
@@ -51,3 +53,13 @@ def _outside_window(length: int, size: int) -> range:
 def tokens_to_prefill(behind: int) -> int:
     """Return how many tokens a model prefills if its KV cache lacks the last ``behind``."""
     return behind if behind <= MAX_PREFILL else NEW_CONTEXT
+
+
+def without_spans(tokens: tuple[int, ...], spans: Iterable[range]) -> tuple[int, ...]:
+    """Return ``tokens`` without the positions in ``spans``, which may overlap."""
+    kept: tuple[int, ...] = ()
+    start = 0
+    for span in sorted(spans, key=lambda span: span.start):
+        kept += tokens[start : span.start]
+        start = max(start, span.stop)
+    return kept + tokens[start:]

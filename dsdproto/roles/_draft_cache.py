@@ -64,6 +64,7 @@ class DraftCache:
         :param catches_up: include the tokens that the model has yet to compute.
         """
         domain = session.cache_domain
+        catches_up &= not session.contract.images  # Catching up would prefill the placeholders.
         tokens = session.tokens if catches_up else session.tokens[: session.cached]
         cache, prompt = self.memory.cache, len(session.contract.prompt)
         if domain is None:

@@ -91,4 +91,5 @@ class DraftSession:
             vocabulary_size=self.contract.vocabulary_size,
             remembered=self.remembered,
             skipped=self.skipped,
+            placeholders=tuple([image.span for image in self.contract.images or ()]),
         )

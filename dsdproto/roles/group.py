@@ -41,7 +41,7 @@ from dsdproto.roles.layout import cut as cut_target
 from dsdproto.roles.part import Forward, Part
 from dsdproto.roles.stage import said
 from dsdproto.roles.stage_seat import LEAST, Piece, StageSeat, cut
-from dsdproto.roles.work import LayersWork, RowsGiven, RowsWanted
+from dsdproto.roles.work import RowsGiven, RowsWanted
 from dsdproto.wire.messages import Error, ModelOffer, Passed, Seat, Seated, Vacate
 
 GROUP = "group"
@@ -306,6 +306,8 @@ class Group(Speaker):
         if part.lost is not None:
             if self.given_up:
                 self._give(forward, RowsGiven(b"", error=self.missing))
+        elif forward.work.coordinates and (old := self._without_images(part)):
+            self._give(forward, RowsGiven(b"", error=f"the stage on {old} does not support images; upgrade it"))
         elif forward.heard < part.renewed:
             part.told = part.renewed
             self._give(forward, RowsGiven(b"", renewed=True, turn=part.renewed))
@@ -316,6 +318,10 @@ class Group(Speaker):
             queue.extend([Piece(forward.results, n, work, part.turn) for n, work in enumerate(pieces)])
             self._next(part, part.seats[0], now)
             self._go_ahead()
+
+    def _without_images(self, part: Part) -> str:
+        """Return the name of a stage of ``part`` that cannot be sent coordinates, or an empty string."""
+        return next((seat.name for seat in part.seats if Feature.IMAGES not in self._links[seat.key[0]].features), "")
 
     def _go_ahead(self) -> None:
         """Unblock forward passes that need no rows back, unless the first stage is backlogged."""
@@ -338,7 +344,7 @@ class Group(Speaker):
             return  # A stage was lost meanwhile, so the chunk will be requested again.
         if seat is not part.seats[-1]:
             after = part.seats[part.seats.index(seat) + 1]
-            work = LayersWork(work.slots, work.parents, rows, work.wanted)
+            work = replace(work, rows=rows)
             after.queue.append(Piece(piece.of, piece.number, work, piece.turn))
             self._next(part, after, now)
             return

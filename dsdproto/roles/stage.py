@@ -16,9 +16,10 @@ also asks for the rows' KV state, which is sent in KEPT messages.
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from dsdproto._coordinates import awaited, continues
 from dsdproto.effects import (
     AfterSent,
     Compute,
@@ -35,7 +36,7 @@ from dsdproto.effects import (
     TimerFired,
 )
 from dsdproto.errors import LocalError, PeerError
-from dsdproto.registry import MAX_PAYLOAD, UNANSWERED_ROWS, ErrorCode, Feature, Scope
+from dsdproto.registry import MAX_PAYLOAD, MAX_ROWS, UNANSWERED_ROWS, ErrorCode, Feature, Scope
 from dsdproto.roles.work import LayersDone, LayersWork, SeatWork, VacateWork
 from dsdproto.wire.messages import Error, Kept, ModelOffer, Passed, Rows, Seat, Seated, Vacate
 
@@ -51,15 +52,16 @@ class _Reservation:
     """sequence position stored in each KV cache slot"""
     seated: bool = False
     job: int = 0
-    waiting: deque[Rows] = field(default_factory=deque)
-    """ROWS messages to compute; the first may be in progress"""
+    waiting: deque[list[Rows]] = field(default_factory=deque)
+    """ROWS messages to compute, grouped into jobs; the first job may be in progress"""
     answers: deque[Kept | Passed] = field(default_factory=deque)
     """responses not sent yet, because the KV state of one ROWS can exceed the link's send queue"""
     sending: bool = False
 
     @property
     def unanswered(self) -> int:
-        return len(self.waiting) + sum([isinstance(answer, Passed) for answer in self.answers])
+        complete = sum([not awaited(batch[-1].coordinates) for batch in self.waiting])
+        return complete + sum([isinstance(answer, Passed) for answer in self.answers])
 
 
 @dataclass(slots=True)
@@ -176,7 +178,12 @@ class Stage(Speaker):
             if positions[slot] >= seat.max_context:
                 raise _invalid(f"position {positions[slot]} does not fit in a context of {seat.max_context} tokens")
         tenant.job = rows.job
-        tenant.waiting.append(rows)
+        if tenant.waiting and continues(tenant.waiting[-1][-1], rows):
+            tenant.waiting[-1].append(rows)
+        else:
+            tenant.waiting.append([rows])
+        if rows.coordinates is not None:
+            _check_runs(tenant, rows)
 
     def _refuse(self, key: Key, error: PeerError) -> None:
         self.counters.refused += 1
@@ -200,15 +207,26 @@ class Stage(Speaker):
             self._vacates, tenant, work = False, None, VacateWork()
         elif tenant is not None and not tenant.seated:
             work = tenant.work
-        elif tenant is not None and tenant.waiting:
-            rows = tenant.waiting[0]
+        elif tenant is not None and (batch := self._next_batch(tenant)):
+            rows = _joined(batch)
             state = bool(rows.state) and tenant.key[0] in self._parts
             work = LayersWork(rows.slots, rows.parents, rows.rows, not rows.quiet, state, bool(rows.restore))
+            work = replace(work, coordinates=rows.coordinates or b"")
         else:
             return
         self._jobs += 1
         self._job = (self._jobs, tenant)
         self.out.append(Compute(self._jobs, work))
+
+    def _next_batch(self, tenant: _Reservation) -> list[Rows]:
+        """Return the messages to compute next, if their last run is complete (clause IM-8)."""
+        while tenant.waiting and awaited(tenant.waiting[0][-1].coordinates):
+            if len(tenant.waiting) == 1:
+                return []
+            abandoned = tenant.waiting.popleft()
+            tenant.answers += _passed(abandoned, bytes(len(_joined(abandoned).rows)), 0)
+            self._answer(tenant)
+        return tenant.waiting[0] if tenant.waiting else []
 
     def _computed(self, event: Computed) -> None:
         if self._job is None or event.job != self._job[0]:
@@ -222,12 +240,12 @@ class Stage(Speaker):
         if error is not None or isinstance(result, str):
             self._refuse(tenant.key, PeerError(ErrorCode.COMPUTE_FAILED, "LY-2", error or result))
         elif isinstance(result, LayersDone):
-            rows = tenant.waiting.popleft()
-            self.counters.rows += len(rows.slots)
+            batch = tenant.waiting.popleft()
+            self.counters.rows += sum([len(rows.slots) for rows in batch])
             took = min(round(result.seconds * 1e6), (1 << 32) - 1)
             size = self._parts.get(tenant.key[0], 1)
             tenant.answers += [Kept(state=result.state[at : at + size]) for at in range(0, len(result.state), size)]
-            tenant.answers.append(Passed(job=rows.job, rows=result.rows, compute_us=took))
+            tenant.answers += _passed(batch, result.rows, took)
             self._answer(tenant)
         else:
             tenant.seated = True
@@ -242,6 +260,39 @@ class Stage(Speaker):
             if isinstance(answer, Kept):
                 tenant.sending = True
                 self.out.append(AfterSent(tenant.key[0], tenant.key))
+
+
+def _check_runs(tenant: _Reservation, rows: Rows) -> None:
+    """Raise PeerError for ROWS with ``coordinates`` that clause IM-8 does not allow."""
+    if rows.state or rows.restore:
+        text = "ROWS with `coordinates` must have neither `state` nor `restore`"
+        raise PeerError(ErrorCode.MESSAGE_INVALID, "IM-8", text, scope=Scope.SESSION)
+    if sum([len(each.slots) for batch in tenant.waiting for each in batch]) > 2 * UNANSWERED_ROWS * MAX_ROWS:
+        raise PeerError(ErrorCode.OVERLOADED, "IM-8", "too many positions are waiting for the end of an image")
+
+
+def _joined(batch: list[Rows]) -> Rows:
+    if len(batch) == 1:
+        return batch[0]
+    return Rows(
+        job=batch[-1].job,
+        slots=tuple([slot for each in batch for slot in each.slots]),
+        parents=tuple([parent for each in batch for parent in each.parents]),
+        rows=b"".join([each.rows for each in batch]),
+        coordinates=b"".join([each.coordinates or b"" for each in batch]),
+    )
+
+
+def _passed(batch: list[Rows], output: bytes, compute_us: int) -> list[Passed]:
+    """Divide a job's output rows and duration among its messages."""
+    answers = []
+    start = 0
+    for rows in batch:
+        end = start + len(rows.rows)
+        share = b"" if rows.quiet else output[start:end]
+        answers.append(Passed(job=rows.job, rows=share, compute_us=compute_us // len(batch)))
+        start = end
+    return answers
 
 
 def said(first: int, last: int) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 
+from dsdproto._coordinates import ENTRY_BYTES, awaited
 from dsdproto.effects import Key
 from dsdproto.errors import PeerError
 from dsdproto.policy.cost import CostModel
@@ -77,7 +78,8 @@ class StageSeat:
 
         :param back: always request the output rows, because a later stage needs them.
         """
-        if not self.queue or len(self._unanswered) >= UNANSWERED_ROWS:
+        complete = [piece for piece, _, _ in self._unanswered if not awaited(piece.work.coordinates)]
+        if not self.queue or len(complete) >= UNANSWERED_ROWS:
             return None
         piece = self.queue.popleft()
         self.job += 1
@@ -85,7 +87,15 @@ class StageSeat:
         self._unanswered.append((piece, back, now))
         quiet = None if back else 1
         restore = 1 if work.restore else None
-        return Rows(job=self.job, slots=work.slots, parents=work.parents, rows=work.rows, quiet=quiet, restore=restore)
+        return Rows(
+            job=self.job,
+            slots=work.slots,
+            parents=work.parents,
+            rows=work.rows,
+            quiet=quiet,
+            restore=restore,
+            coordinates=work.coordinates or None,
+        )
 
     def passed(self, passed: Passed, now: float) -> Piece:
         """Return the chunk that a PASSED belongs to. Raises PeerError if it is out of order or has the wrong size."""
@@ -132,7 +142,7 @@ class StageSeat:
         if not self._unanswered:
             return None
         piece, _, sent = self._unanswered[0]
-        usual = ROUNDS * self._pace * (len(piece.work.slots) + FIXED)
+        usual = ROUNDS * self._pace * (len(piece.work.slots) + awaited(piece.work.coordinates) + FIXED)
         return max(sent, self._answered) + (max(LEAST, usual) if usual else UNKNOWN)
 
 
@@ -143,5 +153,7 @@ def cut(work: LayersWork, most: int) -> list[LayersWork]:
     pieces = []
     for at in range(0, len(work.slots), step):
         rows = work.rows[at * size : (at + step) * size]
-        pieces.append(LayersWork(work.slots[at : at + step], work.parents[at : at + step], rows, work.wanted))
+        chunk = slice(at, at + step)
+        coordinates = work.coordinates[at * ENTRY_BYTES : (at + step) * ENTRY_BYTES]
+        pieces.append(LayersWork(work.slots[chunk], work.parents[chunk], rows, work.wanted, coordinates=coordinates))
     return pieces

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from dsdproto._images import rows_of
 from dsdproto.commit.ledger import Ledger, mismatch
 from dsdproto.commit.quorum import distance, leader_of, next_view
 from dsdproto.commit.records import Accepted, Committed, Forgotten, Founded, Promised, VoterRecord
@@ -231,7 +232,8 @@ class Voter:
     def _found(self, message: Enlist, group: tuple[bytes, ...], now: float, effects: list[Effect]) -> Seat:
         if text := self._overload(group[leader_of(message.view, len(group))], effects):
             raise PeerError(ErrorCode.OVERLOADED, "Q-63", text, scope=Scope.SESSION)
-        record = Founded(session=message.session, contract=message.contract, group=message.group)
+        rows = rows_of(message.contract) or None
+        record = Founded(session=message.session, contract=message.contract, group=message.group, image_rows=rows)
         seat = self.seats[message.session] = Seat(Ledger.founded(record, group), group.index(self.node_id))
         effects.append(Persist(record, ()))
         effects.append(SetTimer(("forget", message.session), now + self.config.retention))

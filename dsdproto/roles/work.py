@@ -52,6 +52,13 @@ class ScoreItem:
     """how likely was each token, and so many of the likeliest in its place? None: nobody asks"""
     guesses: int = 0
     """that are wanted of the target's own draft head, if it has one"""
+    with_images: tuple[int, ...] = ()
+    """``prefix`` with image rows in place of their placeholders; empty if it has no images"""
+
+    @property
+    def inputs(self) -> tuple[int, ...]:
+        """The prefix that the model computes. Sampling and penalties use ``prefix``."""
+        return self.with_images or self.prefix
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,6 +311,8 @@ class ExpandItem:
     """earlier answers that the session may be drafted from, the oldest first; the same in all its items"""
     skipped: range = range(0)
     """positions of ``prefix`` that the model may leave out to save time. Sampling still uses the true positions"""
+    placeholders: tuple[range, ...] = ()
+    """positions of ``prefix`` that stand for images, which a drafter cannot see"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from dsdproto._images import ImageToken, with_placeholders
 from dsdproto.registry import STATE_BLOCK
 
 LABEL = b"dsdp-state-1"
@@ -35,7 +36,12 @@ def root_name(form: Form, scope: bytes) -> bytes:
 
 def next_name(name: bytes, tokens: Sequence[int]) -> bytes:
     """Return the name n(k + 1), given n(k) and the tokens of block k."""
-    return hashlib.sha256(name + struct.pack(f">{len(tokens)}I", *tokens)).digest()
+    images = b""
+    if isinstance(max(tokens, default=0), ImageToken):  # clause IM-6
+        starts = [(at, each) for at, each in enumerate(tokens) if isinstance(each, ImageToken) and not each.index]
+        images = b"".join([struct.pack(">I", at) + each.image.digest for at, each in starts])
+        tokens = with_placeholders(tokens)
+    return hashlib.sha256(name + struct.pack(f">{len(tokens)}I", *tokens) + images).digest()
 
 
 def names_from(name: bytes, tokens: Sequence[int]) -> Iterator[bytes]:

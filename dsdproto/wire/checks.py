@@ -10,7 +10,7 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import Any
 
-from dsdproto.registry import DIGEST_BYTES, NODE_ID_BYTES
+from dsdproto.registry import DIGEST_BYTES, MAX_IMAGE_BYTES, MAX_IMAGE_ROWS, NODE_ID_BYTES
 from dsdproto.wire import messages
 from dsdproto.wire.groups import split_group
 from dsdproto.wire.kinds import Fault
@@ -115,6 +115,22 @@ def _contract(contract: messages.Contract) -> None:
     ascending("stop_tokens", contract.stop_tokens)
     _within("prompt", contract.prompt, contract.vocabulary_size)
     _within("stop_tokens", contract.stop_tokens, contract.vocabulary_size)
+    if contract.images is not None:
+        _images(contract, contract.images)
+
+
+def _images(contract: messages.Contract, images: tuple[messages.Image, ...]) -> None:
+    if not images or not contract.model:
+        raise field_fault("IM-1", "images", "must not be empty, and the contract must name its model")
+    if sum([image.size for image in images]) > MAX_IMAGE_BYTES:
+        raise field_fault("IM-1", "images", f"their rows exceed {MAX_IMAGE_BYTES} bytes; send fewer or smaller images")
+    end = 0
+    for image in images:
+        if len(image.span) > MAX_IMAGE_ROWS:
+            raise field_fault("IM-1", "images", f"an image has {len(image.span)} rows; the limit is {MAX_IMAGE_ROWS}")
+        if image.position < end or image.span.stop >= len(contract.prompt):
+            raise field_fault("IM-1", "images", "must ascend without overlap, and end before the prompt's last token")
+        end = image.span.stop
 
 
 @_check(messages.Attach)
@@ -191,6 +207,8 @@ def _rows(rows: messages.Rows) -> None:
         raise field_fault(
             CLAUSE_ROWS, "parents", f"has {len(rows.parents)} entries, but `slots` has {count}; the counts must match"
         )
+    if rows.coordinates is not None and len(rows.coordinates) != 16 * count:
+        raise field_fault("IM-8", "coordinates", f"needs 16 bytes for each of the {count} positions")
     if len(rows.rows) % count:
         raise field_fault(
             CLAUSE_ROWS, "rows", f"{len(rows.rows)} bytes of activations do not divide into {count} equal rows"

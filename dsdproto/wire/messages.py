@@ -17,12 +17,14 @@ from dsdproto.registry import (
     CHUNK_BYTES,
     DEFAULT_RETENTION_S,
     DIGEST_BYTES,
+    IMAGE_CHUNK_BYTES,
     MAX_BLOCKS,
     MAX_FILE_BYTES,
     MAX_FOLLOWERS,
     MAX_FORCED,
     MAX_GROUP,
     MAX_GUESSES,
+    MAX_IMAGE_BYTES,
     MAX_IMAGE_ROWS,
     MAX_IMAGES,
     MAX_LAYERS,
@@ -418,7 +420,7 @@ class Contract:
     """numeric profile that the stream must come from; absent: any"""
     parameters: bytes | None = bstr(11, min=1, max=MAX_PARAMETERS, default=None)
     """the encoding of :class:`~dsdproto.wire.parameters.Parameters` (clause S-PAR-1); absent: none"""
-    images: tuple[Image, ...] | None = array(13, Image, max_items=MAX_IMAGES, default=None)
+    images: tuple[Image, ...] | None = array(15, Image, max_items=MAX_IMAGES, default=None)
     """in the order of their positions (clause IM-1); absent: the prompt is text"""
 
 
@@ -910,6 +912,8 @@ class Rows:
     """1: what the layers keep of these positions is to come back too (clause PF-1)"""
     restore: int | None = uint(9, max=1, default=None)
     """1: ``rows`` holds the KV state of these positions, to be stored instead of computed (clause PF-7)"""
+    coordinates: bytes | None = bstr(11, min=16, max=16 * MAX_ROWS, default=None)
+    """for each position: its rotary coordinates, and how many later positions it attends to (clause IM-8)"""
 
 
 @message(MessageType.PASSED, plane="layers", senders=(Role.STAGE,))
@@ -981,6 +985,25 @@ class Range:
     """The response to the oldest unanswered RANGE_REQUEST."""
 
     data: bytes = bstr(1, min=1, max=CHUNK_BYTES)
+
+
+# ---------------------------------------------------------------- image rows
+
+
+@message(MessageType.IMAGE_REQUEST, plane="images", senders=(Role.LEADER, Role.VERIFIER, Role.VOTER))
+class ImageRequest:
+    """Request bytes of an image's rows from the opener of the channel (clause IM-3)."""
+
+    digest: bytes = bstr(1, size=DIGEST_BYTES)
+    offset: int = uint(2, max=MAX_IMAGE_BYTES)
+    length: int = uint(3, min=1, max=IMAGE_CHUNK_BYTES)
+
+
+@message(MessageType.IMAGE_DATA, plane="images", senders=(Role.CLIENT, Role.LEADER))
+class ImageData:
+    """The response to the oldest unanswered IMAGE_REQUEST of the channel."""
+
+    data: bytes = bstr(1, min=1, max=IMAGE_CHUNK_BYTES)
 
 
 # ---------------------------------------------------------------- join plane

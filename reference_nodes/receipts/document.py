@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
@@ -9,10 +10,11 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from dsdproto._images import rows_of, with_rows
 from dsdproto.errors import DsdpError
 from dsdproto.session import parameters_of
 from dsdproto.wire.codec import decode_payload, encode_payload
-from dsdproto.wire.messages import Contract, End, Sampling, Stretch
+from dsdproto.wire.messages import Contract, End, Image, Sampling, Stretch
 from reference_nodes.errors import NodeError
 from reference_nodes.sessions import Session
 
@@ -20,6 +22,7 @@ FORMAT = 1
 BYTES = ("vocabulary_digest", "profile", "parameters")
 """Contract fields that are stored in hexadecimal."""
 LISTS = ("prompt", "stop_tokens")
+IMAGE_SHAPE = ("position", "height", "width", "hidden")
 EXACT = (1 << 53) - 1
 """The largest integer that every JSON parser represents exactly (RFC 8259, section 6)."""
 
@@ -58,6 +61,11 @@ class Receipt:
         contract, seed = asdict(self.contract), self.contract.sampling.seed
         contract |= {name: value.hex() for name in BYTES if (value := contract[name]) is not None}
         contract |= {name: list(contract[name]) for name in LISTS}
+        # A receipt for text has no `images`, so that earlier versions can read it.
+        if images := contract.pop("images"):
+            contract["images"] = [
+                {**{name: image[name] for name in IMAGE_SHAPE}, "digest": image["digest"].hex()} for image in images
+            ]
         return {
             "format": FORMAT,
             "model": self.model,
@@ -66,6 +74,7 @@ class Receipt:
             "contract": contract,
             # The contract keeps its numeric seed for version 0.3.0 readers.
             **({"seed": str(seed)} if seed > EXACT else {}),
+            **({"image_rows": base64.b64encode(rows_of(self.contract)).decode()} if images else {}),
             "tokens": list(self.tokens),
             "signed": [
                 {
@@ -88,6 +97,7 @@ class Receipt:
         try:
             document = _whole_numbers(document)
             contract = _contract(document["contract"], document.get("seed"))
+            contract = with_rows(contract, base64.b64decode(document.get("image_rows", ""), validate=True))
             stretches = tuple(_stretch(each) for each in document["signed"])
             tokens = document["tokens"]
             if not all(type(token) is int and 0 <= token < contract.vocabulary_size for token in tokens):
@@ -143,7 +153,9 @@ def _contract(document: Mapping[str, Any], seed: Any) -> Contract:
     known = {field.name for field in fields(Contract)}
     if strange := sorted(set(document) - known):
         raise ValueError(f"the receipt's request parameters (`contract`) have the unknown field {strange[0]!r}")
-    values = {name: document[name] for name in known}
+    values = {name: document[name] for name in known - {"images"}}
+    if (images := document.get("images")) is not None:
+        values["images"] = tuple(Image(**{**each, "digest": bytes.fromhex(each["digest"])}) for each in images)
     values |= {name: bytes.fromhex(values[name]) for name in BYTES if values[name] is not None}
     values |= {name: tuple(values[name]) for name in LISTS}
     sampling = Sampling(**values["sampling"])

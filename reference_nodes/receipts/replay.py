@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from dsdpmodels.base import promises_bits
+from dsdproto._images import check_images, with_images
 from dsdproto.errors import PeerError
 from dsdproto.registry import Method
 from dsdproto.roles.work import GrammarWork, PrefillItem, ScoreItem, VerifyWork, Walked
@@ -81,12 +82,14 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
     try:
         check_vocabulary(contract, offer, "machine")
         check_engine(asked, offer)
+        check_images(contract, offer)
     except PeerError as error:
         raise CannotCheck(f"{error.text}.") from error
     matcher, prompt, said = _matcher(receipt, asked, target), contract.prompt, receipt.tokens
+    inputs = with_images(prompt, contract.images or ())
     read = 0
     while read < len(prompt) - 1:
-        done = target.executor.run(VerifyWork((), PrefillItem(SESSION, prompt[:-1], PIECE), ()))
+        done = target.executor.run(VerifyWork((), PrefillItem(SESSION, inputs[:-1], PIECE), ()))
         if not isinstance(done.prefilled, int):
             raise CannotCheck(f"{done.prefilled}.")
         read = done.prefilled
@@ -112,6 +115,7 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
             prompt=len(prompt),
             matcher=matcher,
             judges=True,
+            with_images=inputs + said[:at],
         )
         (walk,) = target.executor.run(VerifyWork((item,), None, ())).walks
         if isinstance(walk, str):

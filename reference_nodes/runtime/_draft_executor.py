@@ -13,6 +13,7 @@ from dsdpmodels.base import (
 )
 from dsdpmodels.ngram import NgramDraft
 from dsdproto.errors import LocalError
+from dsdproto.policy._draft_context import without_spans
 from dsdproto.roles.work import (
     Child,
     DraftDone,
@@ -72,9 +73,8 @@ class DraftExecutor:
         return self.backend.expand([self._request(item) for item in items])
 
     def _request(self, item: ExpandItem) -> ExpandRequest:
-        context = item.prefix
-        if self._skips_context and item.skipped:
-            context = context[: item.skipped.start] + context[item.skipped.stop :]
+        skipped = (item.skipped,) if self._skips_context else ()
+        context = without_spans(item.prefix, (*skipped, *item.placeholders))
         return ExpandRequest(item.session, context, item.tokens, item.parents, item.nodes)
 
     def _rank(self, item: ExpandItem, candidates: Sequence[Candidates]) -> tuple[tuple[Child, ...], ...] | str:

@@ -42,7 +42,9 @@ class StageExecutor:
                     return "its engine cannot import a KV cache"
                 self.backend.restore(work.slots, work.parents, work.rows)
                 return LayersDone(b"", time.perf_counter() - begin)
-            rows = self.backend.compute(work.slots, work.parents, work.rows)
+            # Engines written before images do not have the keyword.
+            extra = {"coordinates": work.coordinates} if work.coordinates else {}
+            rows = self.backend.compute(work.slots, work.parents, work.rows, **extra)
             state = b""
             if work.state:
                 if not isinstance(self.backend, GivesState):

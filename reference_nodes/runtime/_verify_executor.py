@@ -25,6 +25,7 @@ from dsdpmodels.base import (
     TreeRequest,
 )
 from dsdpmodels.parts import Assists, TakesHelp
+from dsdproto._images import ImageToken
 from dsdproto.errors import LocalError
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.roles.judging import judged
@@ -101,7 +102,7 @@ class VerifyExecutor:
             else:
                 begun, differs = self._pipe(read.session, read.pipeline, had[read.session])
                 prefilled = self.backend.cached(read.session, read.prefix)
-        had |= {item.session: self.backend.cached(item.session, item.prefix) for item in work.score}
+        had |= {item.session: self.backend.cached(item.session, item.inputs) for item in work.score}
         rows = _rows(work.score, had)
         begin = time.perf_counter()
         scored = run_batch(work.score, self._score)
@@ -124,9 +125,10 @@ class VerifyExecutor:
         if not isinstance(backend, BatchesPrefill) or not backend.batches_prefill:
             return None
         had = {read.session: backend.cached(read.session, read.prefix)}
-        had |= {item.session: backend.cached(item.session, item.prefix) for item in work.score}
+        had |= {item.session: backend.cached(item.session, item.inputs) for item in work.score}
         chunk = min(read.budget, len(read.prefix) - had[read.session])
-        if chunk <= 0:
+        # Only the model knows where a chunk may end within an image.
+        if chunk <= 0 or isinstance(read.prefix[had[read.session] + chunk - 1], ImageToken):
             return None
         end, begin = had[read.session] + chunk, time.perf_counter()
         try:
@@ -246,7 +248,7 @@ class VerifyExecutor:
             return None if best.token in item.stop_tokens else best.token
 
         try:
-            self.backend.guess(item.session, prefix, count, choose)
+            self.backend.guess(item.session, item.inputs + walked.tokens, count, choose)
         except (LocalError, GrammarError, BackendError) as error:  # The verdict stands, whatever a head does.
             log.debug("no more drafts after position %d: %s", len(prefix), error)
         finally:
@@ -276,7 +278,7 @@ def _pipeline_step(backend: TakesHelp, session: Hashable, item: PipelineItem) ->
 
 
 def _tree(item: ScoreItem) -> TreeRequest:
-    return TreeRequest(item.session, item.prefix, item.tokens, item.parents)
+    return TreeRequest(item.session, item.inputs, item.tokens, item.parents)
 
 
 def _rows(items: Sequence[ScoreItem], cached: Mapping[Hashable, int]) -> int:

@@ -333,6 +333,8 @@ def check_message_in_phase(plane, answered: bool, from_opener: bool, cls: type) 
     role = plane.opener if from_opener else plane.answerer
     if cls is m.Error:
         legal = True
+    elif spec.plane == "images":
+        legal = plane.opening in (m.Open, m.Assign, m.Enlist) and not answered and from_opener == (cls is m.ImageData)
     elif spec.plane != plane.name or role not in spec.senders or spec.opens:
         legal = False
     elif from_opener or cls is plane.closing:
@@ -356,7 +358,8 @@ def check_message_in_phase(plane, answered: bool, from_opener: bool, cls: type) 
     if spec.plane in ("connection", "join") or spec.opens or not speaks(alpn, cls):
         assert channel == 0 and listener.closed
     else:
-        assert channel == number and error.code == ErrorCode.MESSAGE_UNEXPECTED and error.clause in ("CH-6", "CH-7")
+        assert channel == number and error.code == ErrorCode.MESSAGE_UNEXPECTED
+        assert error.clause in (("IM-3",) if spec.plane == "images" else ("CH-6", "CH-7"))
         assert listener.open and listener.channels.is_closed(number)
         (told,) = events
         assert told.message.code == error.code, "the role that owned the channel learns that it is gone"
@@ -507,7 +510,7 @@ def test_messages_of_features_that_were_not_negotiated(cls: type, fields: bool) 
     plane = SPECS[cls].plane
     wire = Wire(node(1, features=(1, 3, 5)), node(2), alpn=protocol_of(plane)).up()
     # Without the feature no channel of these planes can be opened.
-    number = 0 if plane == "connection" else 1 if plane in ("state", "layers") else opened(wire, plane)
+    number = 0 if plane == "connection" else 1 if plane in ("state", "layers", "images") else opened(wire, plane)
     with pytest.raises(LocalError, match=FEATURE_MESSAGES[cls].name):
         wire.acceptor.send(number, sample(cls))
     frame = encode_message(number, sample(cls)) if fields else encode_frame(SPECS[cls].type, number, b"\xa0")

@@ -31,6 +31,7 @@ from reference_nodes.sessions import SessionFailed
 from reference_nodes.trust import cluster_id_of
 from reference_nodes.trust.notary import NodeNotary
 from tests.cluster import TARGET, VOCABULARY_DIGEST, Cluster, contract
+from tests.core.test_image_sessions import image, with_pictures
 from tests.core.test_sessions_parameters import LINES, asking, constrained, said
 from tests.live import TARGET as LIVE
 from tests.live import Town, in_trio
@@ -300,3 +301,18 @@ def test_where_there_are_no_receipts_it_is_said_first(
     prompt = [] if "--prompts" in arguments else ["Hi"]
     assert main(["run", *prompt, "--receipt", str(tmp_path / "x.json"), *arguments]) == 2
     assert said in capsys.readouterr().err
+
+
+def test_receipt_includes_image_rows(town, target):
+    cluster = Cluster()
+    cluster.target(**signing(town, target))
+    terms = with_pictures(image(1), image(2, 120), temperature=1.0)
+    session = cluster.open(terms, receipt=True)
+    cluster.finish(session)
+    document = json.loads(json.dumps(receipt(cluster, session, terms, target, town).document()))
+    parsed = Receipt.parse(document)
+    assert len(check_signatures(parsed)) == 1
+    assert replay(parsed, target) is None
+    for rows in ("", "AAAA" + document["image_rows"][4:]):
+        with pytest.raises(BadReceipt):
+            Receipt.parse(document | {"image_rows": rows})

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Set
 from typing import NamedTuple
 
+from dsdproto._images import check_images
 from dsdproto.effects import LOCAL_NEAR
 from dsdproto.errors import PeerError
 from dsdproto.policy.routing import Candidate, ShortestQueue
@@ -159,6 +160,10 @@ def check_wishes(session: Session, neighbour: Neighbour, offer: ModelOffer) -> N
             f"of {offer.name!r} cannot sign receipts"
         )
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-24", text)
+    if contract.images and not neighbour.has(Feature.IMAGES):
+        text = f"the prompt has an image, but the verifier of {offer.name!r} does not support images; upgrade it"
+        raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "IM-2", text)
+    check_images(contract, offer)
     if not speaks_of(contract, neighbour.up.features):
         text = f"the session sets extended sampling parameters, which the verifier of {offer.name!r} does not support"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-PAR-1", text)
@@ -166,7 +171,9 @@ def check_wishes(session: Session, neighbour: Neighbour, offer: ModelOffer) -> N
 
 
 def speaks_of(contract: Contract, features: Collection[int]) -> bool:
-    """Return whether a contract may be sent to a peer with these features (clause S-PAR-1)."""
+    """Return whether a contract may be sent to a peer with these features (clauses S-PAR-1, IM-2)."""
+    if contract.images and Feature.IMAGES not in features:
+        return False
     return contract.parameters is None or Feature.PARAMETERS in features
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from dsdproto._images import transfer_timeout_s
 from dsdproto.commit.ballot import Ballot, Member, Proposal
 from dsdproto.commit.quorum import majority
 from dsdproto.effects import LOCAL_NEAR, CancelTimer, Refuse, Send, SetTimer
@@ -55,7 +56,7 @@ def form_group(
     here = {each.node_id: each.up.peer for each in links.values() if each.does(Role.VOTER)}
     here.pop(own.node_id)
     away = [hello for node_id, hello in reversed([*met.items()]) if node_id not in here]
-    if contract is not None and contract.parameters is not None:
+    if contract is not None and not speaks_of(contract, ()):
         knowing = {each.node_id for each in links.values() if speaks_of(contract, each.up.features)}
         here = {node_id: hello for node_id, hello in here.items() if node_id in knowing}
         away = [hello for hello in away if speaks_of(contract, hello.features)]
@@ -94,7 +95,7 @@ def ask_members(leader: LeaderState, session: Session, ballot: Ballot, now: floa
         if link is None:
             continue
         key = (link, leader.open_channel(link))
-        member.key, member.waiting = key, now
+        member.key, member.waiting = key, now + transfer_timeout_s(session.contract)
         leader.seats[key] = Seat(Role.VOTER, session)
         enlist = Enlist(
             session=session.id,
@@ -323,7 +324,7 @@ def tick(leader: LeaderState, session: Session, now: float) -> None:
             leader.out.append(Refuse(*member.key, error))
             member_gone(leader, session, member.key, now)
     weak = not ballot.adopted or len(ballot.enlisted) < ballot.majority
-    if weak and now - ballot.since >= leader.config.resign_after:
+    if weak and now - ballot.since >= leader.config.resign_after + transfer_timeout_s(session.contract):
         text = (
             f"no quorum: {len(ballot.enlisted)} of {len(ballot.members)} voters follow view {ballot.view}; "
             f"{ballot.majority} are needed"

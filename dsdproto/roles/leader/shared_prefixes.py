@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from hashlib import sha256
 
+from dsdproto._images import with_images
 from dsdproto.policy.shared_prefixes import KEPT
 from dsdproto.roles.leader.session import Session
 from dsdproto.roles.leader.state import LeaderState
@@ -34,7 +35,7 @@ def find(leader: LeaderState, session: Session, now: float) -> None:
     for other in leader.sessions.values():
         if other.domain == session.domain and now >= other.noted + KEPT / 2:
             read(leader, other, now)  # Refresh the entry of a long-running session before it expires.
-    session.held = leader.shared_prefixes.held(session.domain, session.chain.tokens, now)
+    session.held = leader.shared_prefixes.held(session.domain, _inputs(session), now)
 
 
 def read(leader: LeaderState, session: Session, now: float) -> None:
@@ -45,5 +46,9 @@ def read(leader: LeaderState, session: Session, now: float) -> None:
         client = None if session.client is None else leader.links.get(session.client[0])
         asker = b"" if client is None else client.node_id
         seconds = session.retention_for(neighbour.up.features) or KEPT
-        leader.shared_prefixes.note(neighbour.node_id, session.domain, session.chain.tokens, now, asker, seconds)
+        leader.shared_prefixes.note(neighbour.node_id, session.domain, _inputs(session), now, asker, seconds)
         session.noted = now
+
+
+def _inputs(session: Session) -> tuple[int, ...]:
+    return with_images(session.chain.tokens, session.contract.images or ())

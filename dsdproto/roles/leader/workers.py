@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from dsdproto._images import transfer_timeout_s
 from dsdproto._scheduler.tuning import SESSIONS_PER_DRAFTER
 from dsdproto.effects import LOCAL_NEAR, CancelTimer, Key, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
@@ -195,10 +196,10 @@ def answer_due(leader: LeaderState, session: Session, now: float) -> None:
 
 
 def _asked_at(session: Session, seat: VerifierSeat) -> float | None:
-    """Return the time at which the verifier's pending request was sent, or None if there is none."""
+    """Return the time from which the verifier's pending request can time out, or None if there is none."""
     if session.in_flight is not None:
         return session.in_flight.since
-    return None if seat.ready else seat.since
+    return None if seat.ready else seat.since + transfer_timeout_s(session.contract)
 
 
 def attach_drafters(leader: LeaderState, session: Session) -> None:

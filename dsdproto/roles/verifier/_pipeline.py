@@ -154,7 +154,7 @@ class Pipeline(Speaker):
             self._abandon()
         for session in inside.values() if self._links and self.run is None else ():
             decoding = session.round > 1 or session.answered is not None or session.ended
-            if session.missing <= CHUNK_SIZES[0] or session.assist == 0 or decoding:
+            if session.missing <= CHUNK_SIZES[0] or session.assist == 0 or decoding or session.contract.images:
                 continue
             # A KV cache download, or a prefix shared with a running session, is faster than the pipeline.
             if session.shared is None and not fetching(session.key) and self._begin(session, now):

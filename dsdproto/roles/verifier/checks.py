@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from dsdproto._images import check_images
 from dsdproto.errors import PeerError
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import ErrorCode, Finish, Method, Scope
@@ -51,6 +52,7 @@ def check_target(assign: Assign, offer: ModelOffer, *methods: Method) -> None:
             f"the session needs output bit-exact with numeric profile {contract.profile.hex()[:16]}; this verifier has "
             f"{(offer.profile or b'').hex()[:16]} ({offer.profile_text})",
         )
+    check_images(contract, offer)
 
 
 def check_parameters(contract: Contract, offer: ModelOffer) -> Parameters | None:

@@ -282,7 +282,7 @@ class Exchange(Speaker):
 
     def begin(self, session: Computing, sources: bytes, now: float) -> None:
         """Start downloading a new session's KV state from ``sources``, if that is worthwhile."""
-        tokens = session.chain.tokens[:-1]  # the last position belongs to the next score
+        tokens = session.inputs[:-1]  # the last position belongs to the next score
         if self.form is None or not self.policy.pays(len(tokens) - session.covered):
             return
         names = block_names(self.form, session.scope, tokens)

@@ -174,7 +174,7 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
             tokens, budget = next_piece(prefill, verifier.piece, verifier.config)
         else:
             end = -1 if follower.check is None else follower.check - 1
-            tokens, budget = prefill.chain.tokens[:end], min(verifier.piece, PIECE)
+            tokens, budget = prefill.inputs[:end], min(verifier.piece, PIECE)
         job.pipeline = verifier.pipeline.item(prefill, verifier.piece)
         if job.pipeline is not None:
             tokens = job.pipeline.tokens

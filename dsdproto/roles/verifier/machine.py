@@ -156,7 +156,7 @@ class Verifier(VerifierState):
         """Yield all prefixes that the model has computed, for serving KV state downloads (clause ST-9)."""
         for session in self.sessions.values():
             if session.cached >= STATE_BLOCK:
-                yield Prefix(session.key, session.scope, session.chain.tokens[: session.cached])
+                yield Prefix(session.key, session.scope, session.inputs[: session.cached])
         for left in self.memory.cache.kept:
             yield Prefix(left.key, left.domain, left.tokens)
 

@@ -53,7 +53,7 @@ class Memory:
 
         `beside`: the running sessions, or None if the model cannot share prefixes between sessions.
         """
-        domain, tokens = session.domain, session.chain.tokens[:-1]
+        domain, tokens = session.domain, session.inputs[:-1]
         found = self.cache.take(session.chain.digest_at(0), tokens)
         if found:
             session.cached = self._take_over(found[0], session.key, found[1])
@@ -63,7 +63,7 @@ class Memory:
         length, source = 0, None
         for other in beside or ():
             if other is not session and other.domain == domain and other.shared is None:
-                alike = min(common(other.chain.tokens, tokens), other.chain.position - 1)
+                alike = min(common(other.inputs, tokens), other.chain.position - 1)
                 length, source = (alike, other) if alike > length else (length, source)
         if source is not None and length >= LEAST and length > self.cache.nearest(domain, tokens)[0]:
             session.shared = (source.key, length)
@@ -170,7 +170,7 @@ class Memory:
         """Cache a session's computed prefix under the domain ``name``, and return whether it was worth caching. For
         `shares`, see :meth:`PrefixCache.keep`.
         """
-        computed, prompt = session.chain.tokens[: session.cached], len(session.contract.prompt)
+        computed, prompt = session.inputs[: session.cached], len(session.contract.prompt)
         session.kept = self.cache.keep(session.key, name, computed, now, seconds, shares, prompt, session.leader)
         self.allocated.setdefault(session.key, len(computed))
         return session.kept

@@ -23,7 +23,7 @@ def next_piece(session: Session, piece: int, config: VerifierConfig) -> tuple[tu
 
     :param piece: the chunk size in positions. The last chunk may exceed it by the added tokens.
     """
-    tokens = session.chain.tokens
+    tokens = session.inputs
     if not config.remembers or session.missing > piece:
         return tokens[:-1], piece
     room = min(session.nodes - 1, piece, config.offer.max_context - len(tokens))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from dsdproto._images import with_images
 from dsdproto.effects import Key
 from dsdproto.identity import stretch_payload
 from dsdproto.prefix import PrefixChain
@@ -85,6 +86,15 @@ class Session:
     """number of pipelined prefills started for it"""
     retention_s: int | None = None
     """the ``retention_s`` field of ASSIGN"""
+    _prompt: tuple[int, ...] = ()
+
+    @property
+    def inputs(self) -> tuple[int, ...]:
+        """The tokens of ``chain`` with image rows for placeholders. Models and caches use these (clause IM-6)."""
+        if not self.contract.images:
+            return self.chain.tokens
+        self._prompt = self._prompt or with_images(self.contract.prompt, self.contract.images)
+        return self._prompt + self.chain.tokens_from(len(self._prompt))
 
     def asked(self, now: float) -> None:
         """Record the arrival of a VERIFY, to update :attr:`returns`."""
@@ -189,6 +199,7 @@ def score_item(session: Session, request: Verify | None, max_context: int, judge
         judges=judges,
         logprobs=None if judges else session.logprobs,
         guesses=request.guesses or 0,
+        with_images=session.inputs[:position] if contract.images else (),
     )
 
 

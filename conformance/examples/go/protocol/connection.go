@@ -170,6 +170,8 @@ func (c *Connection) withoutFeature(info *wire.Info) bool {
 		return true // these use separate connections (ST-13)
 	case "MANIFEST_REQUEST", "MANIFEST", "RANGE_REQUEST", "RANGE":
 		return true // and so do these (WT-1)
+	case "IMAGE_REQUEST", "IMAGE_DATA":
+		return true // this node does not announce IMAGES
 	case "FOLLOW", "FOLLOWED":
 		return !c.Features.Has(wire.FeatureFollowers)
 	case "RENEW", "RENEWED":

@@ -45,6 +45,7 @@ const (
 	FeatureRestore     uint64 = 41
 	FeatureWeights     uint64 = 43
 	FeatureProbes      uint64 = 45
+	FeatureImages      uint64 = 47
 )
 
 // Verification methods (20.6).
@@ -196,6 +197,7 @@ type Contract struct {
 	CommitProfile    uint64   `dsdp:"8,0..65535"`
 	Profile          []byte   `dsdp:"9,32..32,optional"`
 	Parameters       []byte   `dsdp:"11,1..262144,optional"`
+	Images           []Image  `dsdp:"15,0..64,optional"`
 }
 
 // DesiredModel is the record of that name.
@@ -219,6 +221,15 @@ type HeadReport struct {
 	Own      uint64   `dsdp:"3,1..512"`
 	Complete uint64   `dsdp:"4,0..1"`
 	Others   []uint64 `dsdp:"5,0..128,0..512,optional"`
+}
+
+// Image is the record of that name.
+type Image struct {
+	Position uint64 `dsdp:"1,0..262143"`
+	Height   uint64 `dsdp:"2,1..4096"`
+	Width    uint64 `dsdp:"3,1..4096"`
+	Hidden   uint64 `dsdp:"4,1..65535"`
+	Digest   []byte `dsdp:"5,32..32"`
 }
 
 // KeepAlive is the record of that name.
@@ -284,6 +295,7 @@ type ModelOffer struct {
 	Digests          []byte   `dsdp:"13,32..16384,optional"`
 	Slots            *uint64  `dsdp:"15,1..16777216,optional"`
 	Guesses          *uint64  `dsdp:"19,1..15,optional"`
+	ImageHidden      *uint64  `dsdp:"21,1..65535,optional"`
 }
 
 // Neighbour is the record of that name.
@@ -734,13 +746,14 @@ type Seated struct {
 
 // Rows is the message ROWS.
 type Rows struct {
-	Job     uint64  `dsdp:"1,0..4294967295"`
-	Slots   Tokens  `dsdp:"2,1..4096"`
-	Parents Tokens  `dsdp:"3,1..4096"`
-	Rows    []byte  `dsdp:"4,1..16777215"`
-	Quiet   *uint64 `dsdp:"5,0..1,optional"`
-	State   *uint64 `dsdp:"7,0..1,optional"`
-	Restore *uint64 `dsdp:"9,0..1,optional"`
+	Job         uint64  `dsdp:"1,0..4294967295"`
+	Slots       Tokens  `dsdp:"2,1..4096"`
+	Parents     Tokens  `dsdp:"3,1..4096"`
+	Rows        []byte  `dsdp:"4,1..16777215"`
+	Quiet       *uint64 `dsdp:"5,0..1,optional"`
+	State       *uint64 `dsdp:"7,0..1,optional"`
+	Restore     *uint64 `dsdp:"9,0..1,optional"`
+	Coordinates []byte  `dsdp:"11,16..65536,optional"`
 }
 
 // Passed is the message PASSED.
@@ -782,6 +795,18 @@ type RangeRequest struct {
 // Range is the message RANGE.
 type Range struct {
 	Data []byte `dsdp:"1,1..524288"`
+}
+
+// ImageRequest is the message IMAGE_REQUEST.
+type ImageRequest struct {
+	Digest []byte `dsdp:"1,32..32"`
+	Offset uint64 `dsdp:"2,0..67108864"`
+	Length uint64 `dsdp:"3,1..32768"`
+}
+
+// ImageData is the message IMAGE_DATA.
+type ImageData struct {
+	Data []byte `dsdp:"1,1..32768"`
 }
 
 // Join is the message JOIN.
@@ -918,6 +943,10 @@ var Messages = map[byte]*Info{
 		Senders: everyone, Receivers: []Role{}, sample: RangeRequest{}},
 	0xb6: {Type: 0xb6, Name: "RANGE", Plane: "weights", Opens: false,
 		Senders: everyone, Receivers: []Role{}, sample: Range{}},
+	0xb8: {Type: 0xb8, Name: "IMAGE_REQUEST", Plane: "images", Opens: false,
+		Senders: []Role{RoleLeader, RoleVerifier, RoleVoter}, Receivers: []Role{}, sample: ImageRequest{}},
+	0xba: {Type: 0xba, Name: "IMAGE_DATA", Plane: "images", Opens: false,
+		Senders: []Role{RoleClient, RoleLeader}, Receivers: []Role{}, sample: ImageData{}},
 	0x70: {Type: 0x70, Name: "JOIN", Plane: "join", Opens: false,
 		Senders: everyone, Receivers: []Role{}, sample: Join{}},
 	0x72: {Type: 0x72, Name: "JOINED", Plane: "join", Opens: false,

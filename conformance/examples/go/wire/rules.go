@@ -77,6 +77,9 @@ func ascending(what string, values []uint64) *Refusal {
 }
 
 func checkContract(c *Contract, committed Tokens) *Refusal {
+	if c.Images != nil {
+		return Refuse(MessageInvalid, "C-10", "images without feature IMAGES")
+	}
 	for i, token := range c.StopTokens {
 		if i > 0 && token <= c.StopTokens[i-1] {
 			return Refuse(MessageInvalid, "R-6", "stop_tokens: %d after %d", token, c.StopTokens[i-1])

@@ -1,0 +1,206 @@
+"""Transfer image rows between nodes, so that role machines only see contracts that have them (clauses IM-3 to IM-5).
+
+The receiver of an OPEN, ASSIGN or ENLIST holds it back and requests the missing rows on its channel. Each link fetches
+for one channel at a time, which bounds both memory and the delay of other sessions' messages.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field, replace
+
+from dsdproto._images import digest_of, in_range
+from dsdproto.effects import Key, Received, Refuse, Send, SetTimer, Speaker
+from dsdproto.errors import PeerError
+from dsdproto.registry import DEFAULT_RETENTION_S, IMAGE_CHUNK_BYTES, MAX_IMAGE_BYTES, ErrorCode, Scope
+from dsdproto.wire.messages import Assign, Enlist, Image, ImageData, ImageRequest, Open
+
+TIMER = ("images", None)
+WITH_ROWS = (Open, Assign, Enlist)
+"""Opening messages whose receiver needs the rows. Drafters do not."""
+WINDOW = 8
+"""Unanswered requests per link."""
+STALL_TIMEOUT_S = 30.0
+MAX_CACHE_BYTES = 2 * MAX_IMAGE_BYTES
+MAX_CACHE_ENTRIES = 1024
+MAX_LINK_BYTES = 8 * MAX_IMAGE_BYTES
+"""Rows of all open channels of one link."""
+MAX_DEFERRED = 256
+"""Messages that may arrive on a channel while its rows are incomplete."""
+
+
+@dataclass(slots=True)
+class _Download:
+    opening: Open | Assign | Enlist
+    deferred: list[Received] = field(default_factory=list)
+    complete: dict[Image, bytes] = field(default_factory=dict)
+    """rows by :func:`_identity`"""
+    buffer: bytearray = field(default_factory=bytearray)
+    """received part of the image that the oldest request is for"""
+    unsent: deque[tuple[Image, int]] = field(default_factory=deque)
+    unanswered: deque[tuple[Image, int]] = field(default_factory=deque)
+    deadline: float | None = None
+    """None while it waits for an earlier download on its link"""
+
+    @property
+    def domain(self) -> bytes | None:
+        """The scope in which its rows are cached, or None if they must not be (clause IM-5)."""
+        if isinstance(self.opening, Open):
+            return None if self.opening.domain == bytes(32) else self.opening.domain or b""
+        return self.opening.domain if isinstance(self.opening, Assign) else None
+
+
+@dataclass(slots=True)
+class ImageTransfer(Speaker):
+    """One node's uploads and downloads. After each call, run :meth:`advance` and take the effects."""
+
+    downloads: dict[Key, _Download] = field(default_factory=dict)
+    _uploads: dict[Key, tuple[Image, ...]] = field(default_factory=dict)
+    _allowance: dict[Key, int] = field(default_factory=dict)
+    """bytes that the peer may still request"""
+    _reserved: dict[Key, int] = field(default_factory=dict)
+    _cache: dict[tuple[int, bytes, Image], tuple[bytes, float]] = field(default_factory=dict)
+    """(link, domain, image) -> (rows, expiry), least recently used first"""
+    _timer: float | None = None
+
+    def offer(self, key: Key, images: tuple[Image, ...]) -> None:
+        """Serve requests for ``images`` on a channel that this node has opened."""
+        self._uploads[key] = images
+        self._allowance[key] = sum([image.size for image in images])
+
+    def close(self, key: Key) -> None:
+        """Forget a closed channel."""
+        for table in (self.downloads, self._uploads, self._allowance, self._reserved):
+            table.pop(key, None)
+
+    def link_down(self, link: int) -> None:
+        for key in (*self._uploads, *self._reserved):
+            if key[0] == link:
+                self.close(key)
+        self._cache = {name: entry for name, entry in self._cache.items() if name[0] != link}
+
+    def intercepts(self, event: Received) -> bool:
+        """Return whether ``event`` goes to :meth:`receive` instead of a role."""
+        message = event.message
+        if type(message) in WITH_ROWS:
+            return any(image.data is None for image in message.contract.images or ())
+        return type(message) in (ImageRequest, ImageData) or (event.link, event.channel) in self.downloads
+
+    def receive(self, event: Received, now: float) -> None:
+        """Handle an intercepted message that does not close its channel. Raises PeerError to refuse it."""
+        key = (event.link, event.channel)
+        message = event.message
+        if isinstance(message, WITH_ROWS):
+            self._enqueue(key, message)
+        elif isinstance(message, ImageRequest):
+            self._serve(key, message)
+        elif isinstance(message, ImageData):
+            self._store(key, message.data, now)
+        elif len(self.downloads[key].deferred) < MAX_DEFERRED:
+            self.downloads[key].deferred.append(event)
+        else:
+            raise PeerError(ErrorCode.OVERLOADED, "IM-3", "too many messages arrived before the image rows")
+
+    def timer_fired(self, now: float) -> None:
+        self._timer = None
+        self._cache = {name: entry for name, entry in self._cache.items() if now < entry[1]}
+
+    def advance(self, now: float) -> list[Received]:
+        """Apply timeouts and send requests. Return the held messages of the channels whose rows are complete."""
+        ready: list[Received] = []
+        deadlines: dict[int, float] = {}
+        for key, download in list(self.downloads.items()):
+            if key[0] in deadlines:
+                continue
+            if download.deadline is None:
+                download.deadline = now + STALL_TIMEOUT_S
+                self._plan(key[0], download)
+            if not (download.unsent or download.unanswered):
+                ready += self._finish(key, download, now)
+            elif now >= download.deadline:
+                text = f"no image rows arrived for {STALL_TIMEOUT_S:g} s"
+                self.out.append(Refuse(*key, PeerError(ErrorCode.CONTRACT_INVALID, "IM-3", text)))
+                self.close(key)
+            else:
+                self._request(key, download)
+                deadlines[key[0]] = download.deadline
+        due = min([*deadlines.values(), *[expiry for _, expiry in self._cache.values()]], default=None)
+        if due is not None and (self._timer is None or due < self._timer):
+            self._timer = due
+            self.out.append(SetTimer(TIMER, due))
+        return ready
+
+    def _enqueue(self, key: Key, opening: Open | Assign | Enlist) -> None:
+        size = sum([image.size for image in opening.contract.images or ()])
+        used = sum([count for other, count in self._reserved.items() if other[0] == key[0]])
+        if used + size > MAX_LINK_BYTES:
+            text = f"this peer's sessions already hold {used} bytes of image rows; the limit is {MAX_LINK_BYTES}"
+            raise PeerError(ErrorCode.OVERLOADED, "IM-3", text)
+        self._reserved[key] = size
+        self.downloads[key] = _Download(opening)
+
+    def _plan(self, link: int, download: _Download) -> None:
+        for image in dict.fromkeys(map(_identity, download.opening.contract.images or ())):
+            if download.domain is not None and (entry := self._cache.get((link, download.domain, image))):
+                download.complete[image] = entry[0]
+            else:
+                download.unsent += [(image, offset) for offset in range(0, image.size, IMAGE_CHUNK_BYTES)]
+
+    def _request(self, key: Key, download: _Download) -> None:
+        while download.unsent and len(download.unanswered) < WINDOW:
+            image, offset = download.unsent.popleft()
+            length = min(IMAGE_CHUNK_BYTES, image.size - offset)
+            download.unanswered.append((image, length))
+            self.out.append(Send(*key, ImageRequest(digest=image.digest, offset=offset, length=length)))
+
+    def _serve(self, key: Key, request: ImageRequest) -> None:
+        if key not in self._uploads:
+            raise _error(ErrorCode.MESSAGE_UNEXPECTED, "this channel has no image rows to request")
+        data = next((image.data for image in self._uploads[key] if image.digest == request.digest), None)
+        end = request.offset + request.length
+        self._allowance[key] -= request.length
+        if data is None or end > len(data) or self._allowance[key] < 0:
+            raise _error(ErrorCode.MESSAGE_INVALID, "IMAGE_REQUEST goes beyond the images of this contract")
+        self.out.append(Send(*key, ImageData(data=data[request.offset : end])))
+
+    def _store(self, key: Key, data: bytes, now: float) -> None:
+        download = self.downloads.get(key)
+        if download is None or not download.unanswered:
+            raise _error(ErrorCode.MESSAGE_UNEXPECTED, "IMAGE_DATA without an IMAGE_REQUEST")
+        image, length = download.unanswered.popleft()
+        if len(data) != length:
+            raise _error(ErrorCode.MESSAGE_INVALID, f"IMAGE_DATA has {len(data)} bytes, but {length} were requested")
+        download.deadline = now + STALL_TIMEOUT_S
+        download.buffer += data
+        if len(download.buffer) < image.size:
+            return
+        rows = bytes(download.buffer)
+        download.buffer.clear()
+        if digest_of(image.height, image.width, image.hidden, rows) != image.digest:
+            raise PeerError(ErrorCode.CONTRACT_INVALID, "IM-4", "an image's rows do not match its digest")
+        if not in_range(rows):
+            raise PeerError(ErrorCode.CONTRACT_INVALID, "IM-4", "an image's rows contain NaN, infinity or huge values")
+        download.complete[image] = rows
+
+    def _finish(self, key: Key, download: _Download, now: float) -> list[Received]:
+        del self.downloads[key]
+        if download.domain is not None:
+            for image, rows in download.complete.items():
+                self._cache.pop((key[0], download.domain, image), None)
+                self._cache[key[0], download.domain, image] = (rows, now + DEFAULT_RETENTION_S)
+        size = sum([len(rows) for rows, _ in self._cache.values()])
+        while size > MAX_CACHE_BYTES or len(self._cache) > MAX_CACHE_ENTRIES:
+            size -= len(self._cache.pop(next(iter(self._cache)))[0])
+        contract = download.opening.contract
+        images = tuple([replace(image, data=download.complete[_identity(image)]) for image in contract.images or ()])
+        opening = replace(download.opening, contract=replace(contract, images=images))
+        return [Received(*key, opening), *download.deferred]
+
+
+def _identity(image: Image) -> Image:
+    """Return a key for the rows. It includes the shape, since a peer can claim a known digest for another one."""
+    return replace(image, position=0)
+
+
+def _error(code: ErrorCode, text: str) -> PeerError:
+    return PeerError(code, "IM-3", text, scope=Scope.SESSION)

@@ -1,0 +1,206 @@
+"""Sessions with images in simulated clusters (spec/images.md)."""
+
+import random
+import struct
+from dataclasses import replace
+from hashlib import sha256
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dsdplab.simulator.world import ALL_FEATURES
+from dsdproto._image_transfer import STALL_TIMEOUT_S, WINDOW, ImageTransfer
+from dsdproto._images import make_image, rows_of, with_images, with_rows, without_rows
+from dsdproto.commit.ledger import Ledger
+from dsdproto.commit.records import Founded
+from dsdproto.effects import Received, Refuse, Send
+from dsdproto.errors import LocalError, PeerError
+from dsdproto.policy._draft_context import without_spans
+from dsdproto.registry import DEFAULT_RETENTION_S, CommitProfile, ErrorCode, Feature, Role
+from dsdproto.state.names import names_from
+from dsdproto.wire.codec import decode_payload, encode_payload
+from dsdproto.wire.messages import Assign, ImageData, ImageRequest, Verdict
+from dsdproto.wire.parameters import Parameters, encode_parameters
+from tests.cluster import TARGET, Cluster, alone, contract
+from tests.core.test_sessions_parameters import said
+
+
+def image(seed, position=2, side=10, hidden=4):
+    data = random.Random(seed).randbytes(2 * side * side * hidden)
+    return make_image(position, side, side, data.translate(bytes(range(64)) * 4))
+
+
+def with_pictures(*images, **options):
+    return replace(contract((7,) * 250, **options), model=f"tm-1:{TARGET}", images=images)
+
+
+def two_verifiers(**link):
+    cluster = Cluster()
+    cluster.leader_node()
+    for name in ("one", "two"):
+        cluster.target(name, leads=False)
+        cluster.world.connect("leader", name, 0.001, **link)
+    return cluster
+
+
+def run(cluster, terms, **options):
+    session = cluster.open(terms, **options)
+    cluster.finish(session)
+    return cluster.check(session, terms)
+
+
+@pytest.mark.parametrize("followers", [0, 1])
+def test_stream_survives_verifier_crash(followers):
+    cluster = two_verifiers()
+    cluster.drafter("drafter", 0.8, leader="leader")
+    terms = with_pictures(image(1), image(2, 120), temperature=0.8)
+    session = cluster.open(terms, leader="leader", followers=followers)
+    cluster.finish(until=lambda: len(cluster.streams[session]) > 20)
+    cluster.world.crash(said(cluster, Verdict)[-1][0])
+    cluster.finish(session)
+    cluster.check(session, terms)
+    assert {each[0] for each in said(cluster, ImageRequest)} == {"leader", "one", "two"}
+
+
+def test_stream_survives_leader_crash():
+    cluster = Cluster()
+    for name in "abc":
+        cluster.target(name, votes=True)
+    for pair in ("ab", "ac", "bc"):
+        cluster.world.connect(*pair, cluster.delay)
+    terms = with_pictures(image(1), commit=CommitProfile.QUORUM)
+    session = cluster.open(terms, leader="a")
+    cluster.finish(until=lambda: len(cluster.streams[session]) > 20)
+    cluster.world.crash("a")
+    cluster.resume(session, "c")
+    cluster.finish(session)
+    cluster.check(session, terms)
+
+
+def test_voter_record_restores_rows():
+    terms = with_pictures(image(1), image(2, 120))
+    record = Founded(session=bytes(16), contract=terms, group=bytes(32), image_rows=rows_of(terms))
+    ledger = Ledger.founded(decode_payload(Founded, encode_payload(record)), (bytes(32),))
+    assert [each.data for each in ledger.contract.images] == [each.data for each in terms.images]
+    with pytest.raises(LocalError):
+        with_rows(terms, rows_of(terms)[::-1])
+
+
+def test_prefix_cache_matches_only_the_same_picture():
+    cluster = Cluster()
+    cluster.target(keeps=True, shares=True)
+    first = with_pictures(image(1, 20))
+    other = with_pictures(image(2, 20))
+    assert alone(first) != alone(other)
+    run(cluster, first)
+    assert run(cluster, other).stats.cached == 20
+    assert run(cluster, replace(first, prompt=(*first.prompt, 8, 9))).stats.cached >= 250
+    assert len(said(cluster, ImageData)) == 2
+
+
+def test_penalties_count_placeholders():
+    cluster = Cluster()
+    cluster.target()
+    parameters = encode_parameters(Parameters(repetition=2 << 16))
+    run(cluster, replace(with_pictures(image(1)), parameters=parameters))
+
+
+def test_older_verifiers_serve_only_text():
+    cluster = two_verifiers(features=ALL_FEATURES - {Feature.IMAGES})
+    session = cluster.open(with_pictures(image(1)), leader="leader")
+    cluster.finish(session)
+    assert cluster.ends[session].code == ErrorCode.PARAMETERS_UNSUPPORTED
+    run(cluster, contract(), leader="leader")
+
+
+def test_damaged_rows_fail_only_their_session():
+    cluster = Cluster()
+    cluster.target()
+    session = cluster.open(with_pictures(replace(image(1), data=image(2).data)))
+    run(cluster, with_pictures(image(1)))
+    assert cluster.ends[session].code == ErrorCode.CONTRACT_INVALID
+    assert not cluster.world.nodes["target"].machine.roles[Role.LEADER].sessions
+
+
+def test_block_names_cover_digests():
+    picture = image(1, 70)
+    block = struct.pack(">64I", *[7] * 64)
+    first = sha256(bytes(32) + block).digest()
+    second = sha256(first + block + struct.pack(">I", 6) + picture.digest).digest()
+    third = sha256(second + block).digest()
+    assert list(names_from(bytes(32), with_images((7,) * 200, [picture]))) == [first, second, third]
+
+
+@given(st.lists(st.builds(range, st.integers(0, 10), st.integers(10, 20)) | st.just(range(3, 5))))
+def test_without_spans(spans):
+    expected = tuple(at for at in range(20) if not any(at in span for span in spans))
+    assert without_spans(tuple(range(20)), spans) == expected
+
+
+def request(receiver, terms, channel=1, now=0.0):
+    assign = Assign(session=bytes(16), contract=without_rows(terms), committed=(), domain=b"d" * 32)
+    receiver.receive(Received(0, channel, assign), now)
+
+
+def transfer(receiver, terms, channel=1, now=0.0):
+    """Return the contract that the receiver's role gets, and the bytes that were sent."""
+    sender = ImageTransfer()
+    sender.offer((0, channel), terms.images)
+    request(receiver, terms, channel, now)
+    sent = 0
+    while not (ready := receiver.advance(now)):
+        requests = [each.message for each in receiver.taken() if isinstance(each, Send)]
+        assert 0 < len(requests) <= WINDOW
+        for each in requests:
+            sender.receive(Received(0, channel, each), now)
+            (reply,) = sender.taken()
+            sent += len(reply.message.data)
+            receiver.receive(Received(0, channel, reply.message), now)
+    return ready[0].message.contract, sent
+
+
+@given(st.lists(st.tuples(st.integers(0, 2), st.sampled_from([1, 256, 257, 2500])), min_size=1, max_size=3))
+def test_each_distinct_image_is_sent_once(shapes):
+    terms = with_pictures(*[image(seed, 64 * at, 8, hidden) for at, (seed, hidden) in enumerate(shapes)])
+    received, sent = transfer(ImageTransfer(), terms)
+    assert rows_of(received) == rows_of(terms)
+    assert sent == sum(128 * hidden for _, hidden in set(shapes))
+
+
+def test_cached_rows_expire():
+    receiver = ImageTransfer()
+    terms = with_pictures(image(1))
+    assert [transfer(receiver, terms, channel)[1] for channel in (1, 3)] == [800, 0]
+    receiver.timer_fired(DEFAULT_RETENTION_S)
+    assert transfer(receiver, terms, 5, DEFAULT_RETENTION_S)[1] == 800
+
+
+def test_cached_digest_does_not_match_another_shape():
+    receiver = ImageTransfer()
+    transfer(receiver, with_pictures(image(1)))
+    with pytest.raises(PeerError) as caught:
+        transfer(receiver, with_pictures(replace(image(1), height=5, width=20)), 3)
+    assert caught.value.code == ErrorCode.CONTRACT_INVALID
+
+
+def test_stalled_download_yields_to_the_next():
+    receiver = ImageTransfer()
+    for channel in (1, 3):
+        request(receiver, with_pictures(image(channel)), channel)
+    receiver.advance(0.0)
+    assert [each.channel for each in receiver.taken() if isinstance(each, Send)] == [1]
+    receiver.advance(STALL_TIMEOUT_S)
+    assert [(type(each), each.channel) for each in receiver.taken()] == [(Refuse, 1), (Send, 3)]
+
+
+def test_link_memory_is_bounded():
+    receiver = ImageTransfer()
+    terms = with_pictures(replace(image(1), height=64, width=64, hidden=8192))
+    for channel in range(8):
+        request(receiver, terms, channel)
+    with pytest.raises(PeerError) as caught:
+        request(receiver, terms, 8)
+    assert caught.value.code == ErrorCode.OVERLOADED
+    receiver.close((0, 0))
+    request(receiver, terms, 9)
