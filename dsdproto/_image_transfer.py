@@ -155,21 +155,21 @@ class ImageTransfer(Speaker):
 
     def _serve(self, key: Key, request: ImageRequest) -> None:
         if key not in self._uploads:
-            raise _error(ErrorCode.MESSAGE_UNEXPECTED, "this channel has no image rows to request")
+            raise _error(ErrorCode.MESSAGE_UNEXPECTED, "IM-3", "this channel has no image rows to request")
         data = next((image.data for image in self._uploads[key] if image.digest == request.digest), None)
         end = request.offset + request.length
         self._allowance[key] -= request.length
         if data is None or end > len(data) or self._allowance[key] < 0:
-            raise _error(ErrorCode.MESSAGE_INVALID, "IMAGE_REQUEST goes beyond the images of this contract")
+            raise _error(ErrorCode.MESSAGE_INVALID, "IM-3", "IMAGE_REQUEST goes beyond the images of this contract")
         self.out.append(Send(*key, ImageData(data=data[request.offset : end])))
 
     def _store(self, key: Key, data: bytes, now: float) -> None:
         download = self.downloads.get(key)
         if download is None or not download.unanswered:
-            raise _error(ErrorCode.MESSAGE_UNEXPECTED, "IMAGE_DATA without an IMAGE_REQUEST")
+            raise _error(ErrorCode.MESSAGE_UNEXPECTED, "IM-3", "IMAGE_DATA without an IMAGE_REQUEST")
         image, length = download.unanswered.popleft()
         if len(data) != length:
-            raise _error(ErrorCode.MESSAGE_INVALID, f"IMAGE_DATA has {len(data)} bytes, but {length} were requested")
+            raise _error(ErrorCode.MESSAGE_INVALID, "IM-3", f"IMAGE_DATA has {len(data)} bytes instead of {length}")
         download.deadline = now + STALL_TIMEOUT_S
         download.buffer += data
         if len(download.buffer) < image.size:
@@ -202,5 +202,5 @@ def _identity(image: Image) -> Image:
     return replace(image, position=0)
 
 
-def _error(code: ErrorCode, text: str) -> PeerError:
-    return PeerError(code, "IM-3", text, scope=Scope.SESSION)
+def _error(code: ErrorCode, clause: str, text: str) -> PeerError:
+    return PeerError(code, clause, text, scope=Scope.SESSION)
