@@ -32,6 +32,7 @@ a cluster of two machines:
 
 environment:
   DSDP_HOME       data directory, for identities and models
+  DSDP_CACHE      cache directory, for compiled kernels
   DSDP_TOKEN      join token
   DSDP_API_KEY    API key that HTTP requests must send
   DSDP_DRAFT_KEY  API key of a draft server (--draft-model http://...)
