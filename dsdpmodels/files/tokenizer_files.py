@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 from codecs import BOM_UTF8 as BOM
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar, cast
 
 from dsdpmodels.base import UnsupportedModel
 
@@ -19,6 +20,9 @@ TEMPLATES = "additional_chat_templates"
 FLAGS = ("special", "normalized", "single_word", "lstrip", "rstrip")
 EXTRA = ("additional_special_tokens", "extra_special_tokens")
 """Configuration fields that list further special tokens, unnamed or with arbitrary names."""
+_MAX_MEMOIZED = 64
+_memoized: dict[tuple[object, ...], object] = {}
+_T = TypeVar("_T")
 
 
 def _content(token: Any) -> Any:
@@ -172,6 +176,26 @@ class TokenizerFiles:
         tokenizer.pre_tokenizer = Metaspace(
             prepend_scheme="never" if self.config.get("add_prefix_space") is False else scheme, split=False
         )
+
+    def memoized(self, compute: Callable[[TokenizerFiles], _T]) -> _T:
+        """Return `compute(self)`, computed once per content of tokenizer.json, `added` and `special`.
+
+        This is for small results such as digests. A starting node needs them a dozen times, and parsing is slow.
+        """
+        try:
+            with self.path.open("rb") as file:
+                digest = hashlib.file_digest(file, "sha256")
+        except OSError:
+            return compute(self)  # It raises the error that explains the problem.
+        digest.update(ascii((self.added, sorted(self.special))).encode())
+        key = (compute, digest.digest())
+        value = _memoized.get(key)
+        if value is None:
+            value = compute(self)
+            if len(_memoized) >= _MAX_MEMOIZED:
+                _memoized.clear()
+            _memoized[key] = value
+        return cast(_T, value)
 
     def entries(self) -> list[str]:
         """Return the raw vocabulary by id, including added tokens. Unused ids have empty entries."""

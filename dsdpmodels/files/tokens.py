@@ -35,7 +35,11 @@ def vocabulary(directory: Path) -> tuple[int, bytes]:
     """(entries n, SHA-256 over, for each id 0..n-1, u32be(byte length) and the UTF-8 bytes of its raw
     entry).
     """
-    return _named(TokenizerFiles(directory).entries())
+    return TokenizerFiles(directory).memoized(_vocabulary_digest)
+
+
+def _vocabulary_digest(files: TokenizerFiles) -> tuple[int, bytes]:
+    return _named(files.entries())
 
 
 def vocabulary_of(files: ModelFiles, target: ModelFiles | None = None) -> tuple[int, bytes]:

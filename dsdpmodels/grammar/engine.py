@@ -43,10 +43,8 @@ class LibraryEngine:
     def __init__(self, directory: Path) -> None:
         """Raises UnsupportedModel if the tokenizer does not support grammars, or PackageNotFoundError."""
         self._files = TokenizerFiles(directory)
-        self._size = len(self._files.entries())
-        raw = read_json(self._files.path)
-        check_kind(raw)
-        self.name = f"llguidance/{version('llguidance')} {_digest(raw, self._files)}"
+        self._size, digest = self._files.memoized(_size_and_digest)
+        self.name = f"llguidance/{version('llguidance')} {digest}"
         self._workers = Workers(directory, self._size, OPEN_SECONDS)
 
     def open(self, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> GrammarMatcher:
@@ -54,6 +52,13 @@ class LibraryEngine:
         if strange := [token for token in stop_tokens if token >= self._size]:
             raise GrammarError(f"the stop token {strange[0]} is not in the vocabulary, which has {self._size} ids")
         return opened(self._workers, kind, grammar, stop_tokens)
+
+
+def _size_and_digest(files: TokenizerFiles) -> tuple[int, str]:
+    size = len(files.entries())
+    raw = read_json(files.path)
+    check_kind(raw)
+    return size, _digest(raw, files)
 
 
 def _digest(raw: dict[str, Any], files: TokenizerFiles) -> str:

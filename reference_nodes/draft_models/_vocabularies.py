@@ -15,6 +15,7 @@ from dsdpmodels.files.hub import described_here
 from dsdpmodels.files.hub_cache import parse_name
 from dsdpmodels.files.models_store import Q4, ModelFiles, home, locate_text
 from dsdpmodels.files.tokenizer_files import TokenizerFiles
+from dsdpmodels.files.tokens import vocabulary
 from reference_nodes.draft_models.here import text_of
 
 MIN_SIMILAR_OVERLAP = 0.95
@@ -55,9 +56,9 @@ def _tokenizer_folder(name: str) -> Path | None:
 
 @cache
 def _compare(draft: Path, target: Path) -> Match:
+    if vocabulary(draft) == vocabulary(target):
+        return Match.EQUAL
     own = TokenizerFiles(draft).entries()
     wanted = TokenizerFiles(target).entries()
-    if own == wanted:
-        return Match.EQUAL
     overlap = len(set(wanted).intersection(own)) / len(set(wanted))
     return Match.SIMILAR if overlap >= MIN_SIMILAR_OVERLAP else Match.DIFFERENT

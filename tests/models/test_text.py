@@ -230,3 +230,14 @@ def test_named_tokens(tmp_path: Path) -> None:
     write_tokenizer(tmp_path, {"bos_token": None, "chat_template": "{{ bos_token }}" + CONTENTS})
     (tmp_path / "special_tokens_map.json").write_text(json.dumps({"bos_token": {"content": "<s>"}}))
     assert Text(tmp_path).encode_chat(TALK)[0] == 1
+
+
+def test_vocabulary_digest_follows_file_contents(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    digests = set()
+    for token, added in ("ax", "bx", "by"):
+        (tmp_path / "tokenizer.json").write_text(json.dumps({"model": {"vocab": {token: 0}}}))
+        (tmp_path / "added_tokens.json").write_text(json.dumps({added: 1}))
+        digests.add(vocabulary(tmp_path))
+    assert len(digests) == 3
+    monkeypatch.delattr("dsdpmodels.files.tokenizer_files.TokenizerFiles.entries")
+    assert vocabulary(tmp_path) in digests, "unchanged files are not parsed again"
