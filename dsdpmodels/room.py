@@ -18,7 +18,7 @@ from .engines import engine_for
 from .files._families import BLOCK_ARCHITECTURES
 from .files._weight_types import FLOATS, FOUR_BITS, MXFP4, bits_per_weight
 from .files.converted import mark_of
-from .files.dense import ARCHITECTURES
+from .files.dense import ARCHITECTURES, MULTIMODAL
 from .files.hf_weights import contents
 from .files.hub_cache import HubName
 from .files.hub_listing import Listing
@@ -118,7 +118,7 @@ def listed(
 ) -> Wanted:
     """Build a `Wanted` from the hub listing of a model that is not downloaded yet."""
     gguf = files[-1].endswith(".gguf")
-    own = listing.architecture in (*ARCHITECTURES, *BLOCK_ARCHITECTURES)
+    own = listing.architecture in (*ARCHITECTURES, *MULTIMODAL.values(), *BLOCK_ARCHITECTURES)
     found = ModelFiles(
         "llama" if own else "gguf" if gguf else "hf",
         str(name),

@@ -16,7 +16,7 @@ from ._unsupported import mlx_layout
 from .converted import add_weights, mark_of
 from .gguf_blocks import pieces
 from .gguf_config import TENSORS, TOP
-from .layer_names import LAYER, wanted
+from .layer_names import LAYER, llama_name, wanted
 from .safetensors_files import MXFP4_PARTS, Rounded, bf16_bits, from_bf16, read_json, read_tensors, tensor_types
 
 log = logging.getLogger("dsdp.models")
@@ -99,7 +99,8 @@ def foreign_tensor(directory: Path, more: Collection[str] = (), takes: Callable[
         part = LAYER.fullmatch(name)
         return bool(takes(name) if takes else OWN.fullmatch(name) or (part is not None and part[2] in more))
 
-    return next((f"it has a tensor {name!r}" for name in weight_names(directory) if not known(name)), "")
+    names = filter(None, map(llama_name, weight_names(directory)))
+    return next((f"it has a tensor {name!r}" for name in names if not known(name)), "")
 
 
 def weight_names(directory: Path) -> list[str]:
@@ -153,13 +154,15 @@ def open_weights(
         for name in found if names is None else names:
             if name not in found:
                 raise UnsupportedModel(f"{path}: has no tensor {name}, although {INDEX} lists it in this file")
+            if (ours := llama_name(name)) is None:
+                continue
             value = found[name]
             if value.dtype.kind == "f" and not (exact_vectors and value.ndim == 1 and value.dtype == np.float32):
                 if str(value.dtype) not in rounded and wanted(name, part) and _rounding_is_lossy(value):
                     rounded.add(str(value.dtype))
-                weights[name] = Rounded(value)
+                weights[ours] = Rounded(value)
             else:
-                weights[name] = value
+                weights[ours] = value
     if rounded:
         log.warning("%s: weights in %s are rounded to bfloat16", directory.name, " and ".join(sorted(rounded)))
     return weights

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import re
 
-LAYER = re.compile(r"(?:model\.|model\.language_model\.|language_model\.model\.)layers\.(\d+)\.(.+)")
+LAYER = re.compile(r"(?:model\.|model\.(?:language|text)_model\.|language_model\.model\.)layers\.(\d+)\.(.+)")
 """Captures the layer number and the tensor's name within the layer."""
 PICTURES = "model.visual."
 """Name prefix of Qwen's vision tensors, which no engine reads."""
 _ENCODERS = ("vision_tower.", "audio_tower.", "multi_modal_projector.", "embed_vision.", "embed_audio.")
-ENCODERS = (PICTURES, *_ENCODERS, *(f"model.{name}" for name in _ENCODERS))
+_SMOLVLM_ENCODER = ("model.vision_model.", "model.connector.")
+ENCODERS = (PICTURES, *_SMOLVLM_ENCODER, *_ENCODERS, *(f"model.{name}" for name in _ENCODERS))
 """Name prefixes of the image and audio encoders of multimodal models."""
+
+
+def llama_name(name: str) -> str | None:
+    """Return Llama's name for a tensor of SmolVLM, or None if it belongs to its encoder. Other names are unchanged."""
+    return None if name.startswith(_SMOLVLM_ENCODER) else name.replace("model.text_model.", "model.")
 
 
 def wanted(name: str, part: range | None) -> bool:

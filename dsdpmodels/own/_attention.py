@@ -166,10 +166,10 @@ def _weights(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.F
     """Emit one row's scores from position `first` (a multiple of 8) on, then its softmax except for the division.
 
     `norms` holds the heads' sinks, if any, and receives the divisors. The queries are overwritten with zeros, to
-    accumulate the weighted sums.
+    accumulate the weighted sums. With a sliding window, a last argument counts the positions up to the row's own.
     """
-    e = Emitter(module, "attention_weights", [f32p, i32p, i64, i64, cell, f32p, i64, f32p])
-    queries, path, first, length, all_keys, scores, lds, norms = e.fn.args
+    e = Emitter(module, "attention_weights", [f32p, i32p, i64, i64, cell, f32p, i64, f32p] + [i64] * bool(shape.window))
+    queries, path, first, length, all_keys, scores, lds, norms, *window_end = e.fn.args
     b, heads, keys = e.b, range(shape.together), _Cells(e, shape, all_keys, path, length)
     score_row = [e.at(scores, b.mul(lds, i64(h))) for h in heads]
 
@@ -192,7 +192,7 @@ def _weights(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.F
     with e.loop(i64(0), i64(shape.together)) as h:
         own = e.at(scores, b.mul(lds, h))
         if shape.window:
-            with e.loop(i64(0), b.sub(length, i64(shape.window))) as p:
+            with e.loop(i64(0), b.sub(window_end[0], i64(shape.window))) as p:
                 b.store(f32(-math.inf), e.at(own, p))
         sink = b.load(e.at(norms, h)) if shape.sinks else None
         b.store(_softmax(e, own, length, lanes, sink), e.at(norms, h))
@@ -268,9 +268,21 @@ class Attention:
     """Emits attention into a forward pass. `short` means that the KV cache holds bfloat16."""
 
     def __init__(
-        self, e: Emitter, shape: Shape, short: bool, rows: Sequence[ir.Value], team: ir.Value, lanes: int
+        self,
+        e: Emitter,
+        shape: Shape,
+        short: bool,
+        rows: Sequence[ir.Value],
+        team: ir.Value,
+        lanes: int,
+        anchors: ir.Value | None = None,
     ) -> None:
-        """`rows` is (count, positions, paths, path stride). Rows are bundled here, once for all layers."""
+        """`rows` is (count, positions, paths, path stride). Rows are bundled here, once for all layers.
+
+        If rows attend to later positions, `rows` has the last position of each path, and `anchors` each row's own
+        position, from which its sliding window reaches back.
+        """
+        self._anchors = [rows[1] if anchors is None else anchors] if shape.window else []
         self._e, self._shape, self._rows = e, shape, rows
         self._team = team
         self._lanes = LANES if shape.head_dim % lanes else lanes
@@ -285,7 +297,7 @@ class Attention:
 
         `room` is (keys, values, slot stride between heads, score buffer, score buffer stride), then any sinks.
         """
-        given = [self._bundles, self._tops, self._shared, wide, i64(ldw), *self._rows[1:], *room]
+        given = [self._bundles, self._tops, self._shared, wide, i64(ldw), *self._rows[1:], *room, *self._anchors]
         units = self._e.b.mul(self._bundles, i64(self._shape.heads // self._shape.together))
         share(self._e, self._team, self._part, given, units)
 
@@ -343,8 +355,9 @@ class Attention:
         """
         module, shape, together = self._e.module, self._shape, self._shape.together
         kinds = [i64, i64p, i64p, f32p, i64, i32p, i32p, i64, cell, cell, i64, f32p, i64]
-        e = Part(module, "attend", kinds + [f32p] * shape.sinks)
+        e = Part(module, "attend", kinds + [f32p] * shape.sinks + [i32p] * len(self._anchors))
         bundles, tops, all_shared, wide, ldw, positions, all_paths, ldp, *room = e.given
+        anchors = room.pop() if shape.window else positions
         keys, values, pool, all_scores, lds, *sinks = room
         b = e.b
         scores = e.at(all_scores, b.mul(b.mul(e.worker, i64(together * self._most)), lds))
@@ -361,7 +374,7 @@ class Attention:
             with e.loop(i64(0), rows) as r, e.loop(i64(0), i64(width), LANES) as i:
                 e.store8(e.load8(e.at(source, b.mul(r, ldw), i)), e.at(queries, b.mul(r, i64(width)), i))
             paths, spans = e.at(all_paths, b.mul(top, ldp)), b.and_(b.load(e.at(all_shared, bundle)), i64(-SPAN))
-            skipped = self._before_windows(e, e.at(positions, top), rows)
+            skipped = self._before_windows(e, e.at(anchors, top), rows)
             paths = e.at(paths, skipped)
             shared = b.select(b.icmp_signed(">", rows, i64(1)), b.sub(spans, least(b, spans, skipped)), i64(0))
             if sinks:
@@ -376,6 +389,8 @@ class Attention:
                     query = b.mul(r, i64(together))
                     given = [e.at(queries, b.mul(r, i64(width))), e.at(paths, b.mul(r, ldp)), shared, length]
                     given += [e.at(cells, plane), e.at(scores, b.mul(query, lds)), lds, e.at(norms, query)]
+                    if shape.window and for_each is _weights:
+                        given.append(b.sub(_length(e, anchors, b.add(top, r)), skipped))
                     b.call(for_each(module, shape, cell, self._lanes), given)
             with e.loop(i64(0), rows) as r, e.loop(i64(0), i64(width), LANES) as i:
                 e.store8(e.load8(e.at(queries, b.mul(r, i64(width)), i)), e.at(source, b.mul(r, ldw), i))

@@ -157,7 +157,7 @@ class Trail:
         advice, self.advice = self.advice, None
         own = slots.tolist()
         self._forget(own)  # these slots held positions of other sequences
-        self._entered |= {slot: entered.copy() for slot, entered in zip(own, given)}
+        self._entered |= {slot: given[row : row + 1].copy() for row, slot in enumerate(own)}
         lines = [path[: position + 1] for path, position in zip(paths, positions)]
         follow, stay = ({}, {}) if advice is None else _wanted(lines, advice)
         grid = {slot: line for slot, line in zip(own, lines) if len(line) % GRID == 0}
@@ -189,7 +189,7 @@ class Trail:
             slots, positions = path[start:end], np.arange(start, end, dtype=np.int32)
             route = self._route([path[: at + 1] for at in positions], [path[:start]] if start else [], known)
             route.marks = {int(slots[-1]): Mark(end)}
-            given = np.stack([self._entered[slot] for slot in slots.tolist()])
+            given = np.concatenate([self._entered[slot] for slot in slots.tolist()])
             self._run(compute, route, given, positions, slots, np.tile(path[:end], (len(slots), 1)))
             self.recomputed += len(slots)
             if start > first:

@@ -18,7 +18,7 @@ from .kv import SessionCache
 MARGIN = 64
 """Positions that are kept in addition to a window, so that a short rollback needs no recomputation."""
 PASS_ROWS = 256
-"""The most rows of one forward pass."""
+"""The most rows of one forward pass, unless it consists of one image."""
 
 
 def rows_per_session(window: int) -> int:
@@ -32,6 +32,8 @@ class Windows:
     def __init__(self, window: int, slots: int, sessions: int) -> None:
         self.window = window
         self.sessions = sessions
+        self.max_span = rows_per_session(window) - window
+        """The most rows of one pass that always fit beside the windows that it needs."""
         self.size = 1 + min(slots, sessions * rows_per_session(window))
         """The number of rows. Row 0 holds zeros, and stands for every evicted slot."""
         self.rows = np.zeros(slots, np.int32)

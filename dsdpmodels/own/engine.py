@@ -2,6 +2,9 @@
 hidden states.
 
 Target and drafter are both this engine; they differ in the nodes they ask for and in the head they apply.
+
+Where an image's rows attend to each other, its span is computed as a whole: a prefix that ends inside it is completed,
+and a cache that ends inside it resumes at its start.
 """
 
 from __future__ import annotations
@@ -11,9 +14,12 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from dsdpmodels.base import BadRequest, CacheFull, ContextFull, Counters, StateDiffers, check_tree
-from dsdproto.registry import STATE_BLOCK
+from dsdpmodels.base import BadRequest, CacheFull, ContextFull, Counters, StateDiffers, check_tree, image_hidden_of
+from dsdpmodels.parts._coordinates import Coordinates
+from dsdproto._images import ImageToken
+from dsdproto.registry import MAX_IMAGE_ROWS, STATE_BLOCK
 
+from ._image_tokens import as_token, check_spans, rest_of_span, rows_after, whole_spans
 from ._trail import Advice, Recurs
 from ._windows import Windows
 from .kv import Node, SessionCache, Slots
@@ -46,6 +52,22 @@ class _Plan:
         self.slots.append(slot)
         self.chains.append(chain)
         self.tails.append(tail)
+
+    def parents(self) -> Iterator[int]:
+        """Yield the slot before each row, or its own at position 0."""
+        for chain, tail in zip(self.chains, self.tails):
+            yield [*chain[-2:].tolist(), *tail[-2:]][-2:][0]
+
+    def passes(self, max_rows: int, bidirectional: bool) -> Iterator[slice]:
+        """Divide the rows into forward passes. A bidirectional span longer than `max_rows` gets its own."""
+        start = 0
+        while start < len(self.tokens):
+            end = min(start + max_rows, len(self.tokens))
+            if bidirectional:
+                boundary = whole_spans(self.tokens, end)
+                end = boundary if boundary > start else end + rows_after(self.tokens[end - 1])
+            yield slice(start, end)
+            start = end
 
     def windows(self, start: int, length: int) -> Iterator[np.ndarray]:
         """Yield slots that cover the last `length` positions of the paths of all rows from `start` on."""
@@ -88,6 +110,10 @@ class Engine:
         self._trail = model.trail if isinstance(model, Recurs) else None
         self._windows: Windows | None = getattr(model, "windows", None)
         self._states = self._trail or self._windows
+        self.image_hidden = image_hidden_of(model)
+        self._coordinates: Coordinates | None = getattr(model, "coordinates", None)
+        self._bidirectional = self._coordinates is not None and self._coordinates.bidirectional
+        self._max_span = self._windows.max_span if self._windows and self._bidirectional else MAX_IMAGE_ROWS
         # With a recurrent state, computing a skipped row later could mean replaying the whole prompt.
         self._selects = model if isinstance(model, SelectsRows) and not every_row and self._trail is None else None
         self._hidden = np.empty((model.slots, 0), np.float32)  # in the form of the first rows that come
@@ -122,7 +148,31 @@ class Engine:
         cache = self._sessions.get(key)
         if cache is None:
             return 0
-        return cache.match(prefix) if self._states is None else self._states.reach(cache.path(prefix))
+        if self._states is None and not self._bidirectional:
+            return cache.match(prefix)
+        whole = self._completed(prefix)
+        return min(len(prefix), self._resumable(whole, cache.path(whole)))
+
+    def _completed(self, prefix: Sequence[int]) -> Sequence[int]:
+        """Return `prefix` with the later positions that its last one attends to."""
+        rest = rest_of_span(prefix[-1]) if self._bidirectional and len(prefix) else ()
+        return [*prefix, *rest] if rest else prefix
+
+    def _resumable(self, tokens: Sequence[int], path: np.ndarray) -> int:
+        """Return the most leading positions of a computed path from which a forward pass can continue."""
+        while True:
+            length = len(path) if self._states is None else self._states.reach(path)
+            if not self._bidirectional or (boundary := whole_spans(tokens, length)) == length:
+                return length
+            path = path[:boundary]
+
+    def _check(self, prefix: Sequence[int], tokens: Sequence[int], parents: Sequence[int], known: int) -> None:
+        """Like `check_tree`, but allow images in the prefix if the model reads them."""
+        if self.image_hidden is not None and ImageToken in map(type, prefix[max(0, known - 1) :]):
+            previous = prefix[known - 1] if known else 0
+            check_spans([*prefix[known:], *tokens[:1]], previous, self.image_hidden, self._max_span)
+            prefix = [0 if isinstance(token, ImageToken) else token for token in prefix]
+        check_tree(prefix, tokens, parents, self.vocab_size, known)
 
     def path(self, key: Hashable, prefix: Sequence[int]) -> np.ndarray:
         """int32: the slots of the leading positions of `prefix` that are computed."""
@@ -155,22 +205,26 @@ class Engine:
 
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
         """Compute at most `budget` more positions of `prefix`; returns how many are computed."""
-        check_tree(prefix, (), (), self.vocab_size, self.cached(key, prefix))
+        self._check(prefix, (), (), self.cached(key, prefix))
         if budget < 0:
             raise BadRequest(f"negative budget {budget}")
+        length = len(prefix)
+        prefix = self._completed(prefix)
         self._check_length(len(prefix))
         cache = self._touch(key)
         self._follow(cache, prefix)
         have = self._reached(cache)
         count = min(budget, len(prefix) - have)
         if count:
+            if self._bidirectional:
+                count += rows_after(prefix[have + count - 1])
             cache.keep_only(())
             self._reserve(count, {key})
             plan = _Plan(wanted_from=0 if self._selects is None else len(prefix) - PROMPT_TAIL)
             self._extend(cache, prefix[have : have + count], plan)
             cache.borrowed |= self._takes is not None or have < plan.wanted_from
             self._run(plan, {key: ()}, wanted=False)
-        return have + count
+        return min(length, have + count)
 
     def hidden_states(self, trees: Sequence[Tree]) -> list[np.ndarray]:
         """One forward for all: result i is float32 [len(wanted), hidden], a copy."""
@@ -184,22 +238,24 @@ class Engine:
         missing = 0
         for tree, needed in work:
             cache = self._touch(tree.key)
-            if self._follow(cache, tree.prefix) < len(tree.prefix):
+            whole = self._completed(tree.prefix)
+            if self._follow(cache, whole) < len(whole):
                 cache.keep_only(())
             elif cache.borrowed:
-                self._answerable(cache)
+                self._answerable(cache, len(tree.prefix) - 1)
             self._reached(cache)
             caches.append(cache)
-            missing += len(tree.prefix) - len(cache.tokens) + len(needed) - 1
+            missing += len(whole) - len(cache.tokens) + len(needed) - 1
         self._reserve(missing, keys, work, caches)
         plan = _Plan()
         drafts: dict[Hashable, Collection[Node]] = {}
         picked = []
         for (tree, needed), cache in zip(work, caches):
-            self._extend(cache, tree.prefix[len(cache.tokens) :], plan)
+            self._extend(cache, self._completed(tree.prefix)[len(cache.tokens) :], plan)
             nodes = self._grow(cache, tree, needed, plan)
             drafts[tree.key] = nodes.values()
-            picked.append([nodes[node].slot for node in tree.wanted])
+            root = int(cache.chain[len(tree.prefix) - 1])
+            picked.append([nodes[node].slot if node else root for node in tree.wanted])
         self._run(plan, drafts)
         return [self._hidden.take(slots, 0) for slots in picked]
 
@@ -217,17 +273,17 @@ class Engine:
 
     def _reached(self, cache: SessionCache) -> int:
         """Give back the end of a chain as far as no recurrent state leads there; returns the length that is left."""
-        if self._states is not None and (length := self._states.reach(cache.chain)) < len(cache.tokens):
+        if (length := self._resumable(cache.tokens, cache.chain)) < len(cache.tokens):
             cache.cut(length)
         if self._windows is not None:
             cache.drop(self._windows.evicted)
         return len(cache.tokens)
 
-    def _answerable(self, cache: SessionCache) -> None:
+    def _answerable(self, cache: SessionCache, position: int) -> None:
         """Forget what has no hidden state where somebody is about to ask for it: it is computed again."""
         cache.drop(self._blank)
-        if self._blank[cache.root.slot]:
-            cache.cut(len(cache.tokens) - 1)
+        if self._blank[cache.chain[position]]:
+            cache.cut(position)
 
     def export(self, key: Hashable, prefix: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:
         """Slots of the last 64 positions of `prefix`, int32 [64], and the last hidden state, float32 [hidden].
@@ -254,8 +310,8 @@ class Engine:
         """
         model, end = self.model, start + STATE_BLOCK * len(states)
         assert isinstance(model, MovesState)
-        check_tree(prefix, (), (), self.vocab_size)
-        self._check_length(len(prefix))
+        self._check(prefix, (), (), 0)
+        self._check_length(len(self._completed(prefix)))
         cache = self._touch(key)
         have = cache.follow(prefix)
         if start > have or end > len(prefix):
@@ -265,8 +321,8 @@ class Engine:
         if end <= have:
             return have
         cache.keep_only(())
-        self._reserve(end - have + 1, {key})
-        slots = np.array([cache.extend(int(token)) for token in prefix[have:end]], np.int32)
+        self._reserve(len(self._completed(prefix[:end])) - have + 1, {key})
+        slots = self._allocate(cache, prefix[have:end])
         cache.borrowed = True
         for number, state in enumerate(states):
             first = start + STATE_BLOCK * number
@@ -299,7 +355,7 @@ class Engine:
                 f"new rows must start where the KV cache ends, at position {len(cache.tokens)}, not at {start}"
             )
         self._reserve(len(prefix) - start, {key})
-        slots = np.array([cache.extend(int(token)) for token in prefix[start:]], np.int32)
+        slots = self._allocate(cache, prefix[start:])
         return slots, np.tile(cache.chain, (len(slots), 1))
 
     def close_rows(self, key: Hashable, start: int, hidden: np.ndarray) -> np.ndarray:
@@ -335,24 +391,28 @@ class Engine:
 
     def _same_seam(self, cache: SessionCache, position: int, tail: Sequence[int] = ()) -> bool:
         """Compute a position again, beside the one that came, and compare all bits (clause ST-10). Append `tail`."""
-        model, spare = self.model, self._slots.take()
+        model = self.model
+        tokens = self._completed([cache.tokens[position]])
+        spares = [self._slots.take() for _ in tokens]
         assert isinstance(model, MovesState)
         try:
             plan = _Plan()
-            plan.add(cache.tokens[position], spare, cache.chain[:position], [spare], cache)
+            for row, token in enumerate(tokens):
+                plan.add(token, spares[row], cache.chain[:position], spares[: row + 1], cache)
             self._extend(cache, tail, plan)
             self._compute(plan, wanted=True)
-            here = np.array([spare], np.int32)
+            here = np.array(spares[:1], np.int32)
             there = cache.chain[position : position + 1]
             same = model.state(here).tobytes() == model.state(there).tobytes()
             return same and self._hidden[here].tobytes() == self._hidden[there].tobytes()
         finally:
-            self._slots.give(spare)
+            for spare in spares:
+                self._slots.give(spare)
 
     def _closure(self, tree: Tree) -> list[int]:
         """Check the tree; the wanted nodes and all their ancestors, ascending (node 0 first)."""
         known = self.cached(tree.key, tree.prefix)
-        check_tree(tree.prefix, tree.tokens, tree.parents, self.vocab_size, known)
+        self._check(tree.prefix, tree.tokens, tree.parents, known)
         needed, depth = {0}, {0: 0}
         for node in tree.wanted:
             if not 0 <= node <= len(tree.tokens):
@@ -363,7 +423,7 @@ class Engine:
         order = sorted(needed)
         for node in order[1:]:
             depth[node] = depth[tree.parents[node - 1]] + 1
-        self._check_length(len(tree.prefix) + max(depth.values()))
+        self._check_length(len(self._completed(tree.prefix)) + max(depth.values()))
         return order
 
     def _check_length(self, length: int) -> None:
@@ -405,12 +465,23 @@ class Engine:
                 "split the batch, or start the node with more slots"
             )
 
+    def _allocate(self, cache: SessionCache, tokens: Sequence[int]) -> np.ndarray:
+        """Append positions that the caller fills, and return their slots, int32 [rows]."""
+        plan = _Plan()
+        self._extend(cache, tokens, plan)
+        self._assign_coordinates(plan)
+        return np.array(plan.slots, np.int32)
+
+    def _assign_coordinates(self, plan: _Plan) -> None:
+        if self._coordinates is not None:
+            self._coordinates.assign(plan.tokens, plan.slots, plan.parents())
+
     def _extend(self, cache: SessionCache, tokens: Sequence[int], plan: _Plan) -> None:
         start = len(cache.tokens)
-        slots = [cache.extend(int(token)) for token in tokens]
+        slots = [cache.extend(as_token(token)) for token in tokens]
         chain = cache.chain
         for i, (token, slot) in enumerate(zip(tokens, slots)):
-            plan.add(int(token), slot, chain[: start + i + 1], [], cache)
+            plan.add(as_token(token), slot, chain[: start + i + 1], [], cache)
 
     @staticmethod
     def _find(cache: SessionCache, tree: Tree, needed: Sequence[int]) -> dict[int, Node]:
@@ -460,8 +531,8 @@ class Engine:
         """`wanted`: somebody is about to ask for the hidden states."""
         if self._windows is not None:
             self._windows.forget(np.array(plan.slots, np.int32))
-        for start in range(0, len(plan.tokens), self.max_rows):
-            part = slice(start, start + self.max_rows)
+        self._assign_coordinates(plan)
+        for part in plan.passes(self.max_rows, self._bidirectional):
             positions = np.array(plan.positions[part], np.int32)
             paths = np.zeros((len(positions), max(plan.positions[part]) + 1), np.int32)
             for row, (chain, tail) in enumerate(zip(plan.chains[part], plan.tails[part])):
@@ -473,7 +544,7 @@ class Engine:
             if self._trail is not None:
                 self._trail.advice = plan.advice(part)
             if self._windows is not None:
-                needed = plan.windows(start, self._windows.window)
+                needed = plan.windows(part.start, self._windows.window)
                 self._windows.assign(slots, needed, [*reversed(self._sessions.values())])
             if not wanted and self._takes is not None:
                 self._takes.take(tokens, positions, slots, paths)

@@ -18,8 +18,10 @@ from dsdpmodels.compute import LATEST_PACKING, PACKING_CLASS
 from dsdpmodels.cores import usual_threads
 from dsdpmodels.files.gguf_blocks import Matrix, floats
 from dsdpmodels.files.hf_files import LlamaConfig, rope_tables
+from dsdpmodels.parts._coordinates import Coordinates
 from dsdproto.state.names import kv_layout
 
+from ._image_tokens import embed_with_images
 from .jit import Library, aligned
 from .kernels import compile_forward, compile_product
 from .layers import EMBEDDING, FINAL, Layers, head_of, head_packing, tensor, version_in_effect
@@ -77,6 +79,8 @@ class Llama:
 
     more_kernels: tuple[str, ...] = ()
     """classes of kernels that its bits depend on, beside those of its packings"""
+    coordinates: Coordinates | None = None
+    """Set by the caller before a forward pass. None: image rows rotate and attend as text does."""
 
     def __init__(
         self,
@@ -109,6 +113,7 @@ class Llama:
         self._held = range(c.layers) if part is None else part
         first = self._held.start == 0
         self._final = floats(tensor(weights, FINAL, c.hidden)) if first else np.zeros(c.hidden, np.float32)
+        self.image_hidden = c.hidden if c.reads_images else None
         self.width = c.hidden
         """numbers of a row between pipeline stages"""
         self._load(weights, place)
@@ -180,6 +185,9 @@ class Llama:
 
     def embed(self, tokens: np.ndarray) -> np.ndarray:
         """Return the residual stream before the first layer, float32 [rows, hidden]."""
+        return embed_with_images(tokens, self._embed_text) if tokens.dtype.hasobject else self._embed_text(tokens)
+
+    def _embed_text(self, tokens: np.ndarray) -> np.ndarray:
         return floats(self.embedding[tokens])
 
     def packing_of(self, weight: Matrix) -> Packing:

@@ -94,6 +94,8 @@ def open_model(files: ModelFiles, part: range | None = None) -> Opened:
 
     assert files.path is not None
     config = read_config(files.path)
+    if files.gguf is not None:  # The encoder is a separate file, which a verifier does not need.
+        config = replace(config, reads_images=config.stack.reads_images if config.stack else config.family == "llama")
     if part is not None and not 0 <= part.start < part.stop <= config.layers:
         raise ModelError(
             f"invalid layer range: {files.name} has layers 0 to {config.layers}, not {part.start} to {part.stop}"

@@ -8,7 +8,11 @@ import numpy as np
 
 
 class ComputesRows(Protocol):
-    """A model with a KV cache of `slots` entries. Each row that it computes lists the slots of its prefix."""
+    """A model with a KV cache of `slots` entries. Each row that it computes lists the slots of its prefix.
+
+    A model with `image_hidden` (see `ReadsImages`) also gets image tokens. If it has `coordinates`, the engine assigns
+    them before each pass, and keeps the rows of a bidirectional span adjacent and in one pass.
+    """
 
     slots: int
     max_context: int

@@ -101,6 +101,7 @@ class TreeTarget:
         self._engine, self._head = Engine(model, vocab_size, max_rows, self.has_head), head
         self._guessing = draft_head and DraftHeadRunner(self._engine, draft_head, self.head_logits)
         self.counters = self._engine.counters
+        self.image_hidden = self._engine.image_hidden
         self.max_sessions = self._engine.max_sessions
         """Maximum sessions whose recurrent states or windows are cached at once; None if the model has neither."""
 
@@ -124,7 +125,10 @@ class TreeTarget:
         return self._engine.cached(key, prefix)
 
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
-        """Compute at most `budget` more positions of `prefix`; returns how many are now computed."""
+        """Compute at most `budget` more positions of `prefix`; returns how many are now computed.
+
+        It exceeds the budget to finish an image whose rows attend to each other.
+        """
         computed = self._engine.prefill(key, prefix, budget)
         if self._guessing:
             self._guessing.read(key, prefix)

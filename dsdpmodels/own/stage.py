@@ -64,7 +64,7 @@ class LlamaStage:
         self._model.make_room(slots, max_context, part)
         self._places = Places(slots, self._model.max_context)
 
-    def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes) -> bytes:
+    def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes, coordinates: bytes = b"") -> bytes:
         """Run the layers on float32 `rows`, and return their output rows. Raises BadRequest or ContextFull."""
         model, size = self._model, 4 * self._model.width * len(slots)
         if len(rows) != size:
@@ -72,7 +72,14 @@ class LlamaStage:
                 f"the hidden states have the wrong size: got {len(rows)} bytes for "
                 f"{len(slots)} rows, which take {size} bytes"
             )
+        values = None
+        if coordinates:
+            if model.coordinates is None:
+                raise BadRequest("the rows have coordinates, but this model uses only their positions")
+            values = model.coordinates.decode(coordinates, slots, parents, model.max_context)
         positions, own = self._places.put(slots, parents), np.array(slots, np.int32)
+        if model.coordinates is not None:
+            model.coordinates.put(own, positions, values)
         paths = paths_of(self._places, own, positions)
         given = np.frombuffer(rows, "<f4").reshape(len(slots), -1)
         return model.through(given, positions, own, paths).astype("<f4", copy=False).tobytes()

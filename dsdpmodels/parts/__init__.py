@@ -46,11 +46,12 @@ class ComputesPart(Protocol):
         """
         ...
 
-    def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes) -> bytes:
+    def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes, coordinates: bytes = b"") -> bytes:
         """Run the layers on the concatenated input `rows`, and return the output rows.
 
         Each row's KV state is stored in its slot. `parents` gives the slot of each row's preceding position, or its own
-        slot for position 0. A row must come after its parent.
+        slot for position 0. A row must come after its parent. `coordinates` is as in `LayersWork`, and is passed only
+        if it is not empty. The later positions that a row attends to must be the next rows of the same call.
 
         Raises BadRequest or ContextFull, in which case nothing has changed.
         """

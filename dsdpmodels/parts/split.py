@@ -11,11 +11,13 @@ from typing import Protocol
 
 import numpy as np
 
-from dsdpmodels.base import BackendError
+from dsdpmodels.base import BackendError, image_hidden_of
 from dsdproto.roles.work import LayersWork, RowsGiven, RowsWanted
 
+from ._coordinates import Coordinates
+
 PIECE = 256
-"""Maximum rows per request when rebuilding the KV cache of a replacement stage."""
+"""Maximum rows per request when rebuilding the KV cache of a replacement stage, except to finish an image."""
 
 Ask = Callable[[RowsWanted], RowsGiven]
 """Sends rows to a stage and blocks for its output, an error, or the news that the stage was replaced (`renewed`)."""
@@ -53,6 +55,8 @@ class SplitModel:
         """`parts`: the number of remote stages. `ask`: runs rows through one stage, and may block for a long time."""
         self.slots, self.max_context = ends.slots, ends.max_context
         self._ends, self._ask = ends, ask
+        self.image_hidden = image_hidden_of(ends)
+        self.coordinates: Coordinates | None = getattr(ends, "coordinates", None)
         self.trail = getattr(ends, "trail", None)
         """tracks the state of the head's recurrent layers, which the stages' recurrent layers follow"""
         self._sent: list[np.ndarray | None] = [None] * parts
@@ -91,10 +95,10 @@ class SplitModel:
         if sent is None:
             sent = self._sent[part] = np.empty((self.slots, rows.shape[1]), rows.dtype)
         sent[slots], self._there[part, slots] = rows, True
-        asked = _work(slots, before(positions, slots, paths), rows, wanted)
+        asked = self._work(positions, slots, paths, rows, wanted)
         while True:
-            missing, parents = self._missing(part, positions, paths) if self._renewed[part] else (slots[:0], slots[:0])
-            work = _work(missing, parents, sent[missing], wanted=False) if len(missing) else asked
+            replay = self._replay(part, sent, positions, paths) if self._renewed[part] else None
+            work = replay or asked
             given = self._ask(RowsWanted(part, work, heard=self._heard[part]))
             if given.error:
                 raise PartMissing(given.error)
@@ -104,7 +108,7 @@ class SplitModel:
                     self._renewed[part] = True
                 self._there[part, slots] = True
             elif work is not asked:
-                self._there[part, missing] = True
+                self._there[part, list(work.slots)] = True
             elif not wanted:
                 return rows
             elif len(given.rows) != len(asked.rows):
@@ -115,20 +119,27 @@ class SplitModel:
             else:
                 return np.frombuffer(given.rows, rows.dtype).reshape(rows.shape)
 
-    def _missing(self, part: int, positions: np.ndarray, paths: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return the slots on these paths that the stage lacks, earliest positions first, and their parent slots."""
+    def _replay(self, part: int, sent: np.ndarray, positions: np.ndarray, paths: np.ndarray) -> LayersWork | None:
+        """Return the next rows on these paths that the stage lacks, or None if it has all."""
         on_path = np.arange(paths.shape[1]) <= positions[:, None]
         row, position = np.nonzero(on_path & ~self._there[part][paths])
         found, first = np.unique(paths[row, position], return_index=True)
-        order = np.argsort(position[first], kind="stable")[:PIECE]
+        if not len(found):
+            return None
+        order = np.argsort(first)  # Going path by path keeps the rows of an image adjacent.
+        ahead = 0 if self.coordinates is None else self.coordinates.ahead(found[order[:PIECE][-1]])
+        order = order[: PIECE + ahead]
         row, position = row[first][order], position[first][order].astype(np.int32)
-        return found[order], before(position, found[order], paths[row])
+        return self._work(position, found[order], paths[row], sent[found[order]], wanted=False)
+
+    def _work(
+        self, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, rows: np.ndarray, wanted: bool
+    ) -> LayersWork:
+        parents = tuple(before(positions, slots, paths).tolist())
+        coordinates = b"" if self.coordinates is None else self.coordinates.encode(slots, positions)
+        return LayersWork(tuple(slots.tolist()), parents, rows.tobytes(), wanted, coordinates=coordinates)
 
 
 def before(positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
     """Return the slot of each row's preceding position, or the row's own slot at position 0."""
     return np.where(positions > 0, paths[np.arange(len(slots)), np.maximum(positions - 1, 0)], slots)
-
-
-def _work(slots: np.ndarray, parents: np.ndarray, rows: np.ndarray, wanted: bool = True) -> LayersWork:
-    return LayersWork(tuple(slots.tolist()), tuple(parents.tolist()), rows.tobytes(), wanted)

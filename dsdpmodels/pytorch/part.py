@@ -290,8 +290,10 @@ class TorchStage:
         self._model.reserve(slots)
         self._places = Places(slots, max_context)
 
-    def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes) -> bytes:
+    def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes, coordinates: bytes = b"") -> bytes:
         """Run the layers on float32 `rows`. Each has a cache slot, and `parents` gives the preceding position's."""
+        if coordinates:
+            raise BadRequest("the rows have image coordinates, which only the built-in engine supports")
         size = 4 * self._model.width * len(slots)
         if len(rows) != size:
             raise BadRequest(

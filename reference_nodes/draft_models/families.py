@@ -57,6 +57,7 @@ _GEMMA3 = Member("unsloth/gemma-3-270m-it", 268_098_176, gguf="unsloth/gemma-3-2
 _LFM2 = Member("LiquidAI/LFM2.5-350M", 354_483_968, gguf="LiquidAI/LFM2.5-350M-GGUF:Q4_K_M")
 
 FAMILIES = (
+    _family(r"smolvlm", (49280,), Member("HuggingFaceTB/SmolVLM-256M-Instruct:q4", 162_974_016)),
     _family(r"smollm2", (49152,), *_SMOLLM2),
     _family(r"smollm3", (), *(replace(member, same_words=False) for member in _SMOLLM2)),
     _family(r"deepseek-r1-distill-qwen", (), Member("deepseek-ai/DeepSeek-R1-Distill-Qwen-1.5B:q4", 1_777_088_000)),

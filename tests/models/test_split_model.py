@@ -68,7 +68,8 @@ class Group:
             stage.make_room(*self.room)  # as one that has just come
             return RowsGiven(b"", renewed=True)
         self.work.append((wanted.part, len(work.slots), work.wanted))
-        rows = stage.compute(work.slots, work.parents, work.rows)
+        extra = {"coordinates": work.coordinates} if work.coordinates else {}
+        rows = stage.compute(work.slots, work.parents, work.rows, **extra)
         return RowsGiven(rows if work.wanted else b"")
 
 

@@ -19,6 +19,8 @@ DRAFT_HEAD = "mtp."
 TOP = ("model.embed_tokens.weight", "model.norm.weight", "lm_head.weight")
 """The tensors outside the layers that every model may have."""
 LAYER_INPUTS = "model.embed_tokens_per_layer.weight"
+IMAGE_FIELDS = ("reads_images", "padding_token", "bidirectional", "rope_sections")
+"""Fields that no text depends on. Digests omit them, so that models keep their released numeric profiles."""
 B = TypeVar("B", bound=Block)
 
 
@@ -37,6 +39,10 @@ class Architecture:
     """The longest context, if it is not max_position_embeddings."""
     pinned: bool = False
     """Whether release 0.6.0 ran this family. It keeps the digest and the weight formats that it had there."""
+    reads_images: bool = False
+    """Whether this description also covers image rows."""
+    padding_token: int = 0
+    """The token whose per-layer embeddings image rows use."""
 
     def blocks(self, kind: type[B], part: range | None = None) -> Iterator[B]:
         """Yield the blocks of a type in the layers of `part` (None: all)."""
@@ -126,5 +132,6 @@ def _changed_fields(value: Any) -> Any:
         return [*map(_changed_fields, value)]
     if not isinstance(value, Architecture | Block | Rope):
         return value
-    changed = (each.name for each in fields(value) if getattr(value, each.name) != each.default)
+    relevant = (each for each in fields(value) if each.name not in IMAGE_FIELDS)
+    changed = (each.name for each in relevant if getattr(value, each.name) != each.default)
     return {"type": type(value).__name__} | {name: _changed_fields(getattr(value, name)) for name in changed}

@@ -105,6 +105,10 @@ class Attention(Block):
     shares_kv: bool = False
     """Whether it has no keys and values, and attends to those of layer `kv_layer`."""
     kv_layer: int = field(default=0, compare=False)
+    bidirectional: bool = False
+    """Whether an image's rows also attend to its later rows."""
+    rope_sections: tuple[int, ...] = ()
+    """Interleaved M-RoPE: how many frequencies follow an image's vertical axis, and how many its horizontal axis."""
 
     def __post_init__(self) -> None:
         if self.head_dim % 16 or self.heads % self.kv_heads:

@@ -53,7 +53,7 @@ def describe(s: Settings) -> Architecture:
     scale = 1 / sqrt(s.number("query_pre_attn_scalar", 256))
 
     def layer(n: int) -> list[Block]:
-        mixer = attention(s, ropes[types[n]], window=window(s, types[n]), scale=scale, **ATTENTION)
+        mixer = attention(s, ropes[types[n]], window=window(s, types[n]), scale=scale, bidirectional=True, **ATTENTION)
         return [mixer, mlp(s, activation=activation(s, "hidden_activation"), **MLP)]
 
     return Architecture(
@@ -61,6 +61,7 @@ def describe(s: Settings) -> Architecture:
         embedding_scale=sqrt(s.size("hidden_size")),
         logit_cap=s.number("final_logit_softcapping", 0.0),
         centred=not s.get(CONVERTED),
+        reads_images=True,
     )
 
 

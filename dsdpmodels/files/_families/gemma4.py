@@ -17,6 +17,7 @@ from ._architecture import Architecture
 from ._blocks import Attention, Block, LayerInput
 from ._experts import ExpertsBesideMlp
 from ._family import (
+    CONVERTED,
     Family,
     Gguf,
     GgufContents,
@@ -45,12 +46,15 @@ def describe(s: Settings) -> Architecture:
     first_shared = len(types) - int(s.get("num_kv_shared_layers", 0))
     wide = s.get("use_double_wide_mlp")
     inputs = int(s.get("hidden_size_per_layer_input", 0))
+    # GGUF files lack this setting. The published models have it unless they have per-layer embeddings.
+    bidirectional = not inputs if s.get(CONVERTED) else bool(s.get("use_bidirectional_attention"))
 
     def layer(n: int) -> list[Block]:
         mixer = _attention(s, n, types[n])
         if n >= first_shared:
             source = max(m for m in range(first_shared) if types[m] == types[n])
             mixer = replace(_attention(s, source, types[n]), shares_kv=True, kv_layer=source)
+        mixer = replace(mixer, bidirectional=bidirectional and types[n] == SLIDING)
         found = [mixer, _feed_forward(s, s.size("intermediate_size") * (2 if wide and n >= first_shared else 1))]
         if inputs:
             s.require("hidden_activation", "gelu_pytorch_tanh")
@@ -58,8 +62,14 @@ def describe(s: Settings) -> Architecture:
             found.append(LayerInput(**common(s), inner=inputs, layer=n, post_norm="post_per_layer_input_norm"))
         return [*found[:-1], replace(found[-1], scalar="layer_scalar")]
 
-    cap = s.number("final_logit_softcapping", 0.0)
-    return Architecture(layers(s, layer), embedding_scale=sqrt(s.size("hidden_size")), logit_cap=cap)
+    padding = s.get("pad_token_id", 0)
+    return Architecture(
+        layers(s, layer),
+        embedding_scale=sqrt(s.size("hidden_size")),
+        logit_cap=s.number("final_logit_softcapping", 0.0),
+        reads_images=isinstance(padding, int) and 0 <= padding < s.size("vocab_size"),
+        padding_token=padding,
+    )
 
 
 def _attention(s: Settings, number: int, kind: str) -> Attention:

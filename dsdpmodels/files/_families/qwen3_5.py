@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from dsdpmodels.files._rope_settings import rope_section
 from dsdpmodels.files._settings import Settings
 from dsdpmodels.files.dense import FULL
 
@@ -20,10 +21,13 @@ def _describe(s: Settings, feed_forward: Callable[[int], Block]) -> Architecture
     # Release 0.6.0 stored the GGUF architecture as the model type.
     converted = bool(s.get(CONVERTED)) or s.get("model_type") in ("qwen35", "qwen35moe")
     types = layer_types(s, lambda n: LINEAR if (n + 1) % s.size("full_attention_interval") else FULL, FULL, LINEAR)
+    _, vertical, horizontal, *_ = (s if converted else rope_section(s)).get("mrope_section") or (11, 11, 10)
+    sections = int(vertical), int(horizontal)
 
     def mixer(kind: str) -> Block:
-        if kind == FULL:  # RoPE's sections only distinguish the axes of an image.
-            return attention(s, rope(s, ignored=".*", partial=True), head_norms=True, gate="channel")
+        if kind == FULL:
+            rotation = rope(s, ignored=".*", partial=True)
+            return attention(s, rotation, head_norms=True, gate="channel", rope_sections=sections)
         return DeltaNet(
             **common(s),
             norm="input_layernorm",
@@ -35,7 +39,8 @@ def _describe(s: Settings, feed_forward: Callable[[int], Block]) -> Architecture
             tiled=converted,
         )
 
-    return Architecture(layers(s, lambda n: [mixer(types[n]), feed_forward(n)]), centred=not converted, pinned=True)
+    blocks = layers(s, lambda n: [mixer(types[n]), feed_forward(n)])
+    return Architecture(blocks, centred=not converted, pinned=True, reads_images=True)
 
 
 def describe(s: Settings) -> Architecture:

@@ -160,7 +160,9 @@ class Forward:
         if len(self._x) < count:
             self._allocate_rows(count)
         self._x[:count, : self._hidden] = given
-        always = {"rows": count, "positions": rows.positions.ctypes.data}
+        positions = rows.positions.ctypes.data
+        # Attention replaces the last two for rows that have coordinates.
+        always = {"rows": count, "positions": positions, "rope rows": positions, "path ends": positions}
         for common in self._common.values():
             common.update(always)
         arrays = []  # They must outlive the pass.

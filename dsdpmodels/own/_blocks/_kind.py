@@ -52,6 +52,13 @@ class Rows(NamedTuple):
     paths: np.ndarray
     layer_inputs: np.ndarray | None = None
     """The per-layer embeddings, float32 [rows, layers, inner], if the model has them."""
+    coordinates: np.ndarray | None = None
+    """See `Coordinates.get`. The path of a row that attends to later positions includes them."""
+
+    def select(self, selected: np.ndarray) -> Rows:
+        """Return the rows where `selected` (bool [rows]) is set."""
+        optional = (None if each is None else each[selected] for each in (self.layer_inputs, self.coordinates))
+        return Rows(self.route, self.positions[selected], self.slots[selected], self.paths[selected], *optional)
 
 
 class Size(NamedTuple):

@@ -13,17 +13,19 @@ from typing import Any
 
 import numpy as np
 
-from dsdpmodels.files._families import Architecture
+from dsdpmodels.files._families import Architecture, Attention
 from dsdpmodels.files._tensors import Tensors
 from dsdpmodels.files.gguf_blocks import Matrix
 from dsdpmodels.files.hf_files import LlamaConfig
 from dsdpmodels.memory import MOST_CONTEXTS
+from dsdpmodels.own._image_tokens import detach_rows, text_ids
 from dsdpmodels.own._trail import Advice, Route, Trail
 from dsdpmodels.own._windows import Windows
 from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.llama import Llama
 from dsdpmodels.own.matrix16 import scratch_bytes
 from dsdpmodels.own.packing import InMemory, Packing, Place
+from dsdpmodels.parts._coordinates import AHEAD, Coordinates
 
 from ._forward import Forward, Loaded
 from ._kind import Rows, Size
@@ -86,6 +88,9 @@ class StackModel(Llama):
         self.max_context = min(max_context, self.config.max_positions)
         contexts = min(max(1, slots // self.max_context), MOST_CONTEXTS)
         self.trail = Trail(self._sessions or contexts) if self.recurs else None
+        grid = any(block.rope_sections for block in self._stack.blocks(Attention))
+        bidirectional = any(block.bidirectional for block in self._stack.blocks(Attention))
+        self.coordinates = Coordinates(slots, grid, bidirectional) if grid or bidirectional else None
         window = self._stack.window
         self.windows = Windows(window, slots, self._sessions) if window and self._sessions else None
         blocks = [each for each in self._blocks if each.layer in self.part]
@@ -99,8 +104,8 @@ class StackModel(Llama):
     def packing_of(self, weight: Matrix) -> Packing:
         return packing_for(self._stack, [weight], self.q4, self.version, lambda: self._gains)
 
-    def embed(self, tokens: np.ndarray) -> np.ndarray:
-        rows = super().embed(tokens)
+    def _embed_text(self, tokens: np.ndarray) -> np.ndarray:
+        rows = super()._embed_text(tokens)
         scale = self._stack.embedding_scale
         return rows if scale == 1 else rows * np.float32(scale)
 
@@ -118,8 +123,7 @@ class StackModel(Llama):
         stream = self._blocks_forward(self.team, given, rows, slice(self._writers_end))[selected]
         if not len(stream):
             return stream
-        inputs = None if rows.layer_inputs is None else rows.layer_inputs[selected]
-        rest = Rows(rows.route, positions[selected], slots[selected], paths[selected], inputs)
+        rest = rows.select(selected)
         return self.end(self._blocks_forward(self.team, stream, rest, slice(self._writers_end, None)))
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
@@ -159,7 +163,7 @@ class StackModel(Llama):
         """Return the residual stream after the blocks. `given` is token ids, or the residual stream before them."""
         blocks = slice(self._starts[skipped], self._starts[-1 if layers is None else layers])
         compute = partial(self._through_blocks, blocks)
-        rows = given, positions, slots, paths
+        rows = detach_rows(given), positions, slots, paths
         return compute(Route(), *rows) if self.trail is None else self.trail.forward(compute, *rows)
 
     def _through_blocks(self, blocks: slice, route: Route, given: np.ndarray, *places: np.ndarray) -> np.ndarray:
@@ -169,5 +173,10 @@ class StackModel(Llama):
         """Return the residual stream before the blocks, and the description of its rows."""
         stream = self.embed(given) if given.ndim == 1 else given
         positions, slots, paths = map(np.ascontiguousarray, places)
-        inputs = None if self._layer_inputs is None else self._layer_inputs(given, stream)
-        return stream, Rows(route, positions, slots, paths, inputs)
+        inputs = None
+        if self._layer_inputs is not None:
+            inputs = self._layer_inputs(text_ids(given, self._stack.padding_token), stream)
+        coordinates = None if self.coordinates is None else self.coordinates.get(slots, positions)
+        if coordinates is not None:  # The last row of a span has the path that all its rows need.
+            paths = paths[np.arange(len(paths)) + coordinates[:, AHEAD]]
+        return stream, Rows(route, positions, slots, paths, inputs, coordinates)
