@@ -8,10 +8,11 @@ and `listed` from the hub's listing. A `Look` is a callback that runs such check
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from ._vision import fetch_from_peers
 from .base import ModelError, UnsupportedModel
 from .choice import check_target_engine, served_by
 from .compute import Compute
@@ -104,6 +105,8 @@ def download(name: str, progress: Progress = quiet, say: Say = silent, look: Loo
     """Download a whole model from peers, or else `pull` it from the hub. Raises as `pull` does."""
     whole = name.removesuffix(Q4)
     if _peers.fetch_model(whole, progress, say):
+        with suppress(ModelError, UnsupportedModel, OSError):  # The first image tries again, and reports the error.
+            fetch_from_peers(locate(whole), progress)
         return
     if is_from_peers(whole):
         raise hub_layers.not_shared(whole)

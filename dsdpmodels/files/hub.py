@@ -21,6 +21,7 @@ from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpsystem._files import extend, remove, replace
 
 from ._embedding import EmbeddingOnly, is_embedding
+from ._encoder_names import encoder_files_of
 from ._hub_requests import Remote, has_digest, reason, without_secrets
 from ._hub_requests import place_of as place_of
 from ._store import TEXT_OF, find_part
@@ -61,7 +62,7 @@ def unseen(name: HubName, files: Sequence[str], listing: Listing) -> None:
 
 
 def fetch(name: HubName, progress: Progress, say: Say = silent, look: Look = unseen) -> None:
-    """Download the missing and truncated files of a model.
+    """Download the missing and truncated files of a model and its image encoder.
 
     Calls `look(name, files, listing)` first, which may refuse the model, then `progress("downloading", bytes, total)`.
     Raises ModelError, or UnsupportedModel before anything is downloaded.
@@ -69,6 +70,7 @@ def fetch(name: HubName, progress: Progress, say: Say = silent, look: Look = uns
     with explained(name):
         listing, files = chosen(name)
         look(name, files, listing)
+        files = encoder_files_of(files[-1], listing.sizes) + files
         _download(name, listing.commit, {file: listing.sizes[file] for file in files}, progress, say)
 
 

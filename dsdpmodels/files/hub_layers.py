@@ -94,8 +94,13 @@ def missing(folder: Path, part: range) -> dict[str, list[Span]]:
 
     Raises UnsupportedModel.
     """
+    return missing_ranges(folder, _needed(folder, mark_of(folder).get("held", {}), part))
+
+
+def missing_ranges(folder: Path, needed: Iterable[tuple[str, list[Span]]]) -> dict[str, list[Span]]:
+    """Return what is not downloaded yet of some files' byte ranges."""
     held, found = mark_of(folder).get("held", {}), {}
-    for file, spans in _needed(folder, held, part):
+    for file, spans in needed:
         there = _merge_spans((low, high) for low, high in held[file]["ranges"])
         found[file] = [gap for low, high in _merge_spans(spans) if low < high for gap in gaps(low, high, there)]
     return {file: spans for file, spans in found.items() if spans}

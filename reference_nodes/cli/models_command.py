@@ -144,6 +144,7 @@ def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]
     """Return a model's details. `files.path` has its configuration and tokenizer even if it is not ``fetched``."""
     from dsdpmodels import shelf
     from dsdpmodels._gpu_advice import gpu_text
+    from dsdpmodels._vision import ImageSupport, image_support
     from reference_nodes.draft_models import size_of_files
 
     found = shelf.about(files, compute)
@@ -151,6 +152,10 @@ def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]
         found["gpu"] = gpu
     if found.get("chat_template"):
         found |= _output_formats(files)
+        images = image_support(files)
+        if images.state != "unsupported_model" and found.get("engine") != "own":
+            images = ImageSupport("unsupported_model", "only the built-in engine reads images (--engine own)")
+        found["images"] = images._asdict()
     if fetched:
         return found
     size = size_of_files(files)
@@ -212,6 +217,9 @@ def text_of(found: dict[str, Any]) -> str:
     if "calls" in found:
         rows["tool calls"] = _CALLS.get(found["calls"], f"parsed, in the {found['calls']} format")
         rows["reasoning"] = "parsed, and returned separately" if found["thoughts"] else "none"
+    if images := found.get("images"):
+        verdict = "no" if images["state"] == "unsupported_model" else "not yet"
+        rows["images"] = "yes" if images["state"] == "ready" else f"{verdict}: {images['advice']}"
     if "engine" in found:
         rows["engine"] = f"{found['engine']}: {found['why']}" if found["engine"] else f"none: {found['why']}"
     if lacks := found.get("lacks"):

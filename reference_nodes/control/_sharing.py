@@ -11,7 +11,9 @@ from pathlib import Path
 
 import trio
 
+from dsdpmodels._vision import shared_encoder
 from dsdpmodels.base import ModelError
+from dsdpmodels.files._encoder_names import ENCODER_SUFFIX
 from dsdpmodels.files._modelfile import shared_modelfile
 from dsdpmodels.files._peers import Source, shared_files
 from dsdpmodels.files._store import resolve
@@ -128,7 +130,7 @@ class Sharing:
         if (desired := state.model) and (location := state.saved.sources.get(desired) or state.disk.get(desired)):
             served.append((desired, location, TARGET))
         models = {model.removesuffix(Q4): (location.removesuffix(Q4), use) for model, location, use in served}
-        if (found := meant(name, models)) is None:
+        if (found := meant(name.removesuffix(ENCODER_SUFFIX), models)) is None:
             return None
         location, use = models[found]
         try:
@@ -141,5 +143,8 @@ class Sharing:
         is_target = use == TARGET or found == (desired or "").removesuffix(Q4)
         if files.path is None:
             return None
+        if name.endswith(ENCODER_SUFFIX):
+            encoder = shared_encoder(files) if use == TARGET else {}
+            return SharedModel(name, encoder, is_target=True) if encoder else None
         modelfile = shared_modelfile(found, files.path) if is_target else {}
         return SharedModel(found, shared_files(files.path, files.gguf) | modelfile, is_target)

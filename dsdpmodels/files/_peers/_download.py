@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -20,7 +21,7 @@ from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
 from dsdpmodels.files import _gguf_layers, hub_layers
 from dsdpmodels.files._generation_config import FILE as GENERATION_CONFIG
-from dsdpmodels.files._store import COPY_OF, PART_OF, TEXT_OF, find_part, part_path, peer_copy
+from dsdpmodels.files._store import COPY_OF, PART_OF, TEXT_OF, encoder_path, find_part, part_path, peer_copy
 from dsdpmodels.files.converted import FORMAT, KNOWN, mark_of, place, set_mark
 from dsdpmodels.files.gguf_files import Progress
 from dsdpmodels.files.hf_weights import INDEX, weight_files
@@ -122,6 +123,7 @@ def _create_folder(name: str, files: Mapping[str, PeerFile], progress: Progress)
     folder = part_path(name)
     check_space(name, sum(files[file].known_size() for file in files.keys() - weights), folder.parent)
     place(folder, fill)
+    shutil.rmtree(encoder_path(name), ignore_errors=True)  # It may belong to another version.
 
 
 def _fetch_ranges(

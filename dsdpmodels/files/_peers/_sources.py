@@ -12,6 +12,7 @@ from math import inf
 from time import monotonic, sleep
 from typing import BinaryIO
 
+from dsdpmodels.files._encoder_names import ENCODER_SUFFIX, PROCESSOR_FILES
 from dsdpmodels.files._hub_requests import OffsetCallback
 from dsdpmodels.files._names import spellings
 from dsdpmodels.files._store import PULLABLE
@@ -76,7 +77,7 @@ def find_model(
     name: str, progress: Progress, accept: Callable[[Manifest], bool] = lambda manifest: True, *, weights: bool = True
 ) -> tuple[str, dict[str, PeerFile]] | None:
     """Return a model's full name and its files by name, or None if no trusted peer has an acceptable manifest."""
-    on_hub = name in PULLABLE or parse_name(name) is not None
+    on_hub = name in PULLABLE or parse_name(name.removesuffix(ENCODER_SUFFIX)) is not None
     deadline = monotonic() + (HASH_WAIT_S if on_hub else PRIVATE_HASH_WAIT_S)
     while True:
         sources = [source for find in _finders for source in find(ManifestRequest(model=name, weights=int(weights)))]
@@ -103,7 +104,7 @@ def _is_valid(manifest: Manifest, name: str) -> bool:
     same = abbreviated or spellings(name, [manifest.model])
     text = {file.name for file in manifest.files if not is_weight_file(file.name)}
     # Any other JSON file could pose as the folder's metadata.
-    known = all(file in (*TEXT, INDEX) or file.startswith(f"{TEMPLATES}/") for file in text)
+    known = all(file in (*TEXT, INDEX, *PROCESSOR_FILES) or file.startswith(f"{TEMPLATES}/") for file in text)
     if same and has_valid_names(manifest) and known and "config.json" in text:
         return True
     log.warning("ignoring a peer's manifest for %s, because it names other files than a model has", name)

@@ -12,14 +12,15 @@ from pathlib import Path
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.files import hub_cache
 from dsdpmodels.files._embedding import is_embedding
+from dsdpmodels.files._encoder_names import projectors_for
 from dsdpmodels.files._names import spellings
 from dsdpmodels.files.converted import mark_of
 from dsdpmodels.files.hub_cache import Q4, HubName, cache_folder, parse_name
 from dsdpmodels.files.ollama_models import PREFIX
 
 from . import _hub_files
-from ._manifest import Manifest, Origin, State, local_name
-from ._parts import COPY_OF, part_path, peer_copy
+from ._manifest import Manifest, Origin, State, local_name, projectors_of
+from ._parts import COPY_OF, ENCODER_OF, TEXT_OF, part_path, peer_copy
 from ._records import Record, records
 from ._resolve import resolve
 
@@ -111,12 +112,12 @@ def _scan() -> dict[str, _Entry]:
     for repository in hub_cache.repositories():
         with suppress(*ENTRY_ERRORS):
             entries |= {each.manifest.name: each for each in _scan_repository(repository)}
-    # Tokenizer downloads come last: they are named as the user typed, so they have to be matched with the others.
-    for record in sorted(records(), key=lambda each: each.kind == "text_of"):
+    # Tokenizers and encoders come last: they are named as the user typed, so they have to be matched with the others.
+    for record in sorted(records(), key=lambda each: each.kind in (TEXT_OF, ENCODER_OF)):
         name = record.model.removesuffix(Q4)
         hub = parse_name(name)
         entry = _lookup(name, entries) if hub or name.startswith(PREFIX) else entries.get(name)
-        if hub and (hub.file or record.kind == "text_of"):
+        if hub and (hub.file or record.kind in (TEXT_OF, ENCODER_OF)):
             with suppress(UnsupportedModel):
                 entry = _match_hub(hub, entries)
         if entry is None:
@@ -129,7 +130,14 @@ def _scan() -> dict[str, _Entry]:
 
 def _scan_repository(repository: HubName) -> Iterator[_Entry]:
     models = hub_cache.cached_models(repository)
-    for file, paths in _hub_files.files_by_model(repository).items():
+    files = _hub_files.files_by_model(repository)
+    projectors = {model: projectors_for(model, files) for model in hub_cache.model_files(files)}
+    for projector in sorted(set().union(*projectors.values())):
+        users = [model for model in projectors if projector in projectors[model]]
+        paths = files.pop(projector)
+        if len(users) == 1:  # Quantizations share a projector, so it is removed with the last one.
+            files[users[0]] += paths
+    for file, paths in files.items():
         path = models.get(file)
         manifest = Manifest(str(HubName(repository.repository, file)), Origin.HUB, path)
         unfinished = any(map(_hub_files.written_by_dsdp, paths)) and not manifest.is_ready()
@@ -183,6 +191,8 @@ def _describe(entry: _Entry) -> Iterator[Stored]:
     in_part = not ready and any(each.kind == "part_of" for each in entry.records)
     if entry.listed or entry.records:
         paths = [*(each.path for each in entry.records), *entry.hub_files]
+        if manifest.path and manifest.path.is_file():
+            paths += projectors_of(manifest.name, manifest.path)[:1]
         sizes = _sizes(paths) | {file.path.resolve(): file.size for file in manifest.files()}
         yield Stored(manifest.name, sum(sizes.values()), manifest.path or paths[0], in_part, ready, manifest.external)
     if paths := [each.path for each in entry.q4]:

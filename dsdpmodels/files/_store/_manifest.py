@@ -7,13 +7,15 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 from pathlib import Path
 
-from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
+from dsdpmodels.files._encoder_names import projectors_for
 from dsdpmodels.files.converted import known_sha256
 from dsdpmodels.files.gguf_reader import parts_of
 from dsdpmodels.files.hf_weights import INDEX, weight_files
-from dsdpmodels.files.hub_cache import Q4, etag_of, is_intact
+from dsdpmodels.files.hub_cache import Q4, etag_of, is_intact, name_at, snapshots, snapshots_with
 from dsdpmodels.files.hub_listing import TEXT
+from dsdpmodels.files.ollama_models import MEDIA_TYPE, PREFIX, ollama_layers
 from dsdpmodels.files.tokenizer_files import TEMPLATES
 
 
@@ -93,6 +95,19 @@ def weights_in(model: Path) -> list[ManifestFile]:
     """Return the weight files of a folder, or the shards of a GGUF file. Raises UnsupportedModel and OSError."""
     paths = weight_files(model) if model.is_dir() else parts_of(model)
     return [ManifestFile(path, path.stat().st_size) for path in paths]
+
+
+def projectors_of(name: str, gguf: Path) -> list[Path]:
+    """Return the projectors that accompany a GGUF model, best first: in Ollama, its repository or its folder."""
+    if name.startswith(PREFIX):
+        with suppress(ModelError):  # A copy from peers is unknown to Ollama.
+            return [path for kind, path in ollama_layers(name.removeprefix(PREFIX)) if kind == f"{MEDIA_TYPE}projector"]
+    if hub := name_at(gguf):
+        files = {path.relative_to(each).as_posix() for each in snapshots(hub) for path in each.rglob("*.gguf")}
+        paths = [each / file for file in projectors_for(hub.file, files) for each in snapshots_with(hub, file)]
+        return list(filter(is_intact, paths))
+    files = {path.name for path in gguf.parent.glob("*.gguf") if path.is_file()}
+    return [gguf.parent / file for file in projectors_for(gguf.name, files, same_repository=False)]
 
 
 def served_name(model: str) -> str:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import home
+from dsdpmodels.files._encoder_names import ENCODER_SUFFIX
 from dsdpmodels.files._names import name_key
 from dsdpmodels.files.converted import mark_of
 from dsdpmodels.files.hub_cache import as_requested, parse_name, pick_gguf
@@ -25,11 +26,18 @@ PART_OF = "part_of"
 """Sparse weight files, from the hub or from peers."""
 COPY_OF = "copy_of"
 """All files, from peers."""
+ENCODER_OF = "encoder_of"
+"""Marks a second folder, which has only the image encoder."""
 
 
 def part_path(name: str) -> Path:
     """Return the folder for a model's served name. It may not exist."""
     return home() / "models" / f"part-{hashlib.sha256(os.fsencode(name)).hexdigest()[:16]}"
+
+
+def encoder_path(name: str) -> Path:
+    """Return the folder for the image encoder of a model's served name. It may not exist."""
+    return part_path(name + ENCODER_SUFFIX)
 
 
 def find_part(name: str, field: str) -> Path | None:

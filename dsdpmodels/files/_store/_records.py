@@ -34,7 +34,7 @@ PULLABLE = {
     )
 }
 """The models that are downloaded into the data directory, by alias."""
-SOURCE_KEYS = ("gguf", "text_of", "packed_of", "part_of", "copy_of", "registered")
+SOURCE_KEYS = ("gguf", "text_of", "packed_of", "part_of", "copy_of", "encoder_of", "registered")
 """The metadata fields that name a folder's source."""
 
 
