@@ -126,4 +126,5 @@ def projector_geometry(family: Family, path: Path) -> Geometry:
     usual = {GEMMA3: 4, GEMMA4: 3}.get(family, 2)
     merge = fields.get("projector.scale_factor") or fields.get("spatial_merge_size") or usual
     tile = fields["image_size"]
-    return Geometry(family, family.resample, fields["patch_size"] * merge, tile, fields.get("preproc_image_size", tile))
+    longest_edge = fields.get("preproc_image_size") or tile
+    return Geometry(family, family.resample, fields["patch_size"] * merge, tile, longest_edge)

@@ -49,7 +49,7 @@ def _fit(width: int, height: int, longest: int, multiple: int) -> tuple[int, int
     """Scale the longer side to `longest`, and round the other one up to a multiple."""
     ratio = width / height
     shorter = int(longest / ratio if width >= height else longest * ratio)
-    shorter = ceil(max(1, shorter) / multiple) * multiple
+    shorter = max(1, ceil(shorter / multiple) * multiple)
     return (longest, shorter) if width >= height else (shorter, longest)
 
 
