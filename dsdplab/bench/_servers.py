@@ -35,6 +35,8 @@ DOCUMENT_CHARACTERS = 6500
 DOCUMENT_QUESTION = "Explain the text above to a beginner, in your own words and at length."
 FOLLOW_UP = "Which mistakes do beginners make here, and why?"
 
+Content = str | list[dict[str, Any]]
+
 
 @dataclass(frozen=True, slots=True)
 class Server:
@@ -74,7 +76,7 @@ class Runner:
     seconds: dict[str, list[float]] = field(default_factory=dict)
     responses: dict[str, list[Heard]] = field(default_factory=dict)
 
-    async def ask(self, *turns: str, temperature: float = 0.0) -> Heard:
+    async def ask(self, *turns: Content, temperature: float = 0.0) -> Heard:
         """Send a chat whose turns alternate between user and assistant. Raises NoAnswer."""
         name = self.server.name
         roles = ("user", "assistant")
@@ -99,7 +101,7 @@ class Runner:
             return response
         raise NoAnswer(f"{name} did not finish a response within {REQUEST_TIMEOUT_S:g} s.")
 
-    async def single(self, workload: str, *turns: str, temperature: float = 0.0) -> str:
+    async def single(self, workload: str, *turns: Content, temperature: float = 0.0) -> str:
         """Time one request, and return its text."""
         response = await self.ask(*turns, temperature=temperature)
         self._record(workload, scaled_seconds(response, self.max_tokens), [response])

@@ -10,6 +10,7 @@ from dsdplab.bench._machine_load import LoadMeter
 from dsdplab.cli import (
     _elastic_command,
     _head_command,
+    _images_command,
     _phone_command,
     _prefill_command,
     _quality_command,
@@ -128,6 +129,7 @@ def add(parsers: Any) -> None:
     state_command.add(kinds)
     _weights_command.add(kinds)
     _prefill_command.add(kinds)
+    _images_command.add(kinds)
     _elastic_command.add(kinds)
     _add_simulator(kinds)
     fidelity_command.add(kinds)

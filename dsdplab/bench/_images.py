@@ -1,0 +1,134 @@
+"""``dsdp bench images``: ask about pictures, with ``dsdp up`` and llama.cpp's server on the same files."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from base64 import b64encode
+from contextlib import AsyncExitStack, closing, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+from statistics import geometric_mean
+from typing import Any
+
+import psutil
+import trio
+
+from dsdplab.bench._machine_load import LoadMeter
+from dsdplab.bench._servers import SETTLE_S, Runner, Server
+from dsdplab.bench._temporary_home import temporary_home
+from dsdplab.bench._up_cluster import DSDP, _free_ports, cores, start_machine
+from dsdplab.bench._vision_files import draw_picture, export_projector
+from dsdpmodels.files.dense import MULTIMODAL
+from dsdpmodels.files.gguf_export import write_gguf
+from dsdpmodels.files.hf_files import read_config, read_json, read_weights
+from dsdpmodels.files.models_store import ModelFiles
+from reference_nodes.cli.network import LOOPBACK
+from reference_nodes.cli.output import say, table
+from reference_nodes.cli.processes import ChildFailed, tail
+from reference_nodes.errors import UsageError
+
+QUESTION = "Describe this image in detail."
+FOLLOW_UP = "Which colors does it have, and where?"
+CONTEXT = "4096"
+START_TIMEOUT_S = 300.0
+IDLE_PERCENT = 10
+
+
+async def bench_images(
+    model: ModelFiles, llama_server: str, pictures: int, max_tokens: int, with_folder: bool
+) -> dict[str, Any]:
+    """Return the ``--json`` report. Raises UsageError, ChildFailed and NoAnswer."""
+    source = model.path
+    if source is None or read_json(source / "config.json").get("model_type") not in MULTIMODAL:
+        raise UsageError(f"{model.name} is not a SmolVLM folder, the only kind that this benchmark can export")
+    async with AsyncExitStack() as stack:
+        work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dsdp-images-")))
+        stack.enter_context(temporary_home(work / "home"))
+        gguf = work / "model.gguf"
+        mmproj = work / "mmproj.gguf"
+        say("writing the GGUF files")
+        write_gguf(gguf, read_config(source), read_weights(source), source, "Q8_0")
+        export_projector(source, mmproj)
+        llama = [llama_server, "-m", str(gguf), "--mmproj", str(mmproj), "-t", str(len(cores())), "-c", CONTEXT]
+        llama += ["--device", "none", "--no-mmproj-offload", "--host", LOOPBACK, "--port"]
+        commands = {"llama.cpp": llama, "dsdp": _up(gguf)} | ({"dsdp, folder": _up(source)} if with_folder else {})
+        runners = []
+        prompt_tokens = []
+        for index, (name, command) in enumerate(commands.items()):
+            say(f"starting {name}")
+            port = _free_ports()
+            started = await stack.enter_async_context(start_machine(work / str(index), cores(), [*command, str(port)]))
+            prompt_tokens.append(await _warm_up(*started, port))
+            runners.append(Runner(Server(name, f"http://{LOOPBACK}:{port}", None), max_tokens))
+        meter = LoadMeter()
+        for seed in range(1, pictures + 1):
+            first = seed % len(runners)
+            for runner in runners[first:] + runners[:first]:
+                await trio.sleep(SETTLE_S)
+                reply = await runner.single("image", _question(seed))
+                await runner.single("follow-up", _question(seed), reply, FOLLOW_UP)
+        load = meter.read()  # Once the nodes are killed, their workers' time would count as other work.
+    results = [_result(each, runners[0]) | {"prompt_tokens": count} for each, count in zip(runners, prompt_tokens)]
+    settings = {"model": model.name, "threads": len(cores()), "max_tokens": max_tokens}
+    return settings | {"machine_load": load, "results": results}
+
+
+def _up(model: Path) -> list[str]:
+    network = "--interface", LOOPBACK, "--port", str(_free_ports()), "--no-mdns"
+    return [*DSDP, "up", "--model", str(model), "--device", "cpu", "--max-context", CONTEXT, *network, "--http"]
+
+
+def _question(seed: int) -> list[dict[str, Any]]:
+    url = f"data:image/jpeg;base64,{b64encode(draw_picture(seed)).decode()}"
+    return [{"type": "image_url", "image_url": {"url": url}}, {"type": "text", "text": QUESTION}]
+
+
+async def _warm_up(process: trio.Process, log: Path, port: int) -> int:
+    """Wait until a server has answered about a picture and is idle. Return the tokens of that prompt."""
+    body = json.dumps({"messages": [{"role": "user", "content": _question(0)}], "max_tokens": 4})
+
+    def ask() -> int:
+        with suppress(OSError), closing(HTTPConnection(LOOPBACK, port, START_TIMEOUT_S)) as connection:
+            connection.request("POST", "/v1/chat/completions", body, {"Content-Type": "application/json"})
+            response = connection.getresponse()
+            if response.status == 200:
+                return json.load(response)["usage"]["prompt_tokens"]
+            if response.status != 503:
+                raise ChildFailed(f"the server refused the picture: {response.read(500)!r}")
+        return 0
+
+    count = 0
+    with trio.move_on_after(START_TIMEOUT_S):
+        usage = psutil.Process(process.pid)
+        while process.poll() is None:
+            count = count or await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
+            usage.cpu_percent()
+            await trio.sleep(SETTLE_S)
+            if count and usage.cpu_percent() < IDLE_PERCENT:  # A new node first measures its draft models.
+                return count
+    raise ChildFailed(f"the server did not start. The end of its log:\n{tail(log)}")
+
+
+def _result(runner: Runner, baseline: Runner) -> dict[str, Any]:
+    responses = runner.responses["image"]
+    row = runner.result("image", baseline)
+    return row | {
+        "follow_up_first_token_s": runner.result("follow-up", baseline)["first_token_s"],
+        "tokens_per_s": round(geometric_mean((x.num_tokens - 1) / (x.seconds - x.first) for x in responses), 2),
+        "speedup": round(1 / row["time_over_first_server"], 3),
+    }
+
+
+def images_text(report: dict[str, Any]) -> str:
+    """Format the report as a table."""
+    columns = {
+        "prompt_tokens": "prompt tokens",
+        "first_token_s": "first token, s",
+        "follow_up_first_token_s": "in a follow-up, s",
+        "tokens_per_s": "tokens/s",
+        "request_s": f"{report['max_tokens']} tokens, s",
+        "speedup": "speedup",
+    }
+    rows = [(row["server"], *(f"{round(row[key], 2):g}" for key in columns)) for row in report["results"]]
+    return table(("", *columns.values()), rows)
