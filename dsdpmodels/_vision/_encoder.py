@@ -7,6 +7,7 @@ import threading
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from dsdpmodels import memory
 from dsdpmodels._worker_process import WorkerProcess
 from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
 from dsdpmodels.choice import EXTRAS, ON_WINDOWS, is_installed
@@ -20,6 +21,9 @@ from dsdpsystem._install import install_command
 from ._base import DECODE_CPU_S, DECODE_MEMORY_BYTES, MAX_FILE_BYTES, Detail, EncodedImage, ImageError
 from ._config import Geometry, folder_geometry, projector_geometry
 from ._files import EncoderFiles, fetch_from_hub, fetch_from_peers, find_encoder, has_tower, image_family, is_download
+
+WORKER_BYTES = 500 << 20
+"""Estimated memory of both worker processes, without the weights."""
 
 
 class ImageSupport(NamedTuple):
@@ -49,6 +53,8 @@ def image_support(files: ModelFiles) -> ImageSupport:
 
 
 def _missing_file(files: ModelFiles) -> str:
+    if is_download(files):
+        return "its source has no matching image encoder, or does not share it right now"
     return f"it has no {'preprocessor_config.json' if has_tower(files) else 'matching mmproj file'} beside its weights"
 
 
@@ -69,6 +75,8 @@ def open_encoder(files: ModelFiles, compute: Compute = DEFAULT) -> ImageEncoder:
         found = find_encoder(files)
         if not (family and found):
             raise UnsupportedModel(_missing_file(files))
+        if (needed := found.loaded_bytes() + WORKER_BYTES) > memory.free_bytes():
+            raise ImageError(f"images for {name} need {needed / 1e9:.1f} GB of free memory; close other programs")
         if found.settings:
             return ImageEncoder(found, folder_geometry(family, found.settings), files.directory, compute)
         return ImageEncoder(found, projector_geometry(family, found.weights), files.directory, compute)

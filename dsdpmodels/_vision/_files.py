@@ -26,7 +26,7 @@ from dsdpmodels.files.hub_cache import Q4, is_intact, parse_name
 from dsdpmodels.files.hub_listing import chosen
 from dsdpmodels.files.known import noted
 from dsdpmodels.files.models_store import ModelFiles, quiet
-from dsdpmodels.files.safetensors_files import tensor_places
+from dsdpmodels.files.safetensors_files import tensor_places, tensor_types
 from dsdpmodels.files.scratch import check_space, silent
 
 from ._config import Family, family_of, processor_settings, projector_fields
@@ -39,6 +39,13 @@ class EncoderFiles(NamedTuple):
     """An mmproj file, or a folder with safetensors files."""
     settings: Path | None = None
     """The folder with config.json and the processor's settings; None for an mmproj file."""
+
+    def loaded_bytes(self) -> int:
+        """Return the size of the weights in memory. PyTorch widens them to float32."""
+        if self.settings is None:
+            return self.weights.stat().st_size
+        tensors = (item for path in weight_files(self.weights) for item in tensor_types(path).items())
+        return 4 * sum(count for name, (_, count) in tensors if VISION_TENSOR.match(name))
 
 
 def has_tower(files: ModelFiles) -> bool:

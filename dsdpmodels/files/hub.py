@@ -70,7 +70,7 @@ def fetch(name: HubName, progress: Progress, say: Say = silent, look: Look = uns
     with explained(name):
         listing, files = chosen(name)
         look(name, files, listing)
-        files = encoder_files_of(files[-1], listing.sizes) + files
+        files = encoder_files_of(files[-1], listing.sizes, listing.gguf_architecture) + files
         _download(name, listing.commit, {file: listing.sizes[file] for file in files}, progress, say)
 
 

@@ -45,6 +45,8 @@ class Listing:
     """Number of weights by safetensors data type."""
     gguf_elements: int = 0
     """Number of weights in each .gguf model."""
+    gguf_architecture: str = ""
+    """The architecture name in a .gguf file; empty if unknown."""
 
     def weights(self, file: str) -> Mapping[str, int]:
         """Return the number of weights by type: estimated from the name for a .gguf file, else the whole model's."""
@@ -105,7 +107,7 @@ def listing_of(name: HubName) -> Listing:
     if quantization and not (isinstance(quantization, Mapping) and quantization.get("quant_method") == "mxfp4"):
         named += ", quantised"
     elements = {} if info.safetensors is None else dict(info.safetensors.parameters)
-    return Listing(info.sha or BRANCH, sizes, named, elements, int(gguf.get("total") or 0))
+    return Listing(info.sha or BRANCH, sizes, named, elements, int(gguf.get("total") or 0), str(file or ""))
 
 
 def files_of(

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from dsdpmodels._vision import ImageError, image_support, open_encoder
+from dsdpmodels._vision._encoder import WORKER_BYTES
 from dsdpmodels._vision._files import find_encoder
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import _peers, hub_layers
@@ -111,6 +112,18 @@ def test_projector_is_removed_with_the_last_quantization(hub, source, tmp_path):
 
 def test_pull_includes_processor_settings(hub, source):
     assert_has_encoder(pull(FOLDER), source)
+
+
+def test_unusable_projector_is_not_pulled(hub, monkeypatch):
+    monkeypatch.setattr("tests.support.hub_server.about", lambda folder: {"gguf": {"architecture": "mistral3"}})
+    assert [path.name for path in pull(SMALL).gguf.parent.iterdir()] == ["tiny-Q4_0.gguf"]
+
+
+def test_encoder_must_fit_in_memory(source, monkeypatch):
+    monkeypatch.setattr("dsdpmodels.memory.free_bytes", lambda: WORKER_BYTES + 1000)
+    for path in (source.folder, source.gguf):
+        with pytest.raises(ImageError, match="free memory"):
+            open_encoder(locate(str(path)))
 
 
 def pull_as_released(name):
