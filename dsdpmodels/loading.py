@@ -160,19 +160,20 @@ def load_draft(
     """
     if files.kind == "server" and (target is None or target.path is None):
         raise ModelError(
-            f"the draft server {files.options} returns text, not token ids: "
+            f"the draft server {files.options} needs the target's vocabulary: "
             "set --model to a target model that has a tokenizer"
         )
     engine, request = _chosen(replace(_request(files, compute, say, cache_tokens, max_context), target=target))
     if target is None or target.path is None or not speaks_otherwise(files, target):
         return engine.load_draft(request)
-    from .translate import ServerError, TranslatingDraft, connect
+    from .translate import ServerError
     from .translate._mapped import MappedDraft
+    from .translate._server_draft import open_server_draft
 
     spoken = Text(target.path)
     if files.kind == "server":
         try:
-            return TranslatingDraft(connect(files.options), spoken, vocabulary(target.path)[0])
+            return open_server_draft(files.options, spoken, vocabulary(target.path)[0], say)
         except ServerError as error:
             raise ModelError(str(error)) from error
     assert files.path is not None

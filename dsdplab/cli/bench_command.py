@@ -8,6 +8,7 @@ from typing import Any
 
 from dsdplab.bench._machine_load import LoadMeter
 from dsdplab.cli import (
+    _draft_server_command,
     _elastic_command,
     _head_command,
     _images_command,
@@ -100,6 +101,7 @@ def add(parsers: Any) -> None:
     engines_command.add(kinds)
     _quality_command.add(kinds)
     _head_command.add(kinds)
+    _draft_server_command.add(kinds)
     models_bench_command.add(kinds)
     http_command.add(kinds)
     structured_command.add(kinds)

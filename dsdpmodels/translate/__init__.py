@@ -4,7 +4,8 @@ A local model's candidates are mapped to target tokens and keep their probabilit
 
     target tokens --> _context, _markup --> draft model --> _search --> logits of target tokens
 
-A server returns only text, so the committed tokens are decoded, and its continuation is encoded for the target::
+A server with the target's vocabulary takes token ids and returns log-probabilities (`_server_draft`).
+For other servers, the committed tokens are decoded, and the continuation is encoded for the target::
 
     tokens --> text --> Writer --> more text --> tokens
 

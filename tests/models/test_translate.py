@@ -94,6 +94,8 @@ def server(routes: dict[str, Any], key: str = "", close: bool = False) -> Iterat
         def _answer(self) -> None:
             known = not key or self.headers["Authorization"] == f"Bearer {key}"
             answer = routes.get(self.path) if known else None
+            if callable(answer):
+                answer = answer(asked[-1])
             data = json.dumps(answer).encode()
             self.send_response(404 if answer is None else 200)
             self.send_header("Content-Length", str(len(data)))
@@ -236,4 +238,8 @@ def test_a_real_llama_server_drafts(tmp_path: Path) -> None:
     drafter = load_drafter(running.listening_address, "smollm2")
     text = Text(files.path)
     ids = text.encode("One, two, three, four, five, six, seven,")
-    assert text.decode(guesses(drafter.backend, ids)[0]).strip() == "eight"  # type: ignore[arg-type]
+    ((row,),) = drafter.backend.expand([ExpandRequest("s", ids)])
+    assert row.ids is not None and len(row.ids) == 40
+    assert text.decode([row.ids[row.logits.argmax()]]) == " eight"
+    in_text = TranslatingDraft(connect(running.listening_address), text, drafter.backend.vocab_size)
+    assert text.decode(guesses(in_text, ids)[0]).strip() == "eight"

@@ -23,6 +23,7 @@ import pytest
 from dsdplab.bench.vllm import DraftNode, draft_nodes
 from dsdplab.bench.vllm_engine import ARGUMENTS, ENVIRONMENT, Engine, dsdp_arguments
 from reference_nodes.cli.main import main
+from tests.support.draft_servers import assert_matches_transformers
 
 pytestmark = pytest.mark.vllm
 
@@ -158,8 +159,10 @@ class Unix(http.client.HTTPConnection):
 
 @contextmanager
 def server(arguments: dict[str, Any], folder: Path) -> Iterator[Path]:
-    """OpenAI's API, as users start it. Gives its socket."""
-    command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", "--uds", str(folder / "socket")]
+    """OpenAI's API, as users start it. Gives its Unix socket, which is unused if ``arguments`` has a port."""
+    command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server"]
+    port = arguments.get("port")
+    command += ["--host", "127.0.0.1"] if port else ["--uds", str(folder / "socket")]
     for name, value in arguments.items():
         flag = name.replace("_", "-")
         if isinstance(value, bool):
@@ -171,7 +174,7 @@ def server(arguments: dict[str, Any], folder: Path) -> Iterator[Path]:
         process = subprocess.Popen(command, stdout=file, stderr=file, env=os.environ | ENVIRONMENT)
     try:
         end = time.monotonic() + HANG
-        while not _healthy(folder / "socket"):
+        while not _healthy(http.client.HTTPConnection("127.0.0.1", port, HANG) if port else Unix(folder / "socket")):
             assert process.poll() is None and time.monotonic() < end, log.read_text()[-3000:]
             time.sleep(0.5)
         yield folder / "socket"
@@ -180,13 +183,20 @@ def server(arguments: dict[str, Any], folder: Path) -> Iterator[Path]:
         process.wait(60)
 
 
-def _healthy(path: Path) -> bool:
-    connection = Unix(path)
+def _healthy(connection: http.client.HTTPConnection) -> bool:
     try:
         connection.request("GET", "/health")
         return connection.getresponse().status == 200
     except OSError:
         return False
+
+
+def test_vllm_as_a_draft_server_matches_transformers(model: Path, tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    arguments = {"model": str(model), "port": port, "max_model_len": 256, "dtype": "float32", "enforce_eager": True}
+    with server(arguments, tmp_path):
+        assert_matches_transformers(f"http://127.0.0.1:{port}/v1", model, top_k=20, seed=SEED)
 
 
 def test_streams_of_the_server(engines: Engines, model: Path, cluster: Cluster, tmp_path: Path) -> None:

@@ -1,0 +1,67 @@
+"""A blocking JSON client for draft servers."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import ssl
+from typing import Any
+from urllib.parse import urlsplit
+
+from dsdpmodels.disk import from_json
+
+REQUEST_TIMEOUT_S = 10.0
+"""A later draft would be useless."""
+MAX_RESPONSE_BYTES = 1 << 20
+API_KEY_VARIABLE = "DSDP_DRAFT_KEY"
+
+REQUEST_ERRORS = (OSError, http.client.HTTPException, ValueError)
+"""What a request raises. ValueError means that the server responded, but not as expected."""
+
+
+class JsonClient:
+    """Sends requests below a base URL, over one persistent connection."""
+
+    def __init__(self, url: str) -> None:
+        self._url = urlsplit(url)
+        self._connection: http.client.HTTPConnection | None = None
+        self.address = self._url.netloc
+
+    def request(self, path: str, body: dict[str, Any] | None = None) -> Any:
+        """POST ``body``, or GET if there is none, and return the parsed response. Raises `REQUEST_ERRORS`."""
+        if self._connection is not None:
+            try:
+                return self._send(path, body)
+            except (ConnectionError, ssl.SSLEOFError):
+                pass  # Servers close idle connections, which a client only notices on its next request.
+        return self._send(path, body)
+
+    def close(self) -> None:
+        """Close the connection. The next request opens a new one."""
+        if self._connection is not None:
+            self._connection.close()
+        self._connection = None
+
+    def _send(self, path: str, body: dict[str, Any] | None) -> Any:
+        url = self._url
+        if self._connection is None:
+            kind = http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
+            self._connection = kind(url.hostname or "", url.port, timeout=REQUEST_TIMEOUT_S)
+        headers = {"Content-Type": "application/json"}
+        if key := os.environ.get(API_KEY_VARIABLE, "").strip():
+            headers["Authorization"] = f"Bearer {key}"
+        method = "GET" if body is None else "POST"
+        payload = None if body is None else json.dumps(body)
+        try:
+            self._connection.request(method, url.path.rstrip("/") + path, payload, headers)
+            with self._connection.getresponse() as response:
+                data = response.read(MAX_RESPONSE_BYTES + 1)
+            if response.status != 200:
+                raise ValueError(f"{path} returned {response.status} {data[:200].decode(errors='replace')!r}")
+            if len(data) > MAX_RESPONSE_BYTES:
+                raise ValueError(f"{path} returned more than {MAX_RESPONSE_BYTES} bytes")
+            return from_json(data)
+        except REQUEST_ERRORS:
+            self.close()
+            raise

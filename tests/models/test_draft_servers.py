@@ -1,0 +1,229 @@
+"""Draft servers that exchange token ids, and the fallback to text."""
+
+import json
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dsdplab.bench.llama_server import open_llama_server
+from dsdplab.bench.random_models import write_random_model, write_tokenizer
+from dsdpmodels.base import BadRequest, ExpandRequest
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.files.tokens import Text, vocabulary
+from dsdpmodels.translate import TranslatingDraft, _server_draft
+from dsdpmodels.translate._http import MAX_RESPONSE_BYTES
+from dsdpmodels.translate._server_draft import TokenDraft, open_server_draft
+from dsdpmodels.translate._token_apis import LlamaServerApi, VllmApi
+from dsdpmodels.translate._vocabulary_check import check_vocabulary
+from dsdpmodels.translate.server import PAUSE
+from reference_nodes.cli.main import main
+from reference_nodes.runtime.offers import load_drafter
+from tests.models.test_translate import server
+from tests.support.draft_servers import assert_matches_transformers
+from tests.support.printed import ROOT
+
+CONTEXT = 32
+PADDING_TOKEN = 10**6
+
+
+class MockServer:
+    """Predicts that the last token id is followed by the next one, or less likely by itself."""
+
+    def __init__(self, kind, folder):
+        self.text = Text(folder)
+        self.vocab_size = vocabulary(folder)[0]
+        self.max_logprobs = 20
+        self.swapped = {}
+        self.routes = {"/detokenize": self.detokenize}
+        if kind == "vllm":
+            self.routes["/v1/models"] = {"data": [{"id": "m", "max_model_len": CONTEXT}]}
+            self.path = "/v1/completions"
+            self.routes[self.path] = self.vllm
+        else:
+            self.routes["/props"] = {"total_slots": 2, "default_generation_settings": {"n_ctx": CONTEXT}}
+            self.path = "/completion"
+            self.routes[self.path] = self.llama
+
+    def detokenize(self, body):
+        text = self.text.whole([self.swapped.get(token, token) for token in body["tokens"]])
+        return {"content" if "/props" in self.routes else "prompt": text}
+
+    def top(self, prompt):
+        return [(prompt[-1] + 1, -0.5), (prompt[-1], -2.0), (PADDING_TOKEN, -3.0), (0, -9999.0)]
+
+    def llama(self, body):
+        prompt = body["prompt"]
+        if isinstance(prompt[0], list):
+            return [self.llama(body | {"prompt": each}) | {"index": i} for i, each in enumerate(prompt)][::-1]
+        result = {"tokens": [body.get("logit_bias", self.top(prompt))[0][0]]}
+        if self.max_logprobs:
+            top = [{"id": token, "logprob": logprob} for token, logprob in self.top(prompt)]
+            result["completion_probabilities"] = [{"top_logprobs": top}]
+        return result
+
+    def vllm(self, body):
+        if body["logprobs"] > self.max_logprobs:
+            return None
+        choices = []
+        for index, prompt in enumerate(body["prompt"]):
+            top = {f"token_id:{token}": logprob for token, logprob in self.top(prompt)[: body["logprobs"] or 1]}
+            choices.append({"index": index, "logprobs": {"top_logprobs": [top]}})
+        return {"choices": choices[::-1]}
+
+    def open(self):
+        drafter = open_server_draft(self.url, self.text, self.vocab_size, print)
+        self.requests.clear()
+        return drafter
+
+
+@pytest.fixture(params=["llama-server", "vllm"])
+def mock(request, tmp_path, monkeypatch):
+    write_tokenizer(tmp_path)
+    monkeypatch.setenv("DSDP_DRAFT_KEY", "secret")
+    mock = MockServer(request.param, tmp_path)
+    with server(mock.routes, key="secret", close=True) as (mock.url, mock.requests):
+        yield mock
+
+
+def candidate_ids(drafter, *prefixes):
+    results = drafter.expand([ExpandRequest(key, prefix) for key, prefix in enumerate(prefixes)])
+    return [row.ids.tolist() for (row,) in results]
+
+
+def test_each_tree_node_gets_its_logprobs(mock):
+    tree = ExpandRequest("a", [5], (10, 20, 30), (0, 0, 2), (3, 1))
+    results = mock.open().expand([tree, ExpandRequest("b", np.array([40])), ExpandRequest("c", [50])])
+    assert [[row.ids.tolist() for row in rows] for rows in results] == [[[30, 31], [10, 11]], [[40, 41]], [[50, 51]]]
+    assert results[0][0].logits.tolist() == [-2.0, -0.5]
+    batches = {
+        "/completion": [[[5, 20, 30], [40]], [50], [5, 10]],
+        "/v1/completions": [[[5, 20, 30], [5, 10], [40], [50]]],
+    }
+    assert [body["prompt"] for body in mock.requests] == batches[mock.path]
+
+
+def test_server_without_logprobs_drafts_greedily(mock):
+    mock.max_logprobs = 0
+    assert candidate_ids(mock.open(), [5]) == [[6]]
+
+
+def test_long_prompt_does_not_affect_other_sessions(mock):
+    drafter = mock.open()
+    assert drafter.max_context == CONTEXT
+    assert candidate_ids(drafter, [5] * CONTEXT, [7] * (CONTEXT - 1)) == [[], [7, 8]]
+
+
+def test_invalid_token_is_rejected(mock):
+    with pytest.raises(BadRequest):
+        candidate_ids(mock.open(), [mock.vocab_size])
+
+
+def test_two_swapped_tokens_cause_fallback_to_text(mock, caplog):
+    mock.swapped = {260: 261, 261: 260}
+    assert isinstance(mock.open(), TranslatingDraft)
+    assert "its token 260 is" in caplog.text
+
+
+@pytest.mark.parametrize("response", [None, {}, {"content": "a" * MAX_RESPONSE_BYTES}], ids=["404", "empty", "huge"])
+def test_unverifiable_vocabulary_causes_fallback_to_text(mock, response):
+    mock.routes["/detokenize"] = response
+    assert isinstance(mock.open(), TranslatingDraft)
+
+
+def test_server_that_returns_no_ids_drafts_in_text(mock):
+    choice = {"index": 0, "text": "7", "logprobs": {"top_logprobs": [{"7": -0.1}]}}
+    mock.routes[mock.path] = {"content": "7", "choices": [choice]}
+    assert candidate_ids(mock.open(), [5]) == [mock.text.encode("7")]
+
+
+def test_failure_causes_backoff_and_a_new_vocabulary_check(mock, monkeypatch):
+    now = 0.0
+    monkeypatch.setattr(_server_draft, "time", SimpleNamespace(monotonic=lambda: now))
+    drafter = mock.open()
+    handler = mock.routes.pop(mock.path)
+    assert candidate_ids(drafter, [5], [6]) == [[], []]
+    mock.routes[mock.path] = handler
+    assert candidate_ids(drafter, [5]) == [[]]
+    assert len(mock.requests) == 1
+    now += PAUSE
+    mock.swapped = {260: 261}
+    assert candidate_ids(drafter, [5]) == [[]]
+    now += PAUSE
+    mock.swapped = {}
+    assert candidate_ids(drafter, [5]) == [[5, 6]]
+
+
+def test_vocabulary_check_allows_space_cleanup_and_reaches_the_last_token():
+    folder = ROOT / "dsdpmodels" / "shipped" / "smollm2-135m-instruct"
+    text = Text(folder)
+    size = vocabulary(folder)[0]
+
+    def detokenize(tokens):
+        return text.whole([min(token, size - 2) for token in tokens]).replace(" .", ".").replace(" ,", ",")
+
+    with pytest.raises(ValueError, match=f"its token {size - 1} is"):
+        check_vocabulary(detokenize, text, size)
+
+
+SCALARS = st.none() | st.booleans() | st.integers() | st.just(10**400) | st.floats() | st.text(max_size=3)
+VALUES = SCALARS | st.lists(SCALARS, max_size=2) | st.just({})
+
+
+@given(token=VALUES, logprob=VALUES, rng=st.randoms(use_true_random=True))
+def test_malformed_responses_give_valid_rows_or_value_error(token, logprob, rng):
+    def corrupt(value):
+        if rng.random() < 0.08:
+            return token
+        if isinstance(value, dict):
+            return {key: corrupt(each) for key, each in value.items()}
+        return list(map(corrupt, value)) if isinstance(value, list) else value
+
+    response = {
+        "completion_probabilities": [{"top_logprobs": [{"id": token, "logprob": logprob}]}],
+        "choices": [{"index": 0, "logprobs": {"top_logprobs": [{f"token_id:{token}": logprob}]}}],
+    }
+    client = SimpleNamespace(request=lambda path, body: corrupt(response))
+    for api in (LlamaServerApi(client, {}, 1, 0), VllmApi(client, {})):
+        try:
+            ((row,),) = api.predict([[[1]]], 5)
+        except ValueError:
+            continue
+        assert all(type(key) is int and key >= 0 and np.isfinite(np.float32(value)) for key, value in row.items())
+
+
+@pytest.mark.slow
+def test_llama_server_matches_transformers(tmp_path):
+    pytest.importorskip("xllamacpp")
+    model = write_random_model("llama", tmp_path / "model")
+    with open_llama_server(locate(str(model)), chats=2, context=256, threads=1) as url:
+        assert_matches_transformers(url, model, top_k=40, seed=1)
+
+
+@pytest.mark.slow
+def test_llama_server_vocabulary_check_with_sentencepiece(tmp_path):
+    xllamacpp = pytest.importorskip("xllamacpp")
+    from tests.models.test_gguf_tokenizers import byte_level_file, sentence_piece_file
+
+    served = str(sentence_piece_file(tmp_path / "served.gguf"))
+    other = str(byte_level_file(tmp_path / "other.gguf", "llama-bpe"))
+    params = xllamacpp.CommonParams()
+    params.model.path = served
+    params.hostnames = ["127.0.0.1"]
+    params.port = 0
+    params.cpuparams.n_threads = params.cpuparams_batch.n_threads = 1
+    running = xllamacpp.Server(params)
+    assert isinstance(load_drafter(running.listening_address, served).backend, TokenDraft)
+    assert isinstance(load_drafter(running.listening_address, other).backend, TranslatingDraft)
+
+
+@pytest.mark.slow
+@pytest.mark.model
+def test_llama_server_keeps_the_acceptance_rate_and_the_text(capsys):
+    pytest.importorskip("xllamacpp")
+    assert main(["bench", "draft-server", "--model", "smollm2", "--rounds", "2", "-n", "32", "--json"]) == 0
+    report = json.loads(capsys.readouterr().out)
+    assert report["identical"]
+    assert report["server_over_node"] >= 0.9
