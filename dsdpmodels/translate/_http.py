@@ -23,10 +23,12 @@ REQUEST_ERRORS = (OSError, http.client.HTTPException, ValueError)
 class JsonClient:
     """Sends requests below a base URL, over one persistent connection."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         self._url = urlsplit(url)
         self._connection: http.client.HTTPConnection | None = None
         self.address = self._url.netloc
+        self.timeout_s = timeout_s
+        """applies from the next connection"""
 
     def request(self, path: str, body: dict[str, Any] | None = None) -> Any:
         """POST ``body``, or GET if there is none, and return the parsed response. Raises `REQUEST_ERRORS`."""
@@ -47,7 +49,7 @@ class JsonClient:
         url = self._url
         if self._connection is None:
             kind = http.client.HTTPSConnection if url.scheme == "https" else http.client.HTTPConnection
-            self._connection = kind(url.hostname or "", url.port, timeout=REQUEST_TIMEOUT_S)
+            self._connection = kind(url.hostname or "", url.port, timeout=self.timeout_s)
         headers = {"Content-Type": "application/json"}
         if key := os.environ.get(API_KEY_VARIABLE, "").strip():
             headers["Authorization"] = f"Bearer {key}"

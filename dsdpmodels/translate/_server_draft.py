@@ -12,13 +12,16 @@ from dsdpmodels.files.tokens import Text
 
 from ..base import Candidates, Counters, DraftBackend, ExpandRequest, check_tree, path_to
 from ._discovery import ServerInfo, discover
-from ._http import REQUEST_ERRORS, JsonClient
+from ._http import REQUEST_ERRORS, REQUEST_TIMEOUT_S, JsonClient
 from ._token_apis import LlamaServerApi, Logprobs, Prompt, TokenApi, VllmApi
 from ._vocabulary_check import check_vocabulary, separator_id
 from .draft import TranslatingDraft
 from .server import MAX_CONTEXT, PAUSE, writer_for
 
 log = logging.getLogger("dsdp.models")
+
+STARTUP_TIMEOUT_S = 120.0
+"""A server may load its model or compile kernels on the first request. That is no reason to fall back to text."""
 
 
 def open_server_draft(url: str, text: Text, vocab_size: int, report: Callable[[str], None]) -> DraftBackend:
@@ -28,7 +31,7 @@ def open_server_draft(url: str, text: Text, vocab_size: int, report: Callable[[s
     :param report: receives a line of progress.
     """
     server = discover(url)
-    client = JsonClient(server.url)
+    client = JsonClient(server.url, STARTUP_TIMEOUT_S)
     try:
         api = _token_api(server, client, text)
         draft = TokenDraft(api, client.address, server.max_context or MAX_CONTEXT, text, vocab_size)
@@ -37,6 +40,7 @@ def open_server_draft(url: str, text: Text, vocab_size: int, report: Callable[[s
         return TranslatingDraft(writer_for(server), text, vocab_size)
     finally:
         client.close()
+    client.timeout_s = REQUEST_TIMEOUT_S
     detail = f"with the top {draft.top_k}" if draft.top_k else "for greedy drafts, since it returns no"
     report(f"draft server {client.address}: using token ids {detail} log-probabilities")
     return draft

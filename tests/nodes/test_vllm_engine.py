@@ -191,7 +191,11 @@ def _healthy(connection: http.client.HTTPConnection) -> bool:
         return False
 
 
-def test_vllm_as_a_draft_server_matches_transformers(model: Path, tmp_path: Path) -> None:
+def test_vllm_as_a_draft_server_matches_transformers(
+    model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # vLLM may compile again for a new batch size.
+    monkeypatch.setattr("dsdpmodels.translate._server_draft.REQUEST_TIMEOUT_S", HANG)
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     arguments = {"model": str(model), "port": port, "max_model_len": 256, "dtype": "float32", "enforce_eager": True}
