@@ -20,6 +20,7 @@ from dsdpmodels.translate._token_apis import LlamaServerApi, VllmApi
 from dsdpmodels.translate._vocabulary_check import check_vocabulary
 from dsdpmodels.translate.server import PAUSE
 from reference_nodes.cli.main import main
+from reference_nodes.draft_models.here import is_here
 from reference_nodes.runtime.offers import load_drafter
 from tests.models.test_translate import server
 from tests.support.draft_servers import assert_matches_transformers
@@ -223,7 +224,9 @@ def test_llama_server_vocabulary_check_with_sentencepiece(tmp_path):
 @pytest.mark.model
 def test_llama_server_keeps_the_acceptance_rate_and_the_text(capsys):
     pytest.importorskip("xllamacpp")
-    assert main(["bench", "draft-server", "--model", "smollm2", "--rounds", "2", "-n", "32", "--json"]) == 0
+    if not is_here("smollm2-1.7b"):
+        pytest.skip("needs `dsdp pull smollm2-1.7b`")
+    assert main(["bench", "draft-server", "--rounds", "3", "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
     assert report["identical"]
     assert report["server_over_node"] >= 0.9
