@@ -15,6 +15,7 @@ from dsdpmodels.base import UnsupportedModel
 
 from ._chat.adapt import adapt, with_tool_list
 from ._chat.check import Render, check
+from ._chat.images import render_with_images
 from ._chat.normalize import REASONING_KEYS, Message, Tool, normalize
 from ._chat.probe import Capabilities, probe
 from ._chat.schemas import adapt_tools
@@ -47,11 +48,12 @@ class ChatTemplate:
         control: Collection[str] = (),
         tools: Sequence[Mapping[str, Any]] | None = None,
         variables: Mapping[str, Any] | None = None,
+        image_marker: str | None = None,
     ) -> tuple[str, bool]:
         """Return the prompt, and whether it has markers, which keep the conversation from forming `control` tokens.
 
         `tools`: functions that the model may call, in OpenAI's format. `variables`: additional template variables,
-        such as `enable_thinking`.
+        such as `enable_thinking`. `image_marker`: required if the messages have image slots; see `_chat.images`.
 
         Features of the conversation that the template lacks are rewritten; see `_chat`.
 
@@ -68,8 +70,15 @@ class ChatTemplate:
             if listed and not capabilities.lists_tools:
                 turns, listed = with_tool_list(turns, listed), []
             turns = adapt(turns, capabilities.adapters)
-            text = self._renderer(Steps(), settings)(turns, listed)
-            check(self._renderer(Steps(), settings), turns, listed)
+
+            def render(messages: Sequence[Message], tools: Sequence[Tool]) -> str:
+                return self._renderer(Steps(), settings)(messages, tools)
+
+            if image_marker is None:
+                text = render(turns, listed)
+                check(render, turns, listed)
+            else:
+                text = render_with_images(render, turns, listed, image_marker)
         except Exception as error:  # A template is untrusted code, and may raise anything.
             raise UnsupportedModel(f"{self._where}: the chat template refuses this conversation: {error}") from error
         text = unescaped(text)

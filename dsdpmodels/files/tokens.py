@@ -15,6 +15,7 @@ from typing import Any
 from dsdpmodels.base import BackendError, UnsupportedModel
 
 from ._chat.adapt import TAGS
+from ._chat.images import SLOT
 from ._chat.segments import CLOSE, OPEN, Content, Segment, parse
 from .chat import ChatTemplate, mark, to_plain_data, whole
 from .control_tokens import ControlTokens
@@ -208,6 +209,37 @@ class Text:
         ids = self.encode_segments(parse(text))
         return ids if self._template_for(bool(tools)) else [*self._beginning, *ids]
 
+    def encode_around_images(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        tools: Sequence[Mapping[str, Any]],
+        variables: Mapping[str, Any],
+        most: int,
+        marker: str,
+        frames: Sequence[tuple[Sequence[int], Sequence[int]]],
+    ) -> tuple[list[list[int]], list[int]]:
+        """Like :meth:`encode_chat`, for messages with n image slots; see `_chat.images`.
+
+        `frames`: by slot number, the ids before and after an image's rows. They are tokenized again with the text
+        next to them, as in transformers: Gemma 3's line breaks merge with the template's.
+
+        Returns the n + 1 runs of ids around the images, and the slot numbers in the order of the prompt.
+        """
+        pieces = SLOT.split(self._render(messages, tools, variables, marker))
+        texts = pieces[::2]
+        order = list(map(int, pieces[1::2]))
+        if sorted(order) != list(range(len(frames))):
+            raise UnsupportedModel(f"{self._files.directory}: the chat template drops or repeats an image")
+        self.check_length("".join(texts).replace(OPEN, "").replace(CLOSE, ""), most)
+        for index, number in enumerate(order):
+            before, after = frames[number]
+            texts[index] += self.decode_more(before)
+            texts[index + 1] = self.decode_more(after) + texts[index + 1]
+        runs = [self.encode_segments(parse(text), continues=index > 0) for index, text in enumerate(texts)]
+        if not self._template_for(bool(tools)):
+            runs[0][:0] = self._beginning
+        return runs, order
+
     def count_chat(
         self,
         messages: Sequence[Mapping[str, Any]],
@@ -225,13 +257,15 @@ class Text:
         messages: Sequence[Mapping[str, Any]],
         tools: Sequence[Mapping[str, Any]] | None,
         variables: Mapping[str, Any] | None,
+        image_marker: str | None = None,
     ) -> str:
         if tools and not self.takes_tools:
             raise UnsupportedModel(f"{self._files.directory}: the chat template does not support tools")
         template = self._template_for(bool(tools))
         if template is None:
             return "\n".join(message["content"] for message in spelled(to_plain_data(messages, self._control)))
-        return template.render(messages, self._control, tools, variables)[0]
+        control = self._control if image_marker is None else self._control | {image_marker}
+        return template.render(messages, control, tools, variables, image_marker)[0]
 
     @cached_property
     def eos_ids(self) -> tuple[int, ...]:

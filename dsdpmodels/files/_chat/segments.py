@@ -40,7 +40,7 @@ Segment = Markup | Content
 
 @dataclass(frozen=True, slots=True)
 class Output:
-    """A model's earlier output as the content of a message. The tags around its reasoning are markup."""
+    """The content of a message that has markup: the tags around a model's earlier reasoning, or image slots."""
 
     segments: tuple[Segment, ...]
 
