@@ -11,8 +11,12 @@ from typing import NamedTuple
 
 from dsdpmodels.files._context import context_advice
 from dsdpmodels.files.tokens import TooLong
+from dsdproto.registry import MAX_IMAGE_BYTES, MAX_IMAGES
+from dsdproto.wire.messages import Image
 from reference_nodes.errors import UsageError
 from reference_nodes.text._continuation import continue_prompt, with_typed_output
+from reference_nodes.text._image_prompt import image_prompt
+from reference_nodes.text._images import files_in, fit_contract, images_in, num_image_tokens, without_images
 from reference_nodes.text._infill import infill_prompt
 from reference_nodes.text._truncation import truncate
 from reference_nodes.text.calls import told
@@ -32,6 +36,7 @@ class Fitted(NamedTuple):
     tokens: list[int]
     left_out: int
     """Number of messages that were dropped to make it fit."""
+    images: tuple[Image, ...] = ()
 
 
 def prompt_of(target: Target, request: Request) -> list[int]:
@@ -57,7 +62,7 @@ def fitted(target: Target, request: Request) -> Fitted:
         context = f"the {target.max_context}-token context of {target.name}"
         text = f"Cannot continue: the prompt and the response so far fill {context}."
         raise RequestError(text, param="messages", code=TOO_LONG) from error
-    return Fitted(extend(prompt.tokens), prompt.left_out)
+    return prompt._replace(tokens=extend(prompt.tokens))
 
 
 def _fit(target: Target, request: Request, appended: int = 0) -> Fitted:
@@ -67,41 +72,53 @@ def _fit(target: Target, request: Request, appended: int = 0) -> Fitted:
     reserved = shortened.max_context // ANSWER_SHARE
     limit = shortened.max_context - min(request.max_tokens or reserved, reserved)
     try:
-        tokens = _encode(shortened, request)
-        if len(tokens) <= limit or not request.truncate:
-            return Fitted(tokens, 0)
+        prompt = _encode(shortened, request)
+        if len(prompt.tokens) <= limit or not request.truncate:
+            return prompt
     except RequestError as error:
         if not (request.truncate and error.code == TOO_LONG):
             raise
 
     def count_tokens(messages: Sequence[Message]) -> float:
         try:
-            return len(_encode(target, replace(request, messages=tuple(messages))))
+            return len(_encode(target, replace(request, messages=tuple(messages))).tokens)
         except RequestError:
             return inf
 
     kept = tuple(truncate(request.messages, count_tokens, limit, grid_limit, shortened.max_context))
-    return Fitted(_encode(shortened, replace(request, messages=kept)), len(request.messages) - len(kept))
+    return _encode(shortened, replace(request, messages=kept))._replace(left_out=len(request.messages) - len(kept))
 
 
 def length_of(target: Target, request: Request) -> int:
     """Count a conversation's tokens, even if it exceeds the context. Raises :class:`RequestError`."""
     try:
-        return len(_encode(target, request))
+        return len(_encode(target, request).tokens)
     except RequestError as error:
         if error.code != TOO_LONG:
             raise
+    text_only = replace(request, messages=tuple(map(without_images, request.messages)))
     with _as_request_error(target, "messages"):
-        return target.vocabulary.count_chat(*_conversation(target, request), request.variables)
+        num_text_tokens = target.vocabulary.count_chat(*_conversation(target, text_only), request.variables)
+    return num_text_tokens + num_image_tokens(images_in(request.messages))
 
 
-def _encode(target: Target, request: Request) -> list[int]:
+def _encode(target: Target, request: Request) -> Fitted:
+    assert not files_in(request.messages), "call encode_images first"
     vocabulary, most = target.vocabulary, target.max_context
     field = "messages" if request.messages else "prompt"
     if len(request.messages) + len(request.tools) > most:  # Every template writes at least one token for each.
         raise _too_long(target, None, field)
+    images = images_in(request.messages)
+    if num_image_tokens(images) >= most:
+        raise _too_long(target, None, field)
+    if not fit_contract(images):
+        limit = f"{MAX_IMAGES} tiles or {MAX_IMAGE_BYTES >> 20} MiB of embeddings"
+        raise RequestError(f"The images have over {limit}. Send fewer, or use less detail.", param=field, code=TOO_LONG)
+    tiles: tuple[Image, ...] = ()
     with _as_request_error(target, field):
-        if request.messages:
+        if images:
+            prompt, tiles = image_prompt(vocabulary.tokenizer, *_conversation(target, request), request.variables, most)
+        elif request.messages:
             prompt = vocabulary.encode_chat(*_conversation(target, request), request.variables, most)
         elif isinstance(request.prompt, str) and request.infill is not None:
             prompt = infill_prompt(vocabulary, request.prompt, request.infill, most)
@@ -115,7 +132,7 @@ def _encode(target: Target, request: Request) -> list[int]:
         raise RequestError(f"{max(prompt)} is not a token of {target.name}.", param=field, code="invalid_value")
     if len(prompt) >= most:
         raise _too_long(target, len(prompt), field)
-    return prompt
+    return Fitted(prompt, 0, tiles)
 
 
 def _conversation(target: Target, request: Request) -> tuple[Sequence[Message], Sequence[Tool]]:

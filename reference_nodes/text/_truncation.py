@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
 from math import ceil, inf
 
+from reference_nodes.text._images import images_in, num_image_tokens, without_images
 from reference_nodes.text.request import Message
 
 GRID_SHARE = 2 / 3
@@ -19,6 +20,7 @@ MIN_KEPT_SHARE = 1 / 6
 """Share of the history that fits which always stays. The grid is refined where uneven turns would leave less."""
 MESSAGE_OVERHEAD = 16
 """Characters that stand for the template's tokens around a message."""
+CHARACTERS_PER_IMAGE_TOKEN = 4
 
 
 def truncate(
@@ -99,4 +101,5 @@ def _size(message: Message) -> int:
     """Return the characters that dropping a message saves. Reasoning is excluded, since clients may stop sending it."""
     if message["role"] == "system":
         return 0
-    return MESSAGE_OVERHEAD + sum(len(str(message.get(field) or "")) for field in ("content", "tool_calls"))
+    text = sum(len(str(without_images(message).get(field) or "")) for field in ("content", "tool_calls"))
+    return MESSAGE_OVERHEAD + text + CHARACTERS_PER_IMAGE_TOKEN * num_image_tokens(images_in([message]))

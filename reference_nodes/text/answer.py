@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
-from hashlib import sha256
 from typing import Any
 
 from dsdproto.registry import CommitProfile, Role
@@ -28,6 +27,8 @@ from reference_nodes.text._budget import ReasoningBudget
 from reference_nodes.text._budget_session import BudgetSession
 from reference_nodes.text._chat_sampling import chat_sampling
 from reference_nodes.text._continuation import ends_in_reasoning
+from reference_nodes.text._domains import cache_domain
+from reference_nodes.text._image_encoding import encode_images
 from reference_nodes.text._infill import infill_ends
 from reference_nodes.text._lanes import in_lane, lane_for, size_of_request
 from reference_nodes.text._model_defaults import with_model_defaults
@@ -211,6 +212,7 @@ async def open_answer(
         possible = not request.receipt and request.logprobs is None
         request = replace(request, quorum=possible and await gather_voters(node, node.since))
     begin = time.perf_counter()
+    request = await encode_images(node, target, request)
     # A long prompt would block the event loop. For a short one, switching threads costs more than it saves.
     bound = request.shape is not None or request.calls.binds
     size = size_of_request(request)
@@ -242,7 +244,7 @@ def _open(
         leader=leader or _leader(node, target, voting=bool(request.quorum)),
         wait=request.wait,
         patience=request.patience,
-        domain=_domain(node, request.cache_salt, request.guest),
+        domain=cache_domain(node, request.cache_salt, request.guest),
         followers=request.followers,
         logprobs=request.logprobs,
         receipt=request.receipt,
@@ -258,23 +260,12 @@ def _is_remembered(whose: str, request: Request) -> bool:
     return request.guest is None and (whose == "all" or (whose == "salted" and request.cache_salt is not None))
 
 
-def _domain(node: Node, salt: str | None, guest: bytes | None) -> bytes | None:
-    """Return the domain whose sessions may share a prefix cache (clause V-20).
-
-    It cannot be derived from the salt alone, and no salt gives access to a guest's domain (clause G-6).
-    """
-    if salt is None and guest is None:
-        return None
-    purpose = "dsdp cache salt" if guest is None else "dsdp guest domain"
-    secret = b"" if node.identity is None else node.identity.secret(purpose)
-    return sha256(secret + (guest or b"") + (salt or "").encode("utf-8", "surrogatepass")).digest()
-
-
 def _contract(target: Target, request: Request, unenforced: set[str]) -> tuple[Contract, Contract | None, int]:
     """Return the contract, its variant for after a reasoning budget (if any), and the number of dropped messages."""
     if request.chat_defaults:
         request = chat_sampling(target.vocabulary.files.path).apply(request)
-    (prompt, left_out), vocabulary = fitted(target, request), target.vocabulary
+    prompt, left_out, images = fitted(target, request)
+    vocabulary = target.vocabulary
     room = target.max_context - len(prompt)
     seed = int.from_bytes(os.urandom(8)) if request.seed is None else request.seed
     ends = dict.fromkeys((*vocabulary.stop_tokens, *(infill_ends(vocabulary) if request.infill else ())))
@@ -286,7 +277,8 @@ def _contract(target: Target, request: Request, unenforced: set[str]) -> tuple[C
         sampling=request.sampling,
         seed=seed,
         stop_tokens=(*(() if request.ignore_eos else ends), *request.stop_tokens),
-        model=target.name if target.offered else "",
+        model=target.name if target.offered or images else "",
+        images=images,
         commit_profile=CommitProfile.QUORUM if request.quorum else CommitProfile.SOLO,
     )
     contract = make(parameters=parameters_of(request, target, prompt, unenforced))

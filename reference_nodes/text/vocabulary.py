@@ -118,6 +118,13 @@ class Vocabulary:
             return sum(len(message["content"].encode()) + 1 for message in messages) - 1
         return self._text.count_chat(messages, tools, variables)
 
+    @property
+    def tokenizer(self) -> Text:
+        """The model's tokenizer. Raises ModelError for the test model."""
+        if self._text is None:
+            raise ModelError(f"{self.name} has no tokenizer")
+        return self._text
+
     def _bytes(self, text: str) -> list[int]:
         """Map the text's bytes to token IDs, for TM-1, which has no tokenizer."""
         return [4 + byte % (self.size - 4) for byte in text.encode()]

@@ -78,9 +78,9 @@ def test_truncation_keeps_whole_turns_and_leaves_room_for_the_response(
     turn = [HELLO, {"role": "assistant", "content": "so"}]
     talk = [SYSTEM, HELLO, call, {"role": "tool", "content": "rain"}, *turn * 40, HELLO]
     target = Target("parrot", Vocabulary(model), context, True)
-    tokens, left_out = fitted(target, read_chat({"messages": talk, "truncation": "auto", "max_tokens": max_tokens}))
+    tokens, left_out, _ = fitted(target, read_chat({"messages": talk, "truncation": "auto", "max_tokens": max_tokens}))
     kept = read_chat({"messages": [SYSTEM, *talk[1 + left_out :]]})
-    assert kept.messages[1]["role"] == "user" and fitted(target, kept) == (tokens, 0)
+    assert kept.messages[1]["role"] == "user" and fitted(target, kept) == (tokens, 0, ())
     most = context - (max_tokens or context // 4)
     assert most // 4 <= len(tokens) <= most
 

@@ -1,0 +1,19 @@
+"""Derive a request's cache domain."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+
+from reference_nodes.running import Node
+
+
+def cache_domain(node: Node, salt: str | None, guest: bytes | None) -> bytes | None:
+    """Return the domain whose sessions may share a prefix cache (clause V-20).
+
+    It cannot be derived from the salt alone, and no salt gives access to a guest's domain (clause G-6).
+    """
+    if salt is None and guest is None:
+        return None
+    purpose = "dsdp cache salt" if guest is None else "dsdp guest domain"
+    secret = b"" if node.identity is None else node.identity.secret(purpose)
+    return sha256(secret + (guest or b"") + (salt or "").encode("utf-8", "surrogatepass")).digest()
