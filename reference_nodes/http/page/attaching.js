@@ -1,13 +1,15 @@
-// Text files attached to the next message by file picker, drop or paste. A file is { name, text }.
+// Files attached to the next message by file picker, camera, drop or paste. A file is { name, text } or { name, image: a data URL }.
 
 import { byId, element } from "./element.js";
 import { ask } from "./events.js";
+import { isImageFile, readImage } from "./images.js";
 import { contextLength } from "./models.js";
 
 const MOST_BYTES = 2e6; // per message: about 500,000 tokens, and half of the server's body limit
 const CHARACTERS_PER_TOKEN = 5; // a high estimate, to avoid false warnings
-const [list, news, chooser] = ["attached", "attach-news", "attach-files"].map(byId);
-let waiting = []; // { file, bytes }
+const MAX_IMAGES = 16; // per message
+const [list, news] = ["attached", "attach-news"].map(byId);
+let waiting = []; // { file, bytes of text }
 let reading = Promise.resolve();
 
 // Resolves to the files once all are read, or to null if one was rejected meanwhile, so the user sees that first.
@@ -23,13 +25,14 @@ export function detachAll() {
   draw();
 }
 
-// Shows a file's name, which expands to its text. removed: if given, the handler of a Remove button.
-export function fileView({ name, text }, removed) {
+// Shows an image, or a file's name, which expands to its text. removed: if given, the handler of a Remove button.
+export function fileView({ name, text, image }, removed) {
+  const remove = removed ? element("button", { type: "button", class: "quiet", "aria-label": `Remove ${name}`, onclick: removed }, "Remove") : "";
+  if (image) return element("div", { class: "file" }, element("img", { src: image, alt: name, title: name }), remove);
   const lines = text.trimEnd().split("\n").length;
   const size = element("small", {}, `${lines.toLocaleString("en")} line${lines === 1 ? "" : "s"}`);
   const fold = element("details", {}, element("summary", {}, element("bdi", {}, name), " ", size));
   fold.addEventListener("toggle", () => fold.append(element("pre", { tabindex: 0 }, text)), { once: true });
-  const remove = removed ? element("button", { type: "button", class: "quiet", "aria-label": `Remove ${name}`, onclick: removed }, "Remove") : "";
   return element("div", { class: "file" }, fold, remove);
 }
 
@@ -46,15 +49,23 @@ function attach(files) {
   for (const file of files) reading = reading.then(() => read(file));
 }
 
+async function addImage(file) {
+  if (waiting.filter((one) => one.file.image).length >= MAX_IMAGES) throw new Error(`A message can have ${MAX_IMAGES} images.`);
+  const image = await readImage(file);
+  waiting.push({ file: { name: file.name, image }, bytes: 0 });
+  draw();
+}
+
 async function read(file) {
   try {
+    if (isImageFile(file)) return await addImage(file);
     if (waiting.reduce((sum, { bytes }) => sum + bytes, file.size) > MOST_BYTES)
       throw new Error(`Attachments are limited to ${MOST_BYTES / 1e6} MB per message. Attach only the relevant part.`);
     const bytes = await file.arrayBuffer().catch(() => Promise.reject(new Error("It is a folder, or cannot be read.")));
     const { text } = await (await ask("/dsdp/text", bytes)).json();
     waiting.push({ file: { name: file.name, text }, bytes: file.size });
     draw();
-    const characters = waiting.reduce((sum, { file }) => sum + file.text.length, 0);
+    const characters = waiting.reduce((sum, { file }) => sum + (file.text?.length ?? 0), 0);
     if (characters > CHARACTERS_PER_TOKEN * contextLength()) {
       const limit = `the model's context of ${contextLength().toLocaleString("en")} tokens`;
       news.append(element("p", {}, `With ${file.name}, this message probably exceeds ${limit}. Attach only the relevant part.`));
@@ -64,12 +75,15 @@ async function read(file) {
   }
 }
 
-byId("attach").addEventListener("click", () => chooser.click());
-chooser.addEventListener("change", () => {
-  attach([...chooser.files]);
-  chooser.value = "";
-  byId("question").focus();
-});
+for (const id of ["attach", "camera"]) {
+  const chooser = byId(`${id}-files`);
+  byId(id).addEventListener("click", () => chooser.click());
+  chooser.addEventListener("change", () => {
+    attach([...chooser.files]);
+    chooser.value = "";
+    byId("question").focus();
+  });
+}
 byId("question").addEventListener("paste", (event) => {
   const { files, types } = event.clipboardData;
   // Office programs copy an image of the text along with the text itself.

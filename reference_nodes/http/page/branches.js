@@ -34,7 +34,15 @@ export function choose(chat, message) {
 
 // Returns the text sent to the model. A user message has `content` and optional `files`, which come first; a response has `runs`.
 export const textOf = ({ content, files = [], runs }) =>
-  content === undefined ? runs.map(([text]) => text).join("") : [...files.map(fenced), content].filter(Boolean).join("\n\n");
+  content === undefined ? runs.map(([text]) => text).join("") : [...files.filter(({ image }) => !image).map(fenced), content].filter(Boolean).join("\n\n");
+
+export const imagesOf = ({ files = [] }) => files.map(({ image }) => image).filter(Boolean);
+
+// Returns a message's content in the format of Chat Completions.
+export function contentOf(message) {
+  const parts = imagesOf(message).map((url) => ({ type: "image_url", image_url: { url } }));
+  return parts.length ? [...parts, { type: "text", text: textOf(message) }] : textOf(message);
+}
 
 // The fence is longer than any in the file, so the file's content cannot close it.
 function fenced({ name, text }) {

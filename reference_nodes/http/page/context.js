@@ -2,17 +2,17 @@
 // A response has `context`: { size, used } in tokens and { left_out } in messages. `figures.tooLong` marks a rejected
 // request: "chat" if dropping old messages would help, "body" if it exceeded the server's body limit, else "message".
 
-import { path, textOf } from "./branches.js";
+import { contentOf, path, textOf } from "./branches.js";
 import { byId } from "./element.js";
 
 const NEARLY = 0.85;
 
-// Whether a request was rejected as too long. Its user message is then omitted from later requests.
-export const refused = (answer) => Boolean(answer?.figures?.tooLong) && !textOf(answer);
+// Whether a request was rejected as too long, or for an image. Its user message is then omitted from later requests.
+export const refused = (answer) => Boolean(answer?.figures?.tooLong || answer?.figures?.badImage) && !textOf(answer);
 
 // Returns the messages to send when requesting `answer`.
 export const sentFor = (chat, answer) =>
-  path(chat, answer.parent).filter((message, place, all) => textOf(message) && !refused(all[place + 1]));
+  path(chat, answer.parent).filter((message, place, all) => contentOf(message) && !refused(all[place + 1]));
 
 export function showFull(context) {
   byId("context").hidden = !context;

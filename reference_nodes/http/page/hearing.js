@@ -111,6 +111,7 @@ export async function hear(chat, message, view, source, fitted) {
     if (fault.name !== "AbortError") Object.assign(figures, { cut: fault.message, fault: true });
     if (fault.code === "context_length_exceeded") figures.tooLong = fault.param === "truncation" ? "chat" : "message";
     if (fault.code === "too_large") figures.tooLong = "body";
+    if (fault.code === "images_unsupported" || fault.code === "invalid_image") figures.badImage = true;
   }
   message.runs = view.words.runs;
   const left = mine.controller.signal.aborted && !mine.stopped;

@@ -2,7 +2,7 @@
 
 import { AnswerView } from "./answer.js";
 import { attached, detachAll } from "./attaching.js";
-import { add, beside, choose, newChat, path, textOf } from "./branches.js";
+import { add, beside, choose, contentOf, imagesOf, newChat, path, textOf } from "./branches.js";
 import { refused, sentFor, showContext } from "./context.js";
 import { copyButton } from "./copying.js";
 import { button, byId, element } from "./element.js";
@@ -54,6 +54,7 @@ async function listen(message, source) {
   const mine = chat;
   const view = new AnswerView(message.runs, message.thought);
   if (!message.answer && loadingText()) view.wait(loadingText());
+  else if (!message.answer && imagesOf(path(chat, message.parent).at(-1) ?? {}).length) view.wait("Reading the image …");
   now.append(view.element);
   follow(true);
   if (message.runs.length) typeset([view]);
@@ -64,7 +65,7 @@ async function listen(message, source) {
 const markContext = () => showContext(chat, [...past.children, ...now.children]);
 
 function request(message) {
-  const messages = sentFor(chat, message).map((each) => ({ role: each.role, content: textOf(each) }));
+  const messages = sentFor(chat, message).map((each) => ({ role: each.role, content: contentOf(each) }));
   const system = systemPrompt();
   const truncation = chat.truncate ? "auto" : undefined;
   return { messages: system ? [{ role: "system", content: system }, ...messages] : messages, truncation, ...settings() };
@@ -76,13 +77,14 @@ function end(view, message) {
   view.end(message.figures, ...actions(message));
   const out = message.context?.left_out;
   if (out) view.note(`Dropped the first ${out === 1 ? "message" : `${out} messages`} to fit the context.`, "calm");
-  if (message.figures?.tooLong) view.offer(...waysOut(view, message));
+  if (message.figures?.tooLong || message.figures?.badImage) view.offer(...waysOut(view, message));
 }
 
-// Returns the explanation and buttons for a request that was too long.
+// Returns the explanation and buttons for a rejected request.
 function waysOut(view, message) {
   const dropped = refused(message) ? " This message is not sent with later ones." : "";
   const edit = refused(message) ? [button("Edit message", () => view.element.previousSibling.querySelector(".edit")?.click())] : [];
+  if (message.figures.badImage) return [`The model cannot read an image in this chat.${dropped}`, ...edit];
   if (message.figures.tooLong === "body") return [`The request exceeds the server's size limit. Send less, or start a new chat.${dropped}`, ...edit];
   if (message.figures.tooLong !== "chat") return [`The message is too long, even without the rest of the chat.${dropped}`, ...edit];
   const shorten = () => {
