@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
+import shlex
 import shutil
 import sys
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO
@@ -19,9 +22,9 @@ from reference_nodes.cli._chat_input import PROMPT as PROMPT
 from reference_nodes.cli._details import with_details
 from reference_nodes.cli.answer_text import report_cutoff
 from reference_nodes.cli.commands import COMMANDS
-from reference_nodes.cli.options import add_command, home_of, sampling_of, was_given
+from reference_nodes.cli.options import UsageError, add_command, home_of, sampling_of, was_given
 from reference_nodes.cli.output import Painter, WholeAnswer, say
-from reference_nodes.cli.question import add_question, request_of
+from reference_nodes.cli.question import add_question, images_of, request_of
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.textfiles import decode, lines, typed
 
@@ -34,6 +37,7 @@ HELP = f"""\
 /help, /?       show this help
 /system TEXT    set the system prompt for later messages; omit TEXT to clear it
 /think on|off|N turn reasoning on or off, or limit it to N tokens
+/image FILE     attach an image to the next message; omit FILE to remove it
 /again          regenerate the last response
 /clear          clear the chat history
 /quit           exit (or press Ctrl-D)
@@ -75,10 +79,10 @@ def run(args: argparse.Namespace) -> int:
         mdns=not args.no_mdns,
         wait=args.wait,
     )
+    chat = Chat(args, cluster)
     with cluster:
         if sys.stdin.isatty() and not args.quiet:
             say("Type /help for commands, or press Ctrl-D to exit.")
-        chat = Chat(args, cluster)
         if args.question is not None and not chat.take(typed(args.question, "the question").strip()):
             return 0
         read = _reader(args)
@@ -129,8 +133,10 @@ class Chat:
         self._args, self._cluster = args, cluster
         self._painter = Painter()
         self._num_truncated = 0
+        self._images = images_of(args)
+        """Attachments of the next message."""
         self.system = None if args.system is None else typed(args.system, "--system")
-        self.messages: list[dict[str, str]] = []
+        self.messages: list[dict[str, Any]] = []
         self.unanswered = 0
         """Number of messages that failed with an error."""
 
@@ -139,7 +145,7 @@ class Chat:
         command, _, rest = line.partition(" ")
         if starts_literally(line) or not COMMAND.fullmatch(command):
             if line:
-                self._ask([*self.messages, {"role": "user", "content": str(line)}])
+                self._send(str(line))
             return True
         match command:
             case "/help" | "/?":
@@ -148,7 +154,10 @@ class Chat:
                 self.system = rest.strip() or None
             case "/think":
                 self._set_reasoning(rest.strip())
+            case "/image":
+                self._attach(rest.strip())
             case "/clear":
+                self._images = []
                 self.messages = []
             case "/again" if self.messages:
                 self._ask(self.messages[:-1], again=True)
@@ -160,6 +169,30 @@ class Chat:
                 say(f"unknown command {command}; type /help for a list")
         return True
 
+    def _send(self, text: str) -> None:
+        from reference_nodes.text._images import content_of
+
+        content = content_of([*self._images, text])
+        self._images = []  # A rejected image must not fail later messages too.
+        self._ask([*self.messages, {"role": "user", "content": content}])
+
+    def _attach(self, text: str) -> None:
+        from reference_nodes.text._images import load_image
+
+        paths = [text.strip('"')]
+        if not os.path.exists(os.path.expanduser(paths[0])):
+            with suppress(ValueError):  # A terminal quotes the paths of dropped files as a shell would.
+                paths = shlex.split(text)
+        try:
+            added = [load_image(path, self._args.image_detail) for path in paths]
+        except UsageError as error:
+            say(str(error))
+            self.unanswered += 1
+            return
+        self._images = self._images + added if added else []
+        if not self._args.quiet:
+            say(f"attached to the next message: {', '.join(image.name for image in self._images) or 'nothing'}")
+
     def _set_reasoning(self, value: str) -> None:
         if not re.fullmatch("on|off|[0-9]{1,9}", value):
             say("use /think on, /think off, or /think N for at most N reasoning tokens")
@@ -167,7 +200,7 @@ class Chat:
         self._args.think = value != "off"
         self._args.think_budget = int(value) if value.isdigit() else None
 
-    def _request(self, messages: Sequence[dict[str, str]]) -> Request:
+    def _request(self, messages: Sequence[dict[str, Any]]) -> Request:
         args = self._args
         system = [] if self.system is None else [{"role": "system", "content": self.system}]
         request = replace(request_of(args, [*system, *messages]), retention_s=MAX_RETENTION_S, truncate=True)
@@ -179,7 +212,7 @@ class Chat:
             request = replace(request, chat_defaults=True, seed=None)
         return request
 
-    def _ask(self, messages: Sequence[dict[str, str]], again: bool = False) -> None:
+    def _ask(self, messages: Sequence[dict[str, Any]], again: bool = False) -> None:
         from dsdproto.errors import DsdpError
         from reference_nodes.text.parsing import Kind
         from reference_nodes.text.pieces import pieces_of

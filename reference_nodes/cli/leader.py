@@ -34,6 +34,8 @@ from reference_nodes.client import Started, make_contract, open_session
 from reference_nodes.node import open_node
 from reference_nodes.plain import Styled, echo
 from reference_nodes.sessions import SessionFailed
+from reference_nodes.text._image_encoding import IMAGE_ERRORS, encode_images
+from reference_nodes.text._images import ImageFile, content_of
 from reference_nodes.text._on_demand import cluster_model, full_name, load_on_demand, not_draining
 from reference_nodes.text._reasons import explain
 from reference_nodes.text.answer import open_answer, prompt_of
@@ -67,13 +69,15 @@ class Leader:
     quorum: bool
     """whether voters replicate the response, so that it survives the loss of the leader"""
 
-    async def answer(self, prompt: Prompt) -> dict[str, Any]:
+    async def answer(self, prompt: Prompt, images: Sequence[ImageFile] = ()) -> dict[str, Any]:
         """Stream a response, print its statistics unless they are disabled, and return the ``--json`` report.
 
         Raises :class:`UsageError` for an empty prompt or an unsupported schema; BackendError, SessionFailed.
         """
         args, link = self.args, self.link
-        turns = [{"role": role, "content": content} for role, content in prompt.messages or (("user", prompt.text),)]
+        messages = prompt.messages or (("user", prompt.text),)
+        turns: list[dict[str, Any]] = [{"role": role, "content": content} for role, content in messages]
+        turns[-1]["content"] = content_of([*images, turns[-1]["content"]])
         request = replace(request_of(args, prompt.text if prompt.raw else turns), quorum=self.quorum)
         before = wire_bytes(self.node, link.number)
         try:
@@ -91,7 +95,8 @@ class Leader:
         except RequestError as error:
             if error.code == "empty_prompt" or error.param == "--schema":
                 raise UsageError(error.text) from error
-            if isinstance(error.__cause__, BackendError):  # A chat template error; `--json` prints its code.
+            # For a chat template error, `--json` prints the code of the cause.
+            if isinstance(error.__cause__, BackendError) and error.code not in IMAGE_ERRORS.values():
                 raise error.__cause__ from None
             raise
         except SessionFailed as error:
@@ -100,6 +105,7 @@ class Leader:
                 served = f"this leader serves {' or '.join(self.offered)}, not {name}"
                 raise UsageError(f"{served} ({error.failure.text}): omit --model, or use another --peer") from error
             if error.failure.code == ErrorCode.CONTEXT_TOO_LONG:
+                request = await encode_images(self.node, self._target(), request)
                 tokens = len(prompt_of(self._target(), request))
                 error.args = (f"{error}. {context_advice(self.vocabulary.files.path, tokens, tokens)}",)
             await explain(self.node, error, name)

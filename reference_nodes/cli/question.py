@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from dsdproto.registry import MAX_FOLLOWERS
 from reference_nodes.cli.options import StoreGiven, add_network, add_node, add_sampling, count, sampling_of, seconds
@@ -13,6 +13,7 @@ from reference_nodes.text._voters import VOTERS as VOTERS
 from reference_nodes.text._voters import gather_voters as gather_voters
 
 if TYPE_CHECKING:
+    from reference_nodes.text._images import ImageFile
     from reference_nodes.text.request import Request
 
 
@@ -25,6 +26,15 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
         help="model to use; its tokenizer must be available on this machine (default: the cluster's model)",
     )
     parser.add_argument("--system", metavar="TEXT", help="system prompt")
+    parser.add_argument(
+        "--image", action="append", default=[], metavar="FILE", help="attach an image to the prompt; may be repeated"
+    )
+    parser.add_argument(
+        "--image-detail",
+        choices=("auto", "high"),
+        default="auto",
+        help="high reads small print better, and takes more time and tokens (default: %(default)s)",
+    )
     parser.add_argument(
         "--quiet", "-q", action="store_true", help="print only the response, without statistics or notes"
     )
@@ -98,7 +108,7 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
     add_node(network, client=True)
 
 
-def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, str]]) -> Request:
+def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, Any]]) -> Request:
     """Build a request from messages or a raw prompt, and the options of :func:`add_question`. Raises UsageError."""
     from reference_nodes.text._model_defaults import given_in
     from reference_nodes.text.request import Request
@@ -127,6 +137,13 @@ def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, str]
         reasoning_budget=budget,
         **{name: value for name, value in vars(args).items() if name in ("drafters", "followers", "wait", "patience")},
     )
+
+
+def images_of(args: argparse.Namespace) -> list[ImageFile]:
+    """Read the files of ``--image``. Raises UsageError."""
+    from reference_nodes.text._images import load_image
+
+    return [load_image(path, args.image_detail) for path in getattr(args, "image", ())]
 
 
 def some_text(text: str) -> str:

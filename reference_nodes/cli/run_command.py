@@ -31,7 +31,7 @@ from reference_nodes.cli.options import (
 from reference_nodes.cli.output import Painter, say
 from reference_nodes.cli.question import GATHER_SECONDS as GATHER_SECONDS
 from reference_nodes.cli.question import VOTERS as VOTERS
-from reference_nodes.cli.question import add_question
+from reference_nodes.cli.question import add_question, images_of
 from reference_nodes.cli.question import gather_voters as gather_voters
 from reference_nodes.cli.question import some_text as some_text
 from reference_nodes.cli.runner import run_trio
@@ -103,6 +103,7 @@ def run(args: argparse.Namespace) -> int:
     if args.receipt is not None:
         _check_receipt(args)
     prompts = _prompts(args)
+    args.image_files = images_of(args)
     args.shape = None if args.schema is None else read_shape(args.schema)
     if sys.stdout.isatty() and not args.json and not was_given(args, "max_tokens", "seed"):
         args.max_tokens = TERMINAL_MAX_TOKENS
@@ -139,6 +140,8 @@ def _prompts(args: argparse.Namespace) -> list[Prompt]:
         raise UsageError(f"unexpected argument {args.dash!r}: quote the whole prompt, and name a model with --model")
     if args.raw and args.system is not None:
         raise UsageError("--system needs the chat template, which --raw disables")
+    if args.raw and args.image:
+        raise UsageError("--image needs the chat template, which --raw disables")
     if args.raw and args.think:
         raise UsageError("--think needs the chat template, which --raw disables")
     if args.prompts is not None:
@@ -171,7 +174,7 @@ async def _run(args: argparse.Namespace, prompts: list[Prompt]) -> int:
         for number, prompt in enumerate(prompts):
             if len(prompts) > 1 and not args.json:
                 print(("\n" if number else "") + Painter().bold(f"> {prompt.text}") + "\n", flush=True)
-            report = await leader.answer(prompt)
+            report = await leader.answer(prompt, args.image_files)
             if args.json:
                 print(json.dumps(report if args.prompts is None else {"prompt": prompt.text} | report), flush=True)
     return 0

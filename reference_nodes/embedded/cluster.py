@@ -14,6 +14,7 @@ from dsdproto.registry import MAX_FOLLOWERS
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.parameters import SamplingParameters
 from reference_nodes.config import asking_config
+from reference_nodes.embedded._messages import ImageSource, with_images
 from reference_nodes.embedded.answer import Answer
 from reference_nodes.embedded.mailbox import in_thread
 from reference_nodes.embedded.thread import NodeThread
@@ -31,8 +32,8 @@ from reference_nodes.trust import load_identity
 LEADER_SECONDS = 10.0
 MOST_DRAFTERS = (1 << 16) - 1
 
-Message = Mapping[str, str]
-"""A chat message, with ``role`` (system, user or assistant) and ``content``."""
+Message = Mapping[str, Any]
+"""A chat message, with ``role`` (system, user or assistant), ``content`` and optionally ``images``."""
 
 
 class Cluster:
@@ -94,6 +95,8 @@ class Cluster:
         must_call: bool = False,
         thinking: bool | None = None,
         reasoning_budget: int | None = None,
+        images: ImageSource | Sequence[ImageSource] = (),
+        image_detail: Literal["auto", "high"] = "auto",
     ) -> Answer:
         """Return a streaming response, to be read with ``for`` or ``async for``.
 
@@ -126,6 +129,8 @@ class Cluster:
         :param must_call: constrain the response to tool calls that match their schemas.
         :param thinking: turn reasoning on or off, if the model supports both; None uses the chat template's default.
         :param reasoning_budget: end the reasoning after this many tokens, and answer; None means no limit.
+        :param images: images for the last message, each a path or the bytes of a file. They precede its text.
+        :param image_detail: ``"high"`` reads small print better, and takes more time and tokens.
 
         Raises :class:`dsdp.Error` for invalid arguments. Other errors are raised during iteration.
         """
@@ -147,7 +152,7 @@ class Cluster:
             raise UsageError("`must_call` requires `tools`, and `tools` cannot be used with a raw prompt")
         request = Request(
             model=model,
-            messages=messages,
+            messages=with_images(messages, images, image_detail),
             prompt=prompt if raw and isinstance(prompt, str) else "",
             max_tokens=max_tokens,
             sampling=SamplingParameters.from_floats(temperature, top_k, top_p),

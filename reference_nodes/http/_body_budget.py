@@ -15,6 +15,8 @@ BUDGET_BYTES = {"guest": 80 << 20, "client": 112 << 20, "owner": 128 << 20}
 """How far each kind of caller may fill the budget. The differences are reserved for the next kind."""
 HEADROOM = 4
 """A body needs this multiple of its size to be free, so that large bodies leave room for smaller ones."""
+MAX_HEADROOM_BYTES = 64 << 20
+"""Caps that requirement at twice the largest body with images, which otherwise would never fit."""
 WAIT_TIMEOUT_S = 600.0
 SCOPE_KEY = "dsdp.body_reservation"
 """Where the ASGI scope holds a request's :class:`Reservation`."""
@@ -27,7 +29,8 @@ class _Budget:
 
     def fits(self, caller: Caller, size: int) -> bool:
         """Return whether there is room. A caller may hold as much as it leaves free."""
-        return self.held[caller] + HEADROOM * size <= BUDGET_BYTES[caller.kind] - self.held.total()
+        needed = min(HEADROOM * size, MAX_HEADROOM_BYTES)
+        return self.held[caller] + needed <= BUDGET_BYTES[caller.kind] - self.held.total()
 
 
 _budget = trio.lowlevel.RunVar[_Budget]("body_budget")

@@ -18,6 +18,7 @@ from reference_nodes.http.exchange import ClientGone, read_body
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.refusals import invalid
 from reference_nodes.http.service import Service
+from reference_nodes.text._image_encoding import reads_images
 from reference_nodes.text._lanes import in_lane, lane_for
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -48,7 +49,7 @@ async def _props(service: Service, http: Http) -> Response:
         "default_generation_settings": settings,
         "model_alias": model.name,
         "model_path": model.name,
-        "modalities": {"vision": False, "audio": False},
+        "modalities": {"vision": model.target is not None and reads_images(service.node, model.target), "audio": False},
     })  # fmt: skip
 
 

@@ -17,6 +17,7 @@ CONTENT = MEDIA | {
 PROVIDER_ONLY = ("web_search", "image_generation", "tool_search", "advisor", "server_tool_use", "redacted_thinking")
 """Type prefixes of the hosted tools that coding agents add unasked, and of history that only a provider can use."""
 MAX_REPORTED = 1000
+SUPPORTED_MEDIA = "models read only text, and images in the user messages and tool results of a chat."
 
 
 def ignored_fields(fields: Fields) -> tuple[str, ...]:
@@ -24,7 +25,7 @@ def ignored_fields(fields: Fields) -> tuple[str, ...]:
     paths: list[str] = []
     for path, name, value in fields.tracked.leftovers():
         if value and name in CONTENT:
-            advice = ": this cluster reads text only." if name in MEDIA else " here; omit it."
+            advice = f" here; {SUPPORTED_MEDIA}" if name in MEDIA else " here; omit it."
             raise invalid(path, f"is not supported{advice}", "unsupported_parameter")
         if len(paths) < MAX_REPORTED:
             paths.append(path)

@@ -7,10 +7,11 @@ which ``Said`` carries new output. A ``Writer`` encodes that output in the clien
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import nullcontext
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from itertools import groupby, islice
+from string import ascii_letters, digits
 from typing import Any
 from urllib.parse import quote
 
@@ -19,8 +20,17 @@ from starlette.requests import Request as Http
 from starlette.types import Receive, Scope, Send
 
 from dsdproto.registry import ErrorCode
+from reference_nodes.http._image_parts import only_tools_have_images, with_placeholders
 from reference_nodes.http.api import Api, Writer
-from reference_nodes.http.exchange import ClientGone, Sender, answer_to, read_body, while_connected
+from reference_nodes.http.exchange import (
+    MAX_BODY,
+    MAX_BODY_WITH_IMAGES,
+    ClientGone,
+    Sender,
+    answer_to,
+    read_body,
+    while_connected,
+)
 from reference_nodes.http.fields import parse_json
 from reference_nodes.http.forms import DONE, WAITING, Form, event
 from reference_nodes.http.logprobs import of_chat, of_completion
@@ -30,6 +40,8 @@ from reference_nodes.http.several import answer_several
 from reference_nodes.http.tools import Call
 from reference_nodes.sessions import NoLeader, SessionFailed
 from reference_nodes.text._continuation import ends_in_reasoning
+from reference_nodes.text._image_encoding import can_encode
+from reference_nodes.text._images import files_in
 from reference_nodes.text._lanes import in_lane, lane_for
 from reference_nodes.text._model_defaults import given_in
 from reference_nodes.text.answer import Answer, Item, Said, open_answer
@@ -47,6 +59,7 @@ SHORT_BYTES = 1 << 15
 """A larger body is parsed off the event loop."""
 HUGE_BYTES, HUGE_OBJECTS, HUGE_AT_ONCE = 1 << 20, 1 << 14, 2
 """A body with more bytes or objects takes tens of megabytes once parsed, so each endpoint limits their concurrency."""
+BASE64_BYTES = f"{ascii_letters}{digits}+/".encode()
 IGNORED = b"dsdp-ignored"
 """Response header that lists the ignored request fields."""
 MOST_NAMED = 1000
@@ -82,7 +95,7 @@ class Answering:
 
         try:
             self._service.access.check(Http(scope).headers)
-            body = await read_body(Http(scope, receive))
+            body = await read_body(Http(scope, receive), MAX_BODY_WITH_IMAGES if api.takes_images else None)
         except ClientGone:
             return
         except ApiError as error:
@@ -90,10 +103,12 @@ class Answering:
             return
 
         async def answer_or_say_why() -> None:
-            huge = len(body) > HUGE_BYTES or body.count(b"{") > HUGE_OBJECTS
+            huge = _is_huge(body, len(body))
             error = await fault_of(partial(self._load, body)) if huge and self._service.node.upkeep else None
-            async with self._huge if huge else nullcontext():
-                if error := error or await fault_of(partial(self._serve, api, body, sender)):
+            async with AsyncExitStack() as slot:
+                if huge:
+                    await slot.enter_async_context(self._huge)
+                if error := error or await fault_of(partial(self._serve, api, body, sender, slot)):
                     await refuse(error)
 
         await while_connected(receive, answer_or_say_why)
@@ -108,13 +123,18 @@ class Answering:
         """Return the target that a request names, waiting until it is loaded. Raises :class:`RequestError`."""
         return await self._service.catalogue.find(name)
 
-    async def _serve(self, api: Api, body: bytes, sender: Sender) -> None:
-        await self._respond(api, await _read(api, body), sender)
+    async def _serve(self, api: Api, body: bytes, sender: Sender, slot: AsyncExitStack) -> None:
+        request = await _read(api, body)
+        if not _is_huge(body, _text_bytes(body, request)):
+            await slot.aclose()  # Images do not grow when parsed, and must not make long texts wait for the encoder.
+        await self._respond(api, request, sender)
 
     async def _respond(self, api: Api, request: Request, sender: Sender) -> None:
         target = await self.find(api, request.model)
         if request.tools and not request.calls.demanded and target.vocabulary.dialect.strange:
             request = replace(request, ignored=(*request.ignored, "tool_calls"))  # They may come as text.
+        if only_tools_have_images(request) and not await can_encode(self._service.node, target):
+            request = with_placeholders(request, api.field_name)
         self._report_ignored(request, sender)
         if error := await fault_of(partial(self.answer, api, request, target, sender)):
             raise api.named(error)
@@ -148,13 +168,31 @@ class Answering:
                 self._service.metrics.ended(answer)
 
 
+def _is_huge(body: bytes, size: int) -> bool:
+    return size > HUGE_BYTES or body.count(b"{") > HUGE_OBJECTS
+
+
+def _text_bytes(body: bytes, request: Request) -> int:
+    """Estimate a body's size without its images. Base64 adds a third to them, and JSON escapes may add more."""
+    return len(body) - sum(len(file.data) for file in files_in(request.messages)) * 3 // 2
+
+
+def _check_text_size(size: int) -> None:
+    if size > MAX_BODY:
+        raise ApiError(413, f"The body has over {MAX_BODY} bytes besides images, the limit here.", code="too_large")
+
+
 async def _read(api: Api, body: bytes) -> Request:
     def read() -> Request:
+        if len(body) > MAX_BODY:  # Bound the number of JSON values before parsing them.
+            _check_text_size(len(body.translate(None, BASE64_BYTES)))
         document = parse_json(body)
-        return replace(api.read(document), given=given_in(document))
+        request = api.read(document)
+        _check_text_size(_text_bytes(body, request))
+        return replace(request, given=given_in(document))
 
     # Parsing a large body or analyzing schema alternatives would block the event loop.
-    schemas = b'"oneOf"' in body or b'"$ref"' in body
+    schemas = len(body) <= MAX_BODY and (b'"oneOf"' in body or b'"$ref"' in body)
     return await in_lane(lane_for(len(body), schemas), read) if schemas or len(body) > SHORT_BYTES else read()
 
 

@@ -22,6 +22,8 @@ class Api(ABC):
 
     several = False
     """Whether a response may have several choices (``n`` > 1)."""
+    takes_images = False
+    """Whether a body may have images, and so exceed the usual size limit."""
     user_agent = ""
 
     @abstractmethod
@@ -35,6 +37,10 @@ class Api(ABC):
     def named(self, error: ApiError) -> ApiError:
         """Return an error raised after :meth:`read`, with its field names translated to this API's."""
         return error
+
+    def field_name(self, name: str) -> str:
+        """Return this API's name for a field of the parsed request."""
+        return name
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
         """Return the JSON body of an error response."""
@@ -52,8 +58,11 @@ class Api(ABC):
 class Plain(Api):
     """Adapter built from a parse function and a write function, for OpenAI's chat and text completions."""
 
-    def __init__(self, read: Callable[[object], Request], write: Write, several: bool = False) -> None:
+    def __init__(
+        self, read: Callable[[object], Request], write: Write, several: bool = False, takes_images: bool = False
+    ) -> None:
         self._read, self._write, self.several = read, write, several
+        self.takes_images = takes_images
 
     def read(self, document: object) -> Request:
         return self._read(document)
@@ -79,6 +88,9 @@ class Translated(Api):
 
     def named(self, error: ApiError) -> ApiError:
         return error if self._body is None else self._body.named(error)
+
+    def field_name(self, name: str) -> str:
+        return name if self._body is None else self._body.field_name(name)
 
 
 class Writer(ABC):

@@ -47,7 +47,7 @@ BARE = ("/chat/completions", "/completions", "/responses", "/embeddings", "/mode
 """Paths that clients request when their base URL lacks the ``/v1`` suffix."""
 TWICE = re.compile("/v1(?=/(v1|api)/)")
 """Matches a redundant ``/v1``, from clients that append the full path to a base URL that already has it."""
-CHAT = partial(Plain, partial(read_chat, logprobs=True), write_chat, True)
+CHAT = partial(Plain, partial(read_chat, logprobs=True), write_chat, True, takes_images=True)
 COMPLETION = partial(Plain, partial(read_completion, logprobs=True), write_completion, True)
 FORMS: dict[str, Callable[[], Api]] = {"/v1/messages": Messages, "/api/": Ollama}
 """Path prefixes whose error format differs from OpenAI's."""

@@ -17,7 +17,8 @@ from reference_nodes.http._body_budget import SCOPE_KEY, SMALL_BODY, Reservation
 from reference_nodes.http.refusals import ApiError
 
 MAX_BODY = 4 << 20
-"""Maximum bytes in a request body."""
+"""Maximum bytes in a request body, not counting images."""
+MAX_BODY_WITH_IMAGES = 32 << 20
 BODY_SECONDS = 30.0
 """Seconds to wait for the next chunk of a request body."""
 EVENTS = b"text/event-stream; charset=utf-8"

@@ -11,9 +11,12 @@ from itertools import groupby
 from typing import Any
 
 from dsdpmodels.files._chat.normalize import match_results
+from reference_nodes.http._image_parts import IMAGE_TYPES, read_image_list, read_image_part
+from reference_nodes.http._unsupported import SUPPORTED_MEDIA
 from reference_nodes.http.fields import Fields, checked
 from reference_nodes.http.refusals import invalid
 from reference_nodes.http.tools import read_call, read_calls
+from reference_nodes.text._images import Part, content_of
 from reference_nodes.text.request import Message, ResponsePrefix
 
 ROLES = {
@@ -95,7 +98,11 @@ def _message(value: object, where: str, is_last: bool) -> dict[str, Any]:
         content = fields.raw("refusal") or ""
         if role == "user":
             raise invalid(fields.name("content"), "is missing.", "missing_required_parameter")
-    found["content"] = text_of(content, fields.name("content"))
+    if found["role"] in ("user", "tool"):
+        parts = _read_parts(content, fields.name("content"), images=True)
+        found["content"] = content_of([*read_image_list(fields), *parts])
+    else:
+        found["content"] = text_of(content, fields.name("content"))
     for key in GO_ON:
         if fields.raw(key) and not is_last:
             raise invalid(fields.name(key), "is only valid in the last message.", "unsupported_parameter")
@@ -108,26 +115,32 @@ def _message(value: object, where: str, is_last: bool) -> dict[str, Any]:
 
 def text_of(value: object, name: str) -> str:
     """Return a message's text, joining content parts if it has any. Raises :class:`ApiError`."""
+    return "\n".join(map(str, _read_parts(value, name, images=False)))
+
+
+def _read_parts(value: object, name: str, images: bool) -> list[Part]:
     if not isinstance(value, list):
-        return checked(value, str, name)
-    texts = []
+        return [checked(value, str, name)]
+    parts: list[Part] = []
     for number, item in enumerate(value):
         if isinstance(item, str):
-            texts.append(checked(item, str, name))
+            parts.append(checked(item, str, name))
             continue
         part = Fields(item, f"{name}[{number}]")
         kind = part.take("type", str) or "text"
         if kind in WRITTEN:
-            texts.append(part.need(WRITTEN[kind], str))
+            parts.append(part.need(WRITTEN[kind], str))
             part.accept("annotations", [])
             part.accept("logprobs", [])
         elif is_text(item):
-            texts.append(_source(part, kind))
+            parts.append(_source(part, kind))
         elif kind in THOUGHT:
             part.skip(kind)
+        elif kind in IMAGE_TYPES and images:
+            parts.append(read_image_part(part, kind))
         else:
-            raise invalid(part.name("type"), f"is {kind!r}; this cluster reads text only.", "unsupported_value")
-    return "\n".join(texts)
+            raise invalid(part.name("type"), f"is {kind!r}; {SUPPORTED_MEDIA}", "unsupported_value")
+    return parts
 
 
 def is_text(part: Mapping[str, Any]) -> bool:

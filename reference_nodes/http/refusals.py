@@ -28,7 +28,13 @@ _STATUS: dict[int, tuple[int, str]] = {
     ErrorCode.QUORUM_UNAVAILABLE: (503, "quorum_unavailable"),
     ErrorCode.VERIFIER_LOST: (503, "verifier_lost"),
 }
-_REQUEST_ERROR_STATUS = {"model_not_found": 404, "model_unavailable": 503, "no_tokenizer": 503}
+_REQUEST_ERROR_STATUS = {
+    "model_not_found": 404,
+    "model_unavailable": 503,
+    "no_tokenizer": 503,
+    "overloaded": 503,
+    "encoder_failed": 500,
+}
 """HTTP status by error code for a request that never reached the cluster; 400 for any other code."""
 
 

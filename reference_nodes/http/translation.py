@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from reference_nodes.http._image_parts import is_inline_image
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import ignored_fields
 from reference_nodes.http.fields import Fields, agreed, checked
@@ -93,12 +94,12 @@ class Translation:
     def give(self, call: object, content: object, own: str) -> None:
         """Append the result of the tool call with id ``call``.
 
-        Non-text parts, such as images, are replaced by their type and reported as ignored, so the agent can continue.
+        Unreadable parts, such as PDFs, are replaced by their type and reported as ignored, so the agent can continue.
         """
         if isinstance(content, list):
             content = list(content)
             for number, part in enumerate(content):
-                if isinstance(part, Mapping) and not is_text(part):
+                if isinstance(part, Mapping) and not (is_text(part) or is_inline_image(part)):
                     content[number] = {"type": "text", "text": f"[{part.get('type')}]"}
                     self.fields.report(f"{own}:{unwrap(part).get('type')}")
         self.say({"role": "tool", "tool_call_id": call, "content": content}, own)
@@ -114,7 +115,7 @@ class Translation:
         for name, value in self.fields.rest().items():
             self.put(name, value, name)
         if "messages" in self._chat:
-            raise invalid(self._own("messages"), "is not valid for this endpoint.", "unsupported_parameter")
+            raise invalid(self.field_name("messages"), "is not valid for this endpoint.", "unsupported_parameter")
         for index, blocks in self._reasoning.items():
             self.messages[index]["reasoning_content"] = "\n".join(blocks)
         if not self.plain:
@@ -128,15 +129,16 @@ class Translation:
         if self.tools:  # A conversation may redefine a tool.
             latest = {tool["function"]["name"]: tool for tool in request.tools}
             request = replace(request, tools=tuple(latest.values()))
-        return replace(request, ignored=(*map(self._own, request.ignored), *ignored_fields(self.fields)))
+        return replace(request, ignored=(*map(self.field_name, request.ignored), *ignored_fields(self.fields)))
 
     def named(self, error: ApiError) -> ApiError:
         """Return the error with field names translated back to the client's."""
-        text = re.sub("`([^`]+)`", lambda found: f"`{self._own(found[1])}`", error.text)
-        param = None if error.param is None else self._own(error.param)
+        text = re.sub("`([^`]+)`", lambda found: f"`{self.field_name(found[1])}`", error.text)
+        param = None if error.param is None else self.field_name(error.param)
         return ApiError(error.status, text, param=param, code=error.code, retry=error.retry)
 
-    def _own(self, name: str) -> str:
+    def field_name(self, name: str) -> str:
+        """Return the client's name for a field of the chat request."""
         within = [chat for end in PLACE.finditer(name) if (chat := name[: end.start()]) in self._names]
         longest = within[-1] if within else ""
         return self._names.get(longest, "") + name[len(longest) :]

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from reference_nodes.http import HttpOptions, HttpSide, serve_http
-from reference_nodes.node import open_node
+from reference_nodes.node import Node, open_node
 from tests.live import Town
 from tests.support.parrot import write_parrot
 
@@ -77,12 +77,21 @@ class Kept:
 @contextmanager
 def living(home: Path, target: str, **options: Any) -> Iterator[HttpSide]:
     """It lives until the block ends."""
+    with running(home, target, **options) as (_, _, side):
+        yield side
+
+
+@contextmanager
+def running(home: Path, target: str, **options: Any) -> Iterator[tuple[Town, Node, HttpSide]]:
+    """Like :func:`living`, and also yield the cluster and the node."""
+    town = Town.found(home)
     started, found = threading.Event(), {}
 
     async def live() -> None:
-        config = Town.found(home).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=target)
+        config = town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=target)
         async with open_node(config) as node:
             found["side"] = await node.nursery.start(serve_http, node, HttpOptions(port=0, **options))
+            found["node"] = node
             found["token"] = trio.lowlevel.current_trio_token()
             found["over"] = over = trio.Event()
             started.set()
@@ -99,7 +108,7 @@ def living(home: Path, target: str, **options: Any) -> Iterator[HttpSide]:
     started.wait()
     assert "side" in found, "the node did not start; its traceback is above"
     try:
-        yield found["side"]
+        yield town, found["node"], found["side"]
     finally:
         found["token"].run_sync_soon(found["over"].set)
         thread.join()

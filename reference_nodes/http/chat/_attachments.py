@@ -38,7 +38,7 @@ def text_of_file(data: bytes) -> str:
         if data.startswith(BYTE_ORDER_MARKS) or (NOT_WINDOWS_1252.search(data) and not BINARY.search(text)):
             raise ApiError(400, str(error), code="unknown_encoding") from error
     if BINARY.search(text):
-        why = "This is not a text file. Only plain text is supported, not images, PDFs or office documents."
+        why = "This is not a text file. Attach plain text or images, not PDFs or office documents."
         raise ApiError(400, why, code="not_text")
     if not text.strip():
         raise ApiError(400, "The file is empty.", code="not_text")

@@ -40,6 +40,7 @@ from reference_nodes.http.requests import read_chat
 from reference_nodes.http.service import Service
 from reference_nodes.text._callers import OWNER, current_caller
 from reference_nodes.text._chat_sampling import ui_sampling
+from reference_nodes.text._image_encoding import encode_images
 from reference_nodes.text.answer import Answer
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -55,6 +56,8 @@ AT_ONCE = 12
 
 class PageApi(Api):
     """Adapter for one chat request from the web UI."""
+
+    takes_images = True
 
     def __init__(self) -> None:
         self.heard = Heard()
@@ -83,6 +86,7 @@ class Chatting(Answering):
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         assert isinstance(api, PageApi)
+        request = await encode_images(self._service.node, target, request)
         request, context = await fit(target, request, api.begun, api.thought)
         api.heard.note({"context": context})
         await api.heard.go_on(api.begun)  # the Markdown parser needs the text that this response continues

@@ -30,6 +30,7 @@ MAX_CACHE_CONTROLS = 64
 class Messages(Translated):
     """Adapter for one ``/v1/messages`` request."""
 
+    takes_images = True
     _warms = False
     """Whether the request wants no tokens and only prefills the prompt for later requests."""
 

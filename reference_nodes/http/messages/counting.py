@@ -11,6 +11,8 @@ from reference_nodes.http.exchange import Sender
 from reference_nodes.http.messages.api import Messages
 from reference_nodes.http.messages.reading import translate
 from reference_nodes.http.translation import Translation
+from reference_nodes.text._image_encoding import encode_images
+from reference_nodes.text._images import files_in
 from reference_nodes.text._lanes import in_lane, lane_for, size_of_request
 from reference_nodes.text._prompt import length_of
 from reference_nodes.text.catalogue import Target
@@ -32,6 +34,12 @@ class Counting(Answering):
         """Return a tokenizer-only target. The model is loaded only if its tokenizer is not otherwise available."""
         return (await describe_model(self._service, name)).target or await super().find(api, name)
 
+    async def _respond(self, api: Api, request: Request, sender: Sender) -> None:
+        if files_in(request.messages):  # Whether they count as images depends on the loaded model.
+            await super().find(api, request.model)
+        await super()._respond(api, request, sender)
+
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
+        request = await encode_images(self._service.node, target, request)
         lane = lane_for(size_of_request(request))
         await sender.whole({"input_tokens": await in_lane(lane, partial(length_of, target, request))})

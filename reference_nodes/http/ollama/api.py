@@ -24,6 +24,7 @@ from reference_nodes.text.request import Request
 class Ollama(Translated):
     """Adapter for one ``/api/chat`` request."""
 
+    takes_images = True
     chat = True
     asks = True
     """False if the request has no prompt and only loads the model, as some clients do in advance."""

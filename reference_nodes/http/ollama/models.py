@@ -18,8 +18,10 @@ from reference_nodes.http.exchange import ClientGone, read_body
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.ollama.reading import LATEST
 from reference_nodes.http.service import Service
+from reference_nodes.text._image_encoding import reads_images
 from reference_nodes.text._infill import fim_tokens_of
 from reference_nodes.text._on_demand import expiries
+from reference_nodes.text.catalogue import Target
 from reference_nodes.text.vocabulary import Vocabulary
 
 VERSION = "0.12.6"
@@ -70,7 +72,7 @@ def model_routes(service: Service) -> list[Route]:
             "details": entry["details"],
             "modified_at": entry["modified_at"],
             "model_info": {"general.architecture": "dsdp", "general.basename": model.name, **context},
-            "capabilities": [purpose, *(_abilities(target.vocabulary) if target else ())],
+            "capabilities": [purpose, *(_abilities(service, target) if target else ())],
             **(_modelfile_fields(target.vocabulary) if target else {}),
         })  # fmt: skip
 
@@ -92,11 +94,13 @@ async def listed_name(service: Service, name: str | None) -> str | None:
     return bare
 
 
-def _abilities(vocabulary: Vocabulary) -> list[str]:
+def _abilities(service: Service, target: Target) -> list[str]:
+    vocabulary = target.vocabulary
     able = {
         "tools": vocabulary.takes_tools,
         "thinking": vocabulary.dialect.thought,
         "insert": fim_tokens_of(vocabulary),
+        "vision": reads_images(service.node, target),
     }
     return [name for name, has in able.items() if has]
 

@@ -19,6 +19,8 @@ from reference_nodes.text.request import Request
 class Responses(Translated):
     """Adapter for one ``/v1/responses`` request."""
 
+    takes_images = True
+
     def __init__(self) -> None:
         super().__init__()
         self._asked: Mapping[str, Any] = {}

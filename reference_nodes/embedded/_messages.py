@@ -1,0 +1,53 @@
+"""Read the images of a conversation that was given to the Python client."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from os import PathLike
+
+from reference_nodes.errors import UsageError
+from reference_nodes.text._images import Part, content_of, load_image
+from reference_nodes.text.request import Message
+
+ImageSource = str | PathLike[str] | bytes
+"""A path, a ``data:`` URL or the bytes of an image file."""
+
+
+def with_images(messages: Sequence[Message], images: object, detail: str) -> tuple[Message, ...]:
+    """Load the images that the messages name, and add ``images`` to the last one. Raises :class:`UsageError`."""
+    added = _as_list(images)
+    if added and not messages:
+        raise UsageError("images need a message and the chat template, so they cannot be used with a raw prompt")
+    last = len(messages) - 1
+    return tuple(_message(message, added if index == last else [], detail) for index, message in enumerate(messages))
+
+
+def _as_list(value: object) -> list[object]:
+    if value is None:
+        return []
+    return list(value) if isinstance(value, list | tuple) else [value]
+
+
+def _message(message: Message, added: list[object], detail: str) -> Message:
+    if not isinstance(message, Mapping):
+        raise UsageError(f"a message is a mapping with `role` and `content`, not {message!r:.80}")
+    sources = _as_list(message.get("images")) + added
+    parts = _as_list(message.get("content"))
+    if not sources and not any(isinstance(part, Mapping) and "image" in str(part.get("type")) for part in parts):
+        return message
+    if message.get("role") not in ("user", "tool"):
+        raise UsageError("only user messages and tool results can have images")
+    content: list[Part] = [load_image(source, detail) for source in sources]
+    content += [_part(part, detail) for part in parts]
+    others = {key: value for key, value in message.items() if key != "images"}
+    return {**others, "content": content_of(content)}
+
+
+def _part(part: object, detail: str) -> Part:
+    match part:
+        case str(text) | {"type": "text", "text": str(text)}:
+            return text
+        case {"type": "image", "image": source, **options}:
+            return load_image(source, str(options.get("detail", detail)))
+    forms = '{"type": "text", "text": ...} or {"type": "image", "image": ...}'
+    raise UsageError(f"a content part is {forms}, not {part!r:.80}")
