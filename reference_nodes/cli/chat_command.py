@@ -172,6 +172,8 @@ class Chat:
     def _send(self, text: str) -> None:
         from reference_nodes.text._images import content_of
 
+        if self._images and not self._args.quiet:
+            say("encoding images...")
         content = content_of([*self._images, text])
         self._images = []  # A rejected image must not fail later messages too.
         self._ask([*self.messages, {"role": "user", "content": content}])

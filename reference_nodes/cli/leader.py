@@ -80,7 +80,11 @@ class Leader:
         turns[-1]["content"] = content_of([*images, turns[-1]["content"]])
         request = replace(request_of(args, prompt.text if prompt.raw else turns), quorum=self.quorum)
         before = wire_bytes(self.node, link.number)
+        if images and not (args.json or args.quiet):
+            say("encoding images...")
         try:
+            # Loading an encoder takes seconds, which would distort the reported speed.
+            request = await encode_images(self.node, self._target(), request)
             with nullcontext() if args.json else WholeAnswer() as shown:
                 async with open_answer(self.node, self._target(), request, leader=link.peer_id, spare=None) as answer:
                     done = await read_all(
@@ -105,7 +109,6 @@ class Leader:
                 served = f"this leader serves {' or '.join(self.offered)}, not {name}"
                 raise UsageError(f"{served} ({error.failure.text}): omit --model, or use another --peer") from error
             if error.failure.code == ErrorCode.CONTEXT_TOO_LONG:
-                request = await encode_images(self.node, self._target(), request)
                 tokens = len(prompt_of(self._target(), request))
                 error.args = (f"{error}. {context_advice(self.vocabulary.files.path, tokens, tokens)}",)
             await explain(self.node, error, name)

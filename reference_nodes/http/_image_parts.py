@@ -28,7 +28,9 @@ def read_image_part(part: Fields, kind: str) -> ImageFile:
     detail = part.choose("detail", tuple(DETAILS), "auto")
     if kind == "image":
         source = Fields(part.need("source", dict), part.name("source"))
-        source.discard("type", "media_type")  # The decoder detects the format.
+        source.accept("type", "base64")
+        # The decoder detects the format, whichever of these the client names.
+        source.accept("media_type", "image/jpeg", "image/png", "image/gif", "image/webp")
         field = "url" if source.has("url") else "data"
     elif isinstance(part.left.get("image_url"), dict):
         source = part.options("image_url")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from dsdpmodels._vision import ImageError, image_support
-
 from dsdpmodels.base import BackendError, ModelError
 from dsdproto.registry import DEFAULT_RETENTION_S
 from reference_nodes.running import Node

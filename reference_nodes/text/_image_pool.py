@@ -10,8 +10,8 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 import trio
-from dsdpmodels._vision import ImageEncoder, open_encoder
 
+from dsdpmodels._vision import ImageEncoder, open_encoder
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from reference_nodes.text._callers import FairThreads, current_caller

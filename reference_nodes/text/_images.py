@@ -10,7 +10,6 @@ from hashlib import sha256
 from itertools import groupby
 
 from dsdpmodels._vision import MAX_FILE_BYTES, Detail
-
 from dsdproto.registry import MAX_IMAGE_BYTES, MAX_IMAGES
 from dsdproto.wire.messages import Image
 from reference_nodes.errors import UsageError

@@ -110,7 +110,7 @@ def test_models_are_listed(client: anthropic.Anthropic) -> None:
 def test_refusals_are_anthropics(side: HttpSide, client: anthropic.Anthropic) -> None:
     image = {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": ""}}
     for error, text, fields in (
-        (anthropic.BadRequestError, "`messages[0].content[1].type` is 'image'",
+        (anthropic.BadRequestError, "`messages[0].content[1].source.data` is empty",
          {"messages": [{"role": "user", "content": [{"type": "text", "text": "x"}, image]}]}),
         (anthropic.BadRequestError, "`stop_sequences` has 17 strings", {"stop_sequences": [*map(str, range(17))]}),
         (anthropic.BadRequestError, f"prompt is too long: .* holds {ROOM}",

@@ -160,7 +160,7 @@ def test_what_ollama_takes_for_granted() -> None:
     ("fields", "param"),
     [
         ({"messages": "hello"}, "messages"),
-        ({"messages": [HELLO | {"images": ["x"]}]}, "messages[0].images"),
+        ({"messages": [HELLO | {"images": ["x"]}]}, "messages[0].images[0]"),
         ({"messages": [{"role": "robot"}]}, "messages[0].role"),
         ({"options": {"num_predict": "x"}}, "options.num_predict"),
         ({"options": {"stop": 5}}, "options.stop"),

@@ -129,9 +129,9 @@ def test_a_true_is_no_one_and_a_zero_no_false() -> None:
         ({"messages": [{"content": "x"}]}, "messages[0].role"),
         ({"messages": [{"role": "user"}]}, "messages[0].content"),
         ({"messages": [{"role": "user", "content": "\ud83d"}]}, "messages[0].content"),
-        ({"messages": [HELLO | {"images": ["x"]}]}, "messages[0].images"),
+        ({"messages": [HELLO | {"images": ["x"]}]}, "messages[0].images[0]"),
         ({"messages": [HELLO, {"role": "assistant", "content": "x", "prefix": True}, HELLO]}, "messages[1].prefix"),
-        ({"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}, "messages[0].content[0].type"),
+        ({"messages": [{"role": "user", "content": [{"type": "video_url"}]}]}, "messages[0].content[0].type"),
     ],
 )
 def test_a_refusal_names_the_field(fields: dict[str, Any], param: str) -> None:

@@ -171,7 +171,7 @@ def test_only_allowed_tools_are_shown() -> None:
         ({"input": 5}, "input"),
         ({"input": ["x"]}, "input[0]"),
         ({"instructions": "x", "input": [{"role": "user", "content": 5}]}, "input[0].content"),
-        ({"input": [{"role": "user", "content": [{"type": "input_image"}]}]}, "input[0].content[0].type"),
+        ({"input": [{"role": "user", "content": [{"type": "input_file"}]}]}, "input[0].content[0].type"),
         ({"input": [{"type": "item_reference", "id": "msg_1"}]}, "input[0]"),
         ({"input": [{"type": "function_call_output", "output": 5}]}, "input[0].output"),
         ({"instructions": 5}, "instructions"),

@@ -13,13 +13,13 @@ import httpx
 import ollama
 import openai
 import pytest
-from dsdpmodels._vision import ImageSupport
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from PIL import Image
 
 import dsdp
 from dsdplab.bench.chromium import found
+from dsdpmodels._vision import ImageSupport
 from reference_nodes.http.answering import HUGE_AT_ONCE, HUGE_BYTES
 from reference_nodes.http.exchange import MAX_BODY
 from reference_nodes.http.refusals import ApiError
@@ -249,7 +249,8 @@ def test_errors_name_the_field(http, path, body, error):
 SOURCES = JSON | st.dictionaries(st.sampled_from(["url", "data", "detail"]), JSON | st.just("data:,AAAA"))
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
+@pytest.mark.slow
+@settings(max_examples=300, deadline=None, derandomize=True)
 @given(st.sampled_from([("image", "source"), ("image_url", "image_url")]), SOURCES)
 def test_any_image_part_is_read_or_refused(names, source):
     with suppress(ApiError):

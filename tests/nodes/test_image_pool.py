@@ -4,9 +4,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from dsdpmodels._vision import ImageError
 from trio.testing import wait_all_tasks_blocked, wait_all_threads_completed
 
+from dsdpmodels._vision import ImageError
 from dsdpmodels.compute import Compute
 from reference_nodes.text import _image_pool
 from reference_nodes.text._callers import Caller, current_caller

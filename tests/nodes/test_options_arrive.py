@@ -44,6 +44,8 @@ ELSEWHERE = {"--stop", "--quiet", "--name", "--home", "--peer", "--interface", "
 """These act on the machine that asks."""
 REASONING = {"--no-think", "--think-budget"}
 """See test_thinking_clients.py."""
+IMAGES = {"--image", "--image-detail"}
+"""See test_image_input.py."""
 RUN_ALONE = {"--raw": [], "--json": [], "--schema": ["a.json"], "--receipt": ["a.json"], "--prompts": ["a.txt"]}
 
 
@@ -105,7 +107,7 @@ def prompt(*texts: str) -> list[int]:
 def test_no_option_is_without_a_test(command: str) -> None:
     parser = make_parser([command]).parse_args([command]).parser
     options = {max(action.option_strings, key=len) for action in parser._actions if action.option_strings}
-    assert options == {*GIVEN, *ELSEWHERE, *REASONING, *(RUN_ALONE if command == "run" else ())}
+    assert options == {*GIVEN, *ELSEWHERE, *REASONING, *IMAGES, *(RUN_ALONE if command == "run" else ())}
 
 
 @in_trio
