@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import os
 import re
-import shlex
 import shutil
 import sys
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
@@ -16,6 +15,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from dsdproto.registry import MAX_RETENTION_S
+from dsdpsystem._processes import split
 from reference_nodes._display.overview import share_text
 from reference_nodes.cli._chat_input import FENCE, question, starts_literally
 from reference_nodes.cli._chat_input import PROMPT as PROMPT
@@ -184,7 +184,7 @@ class Chat:
         paths = [text.strip('"')]
         if not os.path.exists(os.path.expanduser(paths[0])):
             with suppress(ValueError):  # A terminal quotes the paths of dropped files as a shell would.
-                paths = shlex.split(text)
+                paths = split(text)
         try:
             added = [load_image(path, self._args.image_detail) for path in paths]
         except UsageError as error:
