@@ -14,15 +14,17 @@ from dsdproto._image_transfer import STALL_TIMEOUT_S, WINDOW, ImageTransfer
 from dsdproto._images import make_image, rows_of, with_images, with_rows, without_rows
 from dsdproto.commit.ledger import Ledger
 from dsdproto.commit.records import Founded
-from dsdproto.effects import Received, Refuse, Send
+from dsdproto.effects import Computed, Received, Refuse, Send
 from dsdproto.errors import LocalError, PeerError
 from dsdproto.policy._draft_context import without_spans
 from dsdproto.registry import DEFAULT_RETENTION_S, CommitProfile, ErrorCode, Feature, Role
+from dsdproto.roles.stage import Stage
+from dsdproto.roles.work import LayersDone
 from dsdproto.state.names import names_from
 from dsdproto.wire.codec import decode_payload, encode_payload
-from dsdproto.wire.messages import Assign, ImageData, ImageRequest, Verdict
+from dsdproto.wire.messages import Assign, ImageData, ImageRequest, Passed, Rows, Seat, Verdict
 from dsdproto.wire.parameters import Parameters, encode_parameters
-from tests.cluster import TARGET, Cluster, alone, contract
+from tests.cluster import TARGET, Cluster, alone, contract, holds
 from tests.core.test_sessions_parameters import said
 
 
@@ -204,3 +206,22 @@ def test_link_memory_is_bounded():
     assert caught.value.code == ErrorCode.OVERLOADED
     receiver.close((0, 0))
     request(receiver, terms, 9)
+
+
+def test_stage_computes_whole_runs_and_answers_abandoned_ones():
+    stage = Stage((holds(4, 16),))
+    seat = Seat(model=f"tm-1:{TARGET}", first=4, last=16, slots=8, max_context=8)
+    (allocation,) = stage.handle(Received(0, 1, seat), 0.0)
+    stage.handle(Computed(allocation.job, None), 0.0)
+
+    def send(job, slot, ahead):
+        coordinates = struct.pack(">4I", slot, slot, slot, ahead)
+        rows = Rows(job=job, slots=(slot,), parents=(0,), rows=bytes([job]), coordinates=coordinates)
+        return stage.handle(Received(0, 1, rows), 0.0)
+
+    assert send(1, slot=0, ahead=1) == []
+    assert send(2, slot=0, ahead=1) == [Send(0, 1, Passed(job=1, rows=b"\0", compute_us=0))]
+    (compute,) = send(3, slot=1, ahead=0)
+    assert (compute.work.slots, compute.work.rows) == ((0, 1), b"\2\3")
+    replies = stage.handle(Computed(compute.job, LayersDone(b"ab", 0.0)), 0.0)
+    assert [(each.message.job, each.message.rows) for each in replies] == [(2, b"a"), (3, b"b")]

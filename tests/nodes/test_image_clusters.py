@@ -1,0 +1,124 @@
+"""A prompt with images gives the same tokens alone, with drafts, split over machines, and after a verifier dies."""
+
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+import trio
+
+from dsdplab.bench._vision_files import draw_picture
+from dsdpmodels._vision import open_encoder
+from dsdpmodels.compute import Compute
+from dsdpmodels.files.hub_cache import HubName, is_whole
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.files.tokens import Text
+from dsdproto._images import ImageToken, with_placeholders
+from dsdproto.registry import Role
+from dsdproto.roles import group
+from dsdproto.roles.client import Committed
+from dsdproto.sampling import SamplingParameters
+from reference_nodes.client import make_contract, open_session
+from tests.live import Brake, Guest, Town, vocabulary
+
+GATEWAY = (Role.CLIENT, Role.LEADER)
+TRAINED = "HuggingFaceTB/SmolVLM-500M-Instruct"
+COMPUTE = Compute(threads=1)
+
+
+async def wait_until(node, condition):
+    while not condition():
+        with trio.move_on_after(0.05):
+            await node.peers.wait_for_change()
+
+
+async def open_inner_nursery(task_status):
+    async with trio.open_nursery() as nursery:
+        task_status.started(nursery)
+        await trio.sleep_forever()
+
+
+def verifier_offers(node):
+    links = node.host.machine.links.values()
+    return [offer for link in links for offer in link.peer.models if offer.role == Role.VERIFIER]
+
+
+async def generate(node, contract, drafters=0, interrupt=None):
+    """Return each token with its logprobs, which show differences that sampling would hide."""
+    async with open_session(node, contract, max_drafters=drafters, logprobs=5, domain=bytes(32)) as session:
+        if interrupt is not None:
+            await interrupt()
+        blocks = [item async for item in session if isinstance(item, Committed)]
+    return [pair for block in blocks for pair in zip(block.tokens, block.logprobs, strict=True)]
+
+
+async def check_same_tokens(home, model, prompt, images, draft):
+    town = Town.found(home)
+    async with trio.open_nursery() as nursery:
+        leader = (await Guest.arrive(nursery, town.config(*GATEWAY))).node
+
+        async def start(role, peer=leader, nursery=nursery, **options):
+            options["draft_for" if role is Role.DRAFTER else "target"] = model
+            config = town.config(role, peers=(str(peer.address),), compute=COMPUTE, **options)
+            return await Guest.arrive(nursery, config)
+
+        doomed = await nursery.start(open_inner_nursery)
+        whole = await start(Role.VERIFIER, nursery=doomed)
+        await wait_until(leader, lambda: verifier_offers(leader))
+        contract = make_contract(
+            vocabulary(model),
+            prompt,
+            max_tokens=48,
+            sampling=SamplingParameters.from_floats(0.8),
+            model=verifier_offers(leader)[0].name,
+            images=images,
+        )
+        expected = await generate(leader, contract)
+        assert await generate(leader, replace(contract, images=None)) != expected
+
+        brake = Brake(whole.node, leader)
+        await start(Role.DRAFTER, draft=draft)
+        await leader.wait_for(Role.DRAFTER)
+        drafted = await generate(leader, contract, drafters=1)
+        assert drafted == expected
+        assert whole.node.host.machine.roles[Role.VERIFIER].counters.nodes > 0
+
+        head = await start(Role.VERIFIER, layers="0:1")
+
+        async def fail_over():
+            await brake.stopped()
+            await start(Role.STAGE, head.node, layers="1:")  # Until now, the head offered no model.
+            await wait_until(leader, lambda: len(verifier_offers(leader)) == 2)
+            doomed.cancel_scope.cancel()
+            brake.go()
+
+        brake.stop(len(prompt) + len(expected) // 2)
+        assert await generate(leader, contract, interrupt=fail_over) == expected
+        assert head.node.host.machine.roles[Role.VERIFIER].counters.verdicts > 0
+        assert await generate(leader, contract, drafters=1) == expected
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.usual("gemma-3")
+@pytest.mark.parametrize("family", ["smolvlm", "qwen-3.5", "gemma-3", "gemma-4-31b"])
+def test_random_models(tmp_path, monkeypatch, family):
+    from tests.support.vision_models import HIDDEN, TinyVision
+
+    monkeypatch.setattr(group, "PIECE", 4 * HIDDEN * 5)  # Each image then spans more ROWS than may be unanswered.
+    tiny = TinyVision(family, tmp_path / "model")
+    inputs, _ = tiny.reference([(4, 7), (6, 5)])
+    images = dict.fromkeys(token.image for token in inputs if isinstance(token, ImageToken))
+    model = str(tiny.folder.path)
+    trio.run(check_same_tokens, tmp_path, model, with_placeholders(inputs), tuple(images), model)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not is_whole(HubName(TRAINED)), reason=f"needs dsdp pull {TRAINED}")
+def test_trained_model(tmp_path):
+    files = locate(TRAINED)
+    with closing(open_encoder(files, COMPUTE)) as encoder:
+        picture = encoder.encode(draw_picture(1, (640, 480)))
+    text = Text(files.path)
+    before = text.encode("User:")
+    prompt = (*before, *picture.tokens, *text.encode("Describe this image in detail.\nAssistant:"))
+    images = [replace(image, position=image.position + len(before)) for image in picture.images]
+    trio.run(check_same_tokens, tmp_path, TRAINED, prompt, images, f"{TRAINED}:q4")
