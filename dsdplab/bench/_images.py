@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 import tempfile
 from base64 import b64encode
 from contextlib import AsyncExitStack, closing, suppress
@@ -11,7 +13,6 @@ from pathlib import Path
 from statistics import geometric_mean
 from typing import Any
 
-import psutil
 import trio
 
 from dsdplab.bench._machine_load import LoadMeter
@@ -19,6 +20,8 @@ from dsdplab.bench._servers import SETTLE_S, Runner, Server
 from dsdplab.bench._temporary_home import temporary_home
 from dsdplab.bench._up_cluster import DSDP, _free_ports, cores, start_machine
 from dsdplab.bench._vision_files import draw_picture, export_projector
+from dsdpmodels._vision._config import processor_settings
+from dsdpmodels.files._encoder_names import PROCESSOR_FILES
 from dsdpmodels.files.dense import MULTIMODAL
 from dsdpmodels.files.gguf_export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_json, read_weights
@@ -30,9 +33,10 @@ from reference_nodes.errors import UsageError
 
 QUESTION = "Describe this image in detail."
 FOLLOW_UP = "Which colors does it have, and where?"
+SIZE = 1024, 512
+"""Two tiles and an overview. llama.cpp always splits a picture, so this is the least work that both servers can do."""
 CONTEXT = "4096"
 START_TIMEOUT_S = 300.0
-IDLE_PERCENT = 10
 
 
 async def bench_images(
@@ -49,10 +53,12 @@ async def bench_images(
         mmproj = work / "mmproj.gguf"
         say("writing the GGUF files")
         write_gguf(gguf, read_config(source), read_weights(source), source, "Q8_0")
-        export_projector(source, mmproj)
+        export_projector(source, mmproj, max(SIZE))
         llama = [llama_server, "-m", str(gguf), "--mmproj", str(mmproj), "-t", str(len(cores())), "-c", CONTEXT]
         llama += ["--device", "none", "--no-mmproj-offload", "--host", LOOPBACK, "--port"]
-        commands = {"llama.cpp": llama, "dsdp": _up(gguf)} | ({"dsdp, folder": _up(source)} if with_folder else {})
+        commands = {"llama.cpp": llama, "dsdp": _up(gguf)}
+        if with_folder:
+            commands["dsdp, folder"] = _up(_with_same_tiles(source, work / "folder"))
         runners = []
         prompt_tokens = []
         for index, (name, command) in enumerate(commands.items()):
@@ -76,16 +82,25 @@ async def bench_images(
 
 def _up(model: Path) -> list[str]:
     network = "--interface", LOOPBACK, "--port", str(_free_ports()), "--no-mdns"
-    return [*DSDP, "up", "--model", str(model), "--device", "cpu", "--max-context", CONTEXT, *network, "--http"]
+    # Without fixed roles, a new node would spend minutes on measuring draft models.
+    options = "--roles", "leader,verifier", "--device", "cpu", "--max-context", CONTEXT
+    return [*DSDP, "up", "--model", str(model), *options, *network, "--http"]
+
+
+def _with_same_tiles(source: Path, folder: Path) -> Path:
+    shutil.copytree(source.absolute(), folder, copy_function=os.symlink, ignore=lambda *_: PROCESSOR_FILES)
+    settings = processor_settings(source) | {"size": {"longest_edge": max(SIZE)}}
+    (folder / PROCESSOR_FILES[0]).write_text(json.dumps(settings), "utf-8")
+    return folder
 
 
 def _question(seed: int) -> list[dict[str, Any]]:
-    url = f"data:image/jpeg;base64,{b64encode(draw_picture(seed)).decode()}"
-    return [{"type": "image_url", "image_url": {"url": url}}, {"type": "text", "text": QUESTION}]
+    url = f"data:image/jpeg;base64,{b64encode(draw_picture(seed, SIZE)).decode()}"
+    return [{"type": "image_url", "image_url": {"url": url, "detail": "high"}}, {"type": "text", "text": QUESTION}]
 
 
 async def _warm_up(process: trio.Process, log: Path, port: int) -> int:
-    """Wait until a server has answered about a picture and is idle. Return the tokens of that prompt."""
+    """Wait until a server has answered about a picture. Return the tokens of that prompt."""
     body = json.dumps({"messages": [{"role": "user", "content": _question(0)}], "max_tokens": 4})
 
     def ask() -> int:
@@ -98,15 +113,11 @@ async def _warm_up(process: trio.Process, log: Path, port: int) -> int:
                 raise ChildFailed(f"the server refused the picture: {response.read(500)!r}")
         return 0
 
-    count = 0
     with trio.move_on_after(START_TIMEOUT_S):
-        usage = psutil.Process(process.pid)
         while process.poll() is None:
-            count = count or await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
-            usage.cpu_percent()
-            await trio.sleep(SETTLE_S)
-            if count and usage.cpu_percent() < IDLE_PERCENT:  # A new node first measures its draft models.
+            if count := await trio.to_thread.run_sync(ask, abandon_on_cancel=True):
                 return count
+            await trio.sleep(SETTLE_S)
     raise ChildFailed(f"the server did not start. The end of its log:\n{tail(log)}")
 
 

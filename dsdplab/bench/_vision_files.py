@@ -35,8 +35,8 @@ def draw_picture(seed: int, size: tuple[int, int] = (1024, 1024)) -> bytes:
     return file.getvalue()
 
 
-def export_projector(folder: Path, path: Path) -> None:
-    """Write a SmolVLM folder's encoder in F16. Without `preproc_image_size`, llama.cpp uses one tile, as we do."""
+def export_projector(folder: Path, path: Path, longest_edge: int = 2048) -> None:
+    """Write a SmolVLM folder's encoder in F16. Pictures are scaled to `longest_edge` pixels, and then tiled."""
     config = read_json(folder / "config.json")
     tower = config["vision_config"]
     tensors = {
@@ -46,7 +46,7 @@ def export_projector(folder: Path, path: Path) -> None:
         if VISION_TENSOR.match(name)
     }
     sizes = {"projector.scale_factor": config["scale_factor"], "projection_dim": config["text_config"]["hidden_size"]}
-    write_projector(path, "idefics3", tower, tensors, sizes)
+    write_projector(path, "idefics3", tower, tensors, sizes | {"preproc_image_size": longest_edge})
 
 
 def write_projector(

@@ -23,8 +23,8 @@ def add(kinds: Any) -> None:
         run,
         "questions about pictures, beside llama.cpp's server",
         "Export SmolVLM as a Q8_0 GGUF file with an F16 mmproj file, and serve them with `dsdp up` and llama-server on "
-        "the same cores. The servers take turns to describe a new picture and answer a follow-up. Exit code 1 if "
-        f"their prompts differ by more than {MAX_PROMPT_DIFFERENCE} tokens.",
+        "the same cores, without a draft model. The servers take turns to describe a new picture of three tiles, and "
+        f"answer a follow-up. Exit code 1 if their prompts differ by more than {MAX_PROMPT_DIFFERENCE} tokens.",
         "dsdp bench images\ndsdp bench images --folder --pictures 8 --json",
     )
     option = parser.add_argument

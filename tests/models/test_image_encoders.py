@@ -157,9 +157,8 @@ def test_close_interrupts_encode(tiny, monkeypatch):
 def test_trained_mtmd_matches_pytorch(tmp_path):
     files = locate(TRAINED)
     export_projector(files.path, tmp_path / "mmproj.gguf")
-    geometry = folder_geometry(family_of(files.path), files.path)
     data = draw_picture(0)
-    with closing(ImageEncoder(EncoderFiles(tmp_path / "mmproj.gguf"), geometry, files.path, COMPUTE)) as encoder:
+    with open_mmproj(tmp_path / "mmproj.gguf", files.path) as encoder:
         found = rows_of(encoder.encode(data))
     print(error := distance(found, rows_of(load_in_process(files)(Image.open(io.BytesIO(data)), "auto"))))
     assert error < 0.01
