@@ -85,7 +85,8 @@ def survives(state: NodeState, named: Names) -> tuple[bool, str]:
     if not state.serving():
         return False, f"{state.model or 'The model'} is currently unavailable."
     if len(voters) < VOTERS:
-        return False, f"Surviving a machine failure requires three machines; this cluster has {len(voters)}."
+        role = "" if all(Role.VOTER in hello.roles for hello in hellos) else " with the voter role"
+        return False, f"Surviving a machine failure requires three machines{role}; this cluster has {len(voters)}."
     if len(voters.keys() - stopped) < VOTERS or (stopped and len(leaders) < 2):
         names = " and ".join(map(named, sorted(stopped)))
         return False, f"Responses may not survive a machine failure, because {names} stopped voting."
