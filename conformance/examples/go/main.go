@@ -8,11 +8,11 @@ import (
 	"fmt"
 	"os"
 
-	"example.org/dsdp/door"
+	"example.org/dsdp/adapter"
 )
 
 func main() {
-	if err := door.Serve(os.Stdin, os.Stdout); err != nil {
+	if err := adapter.Serve(os.Stdin, os.Stdout); err != nil {
 		fmt.Fprintln(os.Stderr, "dsdp:", err)
 		os.Exit(1)
 	}

@@ -1,10 +1,11 @@
 // A leader's side of a verify channel (SPEC.md sections 14, 15).
 
+import { choice } from './options.mjs';
 import { VerifyPlane } from './planes.mjs';
 import { ERROR_NAMES } from './registry.mjs';
 import { refuse } from './refusal.mjs';
 
-const PATIENCE_MS = 60000; // L-8
+const PATIENCE_MS = choice('leader L-8 timeout', 60000, 3600000);
 
 export class VerifySeat extends VerifyPlane {
   constructor(session, fields, link) {

@@ -3,6 +3,7 @@
 
 import crypto from 'node:crypto';
 import { membersOf } from './messages.mjs';
+import { EXTENSIONS, choice } from './options.mjs';
 import { SessionPlane } from './planes.mjs';
 import { ERROR_NAMES } from './registry.mjs';
 import { refuse } from './refusal.mjs';
@@ -11,6 +12,13 @@ import { offer } from './tm1.mjs';
 const RESUME_MS = 200; // delay before retrying the same member
 const SILENCE_MS = 4000; // Q-53: timeout for a silent voter
 const GIVE_UP_MS = 60000;
+const MAX_TOKENS = choice('client max_tokens', 32, 1, 5, 2 ** 32 - 1);
+const PROMPT = choice('client prompt', [11, 22, 33], [0]);
+const MAX_DRAFTERS = choice('client max_drafters', 4, 0, 65535);
+const ORIGINS = choice('client S-18 origins', 1, 0);
+const USES_STOP_TOKENS = choice('client stop tokens', true, false);
+const NAMES_MODEL = choice('client names the model', true, false);
+const NAMES_PROFILE = choice('client S-6 profile', false, true);
 
 class Channel extends SessionPlane {
   constructor(stream, link, opening, fields) {
@@ -156,10 +164,10 @@ export class Client {
   // IMPLEMENTERS.md: `quorum` where the leader is a voter, else `solo`.
   contract(link) {
     const { settings: s } = this;
-    const usual = link.connection.peerHas('voter') ? 2 : 0;
-    const { vocabulary_size: size, vocabulary_digest: digest } = offer(this.target);
+    const usual = EXTENSIONS.quorum && link.connection.peerHas('voter') ? 2 : 0;
+    const { vocabulary_size: size, vocabulary_digest: digest, profile } = offer(this.target);
     return {
-      prompt: s.prompt ?? [11, 22, 33],
+      prompt: s.prompt ?? PROMPT,
       sampling: {
         method: 0,
         temperature: s.temperature ?? 52429,
@@ -167,11 +175,12 @@ export class Client {
         top_p: s.top_p ?? 65536,
         seed: BigInt(s.seed ?? 42),
       },
-      max_tokens: s.max_tokens ?? 32,
-      stop_tokens: s.stop_tokens ?? [0],
+      max_tokens: s.max_tokens ?? MAX_TOKENS,
+      stop_tokens: USES_STOP_TOKENS ? (s.stop_tokens ?? [0]) : [],
       vocabulary_size: size,
       vocabulary_digest: digest,
-      model: this.target.name,
+      model: NAMES_MODEL ? this.target.name : '',
+      profile: NAMES_PROFILE ? profile : undefined,
       commit_profile: s.commit_profile ?? usual,
     };
   }
@@ -186,7 +195,7 @@ export class Client {
   }
 
   #open(link) {
-    const { max_drafters: drafters = 4, origins = 1 } = this.settings;
+    const { max_drafters: drafters = MAX_DRAFTERS, origins = ORIGINS } = this.settings;
     const fields = { session: crypto.randomBytes(16), contract: this.contract(link), max_drafters: drafters, origins };
     const stream = new Stream(this, fields);
     stream.channel = new Channel(stream, link, 'OPEN', fields);

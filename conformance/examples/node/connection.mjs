@@ -5,6 +5,7 @@
 import * as cbor from './cbor.mjs';
 import { read } from './messages.mjs';
 import { agree, checkKnown } from './negotiate.mjs';
+import { choice } from './options.mjs';
 import { FEATURES, HANDSHAKE_PAYLOAD, ROLES } from './registry.mjs';
 import { Refusal, refuse, scopeOf } from './refusal.mjs';
 import { TYPES } from './tables.mjs';
@@ -16,8 +17,10 @@ export const OPENINGS = {
   ATTACH: { plane: 'draft', opener: 'leader', answerer: 'drafter', answer: 'ATTACHED', closing: 'DETACH' },
   ASSIGN: { plane: 'verify', opener: 'leader', answerer: 'verifier', answer: 'ASSIGNED', closing: 'RELEASE' },
   ENLIST: { plane: 'commit', opener: 'leader', answerer: 'voter', answer: 'ENLISTED', closing: 'DISMISS' },
+  SEAT: { plane: 'layers', opener: 'verifier', answerer: 'stage', answer: 'SEATED', closing: 'VACATE' },
 };
-const OPENING_TYPES = new Set(Object.keys(OPENINGS).map((name) => TYPES[name].type));
+const OPENING_TYPES = new Set(Object.values(TYPES).filter(({ opens }) => opens).map(({ type }) => type));
+const CHANNEL_STEP = choice('CH-2 channel step', 2, 6, 70000);
 const EARLY = new Set([TYPES.HELLO.type, TYPES.READY.type, TYPES.ERROR.type]);
 const FEATURE_FIELDS = {
   PROPOSE: { parents: 'TREES', scores: 'SCORES' },
@@ -79,7 +82,7 @@ export class Connection {
   /** The next free number for a channel that this side opens (CH-1, CH-2). */
   nextChannel() {
     const first = this.side === 'dialer' ? 1 : 2;
-    return this.highest.out ? this.highest.out + 2 : first;
+    return this.highest.out ? this.highest.out + CHANNEL_STEP : first;
   }
 
   get openedByPeer() {
@@ -121,6 +124,7 @@ export class Connection {
       throw unexpected('C-2', `${name} once more, or too early`, 'connection');
     }
     const { plane } = TYPES[name];
+    if (plane === 'layers' && !this.has('LAYERS')) throw refuse('MESSAGE_UNKNOWN', 'C-17', `${name} without LAYERS`);
     if (plane === 'join') throw unexpected('J-2', `${name} on this connection`, 'connection');
     if (plane !== 'any' && (plane === 'connection') !== (number === 0)) {
       throw unexpected('CH-3', `${name} on channel ${number}`, 'connection');

@@ -1,6 +1,7 @@
 // The drafter role on TM-1 (SPEC.md section 12): drafts one chain after the verified prefix while credit remains.
 
 import { siblings } from './coupled.mjs';
+import { choice } from './options.mjs';
 import { DraftPlane } from './planes.mjs';
 import { digestAfter, short } from './prefix.mjs';
 import { refuse } from './refusal.mjs';
@@ -9,6 +10,14 @@ import { contextOf, offer, row, step } from './tm1.mjs';
 import { checkContract } from './verifier.mjs';
 
 const MAX_SESSIONS = 256; // D-2
+const SUPPORTED_METHODS = choice('drafter methods', [METHODS.COUPLED, METHODS.OWN], [METHODS.COUPLED]);
+const FIXED_WINDOW = choice('drafter D-17 window', null, 1, 255);
+const ALWAYS_GREEDY = choice('drafter D-11 greedy', false, true);
+const DRAFTS_AHEAD = choice('drafter D-16 drafts ahead', true, false);
+const DRAFTS_PAST_END = choice('drafter D-16 drafts past the end', false, true);
+const SENDS_PARENTS = choice('drafter D-15 parents', false, true);
+const SCORE = choice('drafter D-5 score', null, 0, 255);
+const CHECKS_WIDTH = choice('drafter C-10 checks width', false, true); // Section 20.5 lists `width` under TREES.
 
 class Session extends DraftPlane {
   constructor(drafter, fields, link) {
@@ -59,8 +68,11 @@ export class Drafter {
     return new Session(this, channel.fields, link);
   }
 
-  check(session, { contract }) {
-    checkContract(contract, this.model, [METHODS.COUPLED, METHODS.OWN]);
+  check(session, { contract, width }) {
+    if (CHECKS_WIDTH && width > 1 && !session.connection.has('TREES')) {
+      throw refuse('MESSAGE_INVALID', 'C-10', `width ${width} without the feature TREES`);
+    }
+    checkContract(contract, this.model, SUPPORTED_METHODS);
     const { position } = session.channel.verified;
     if (position >= this.maxContext) throw refuse('CONTEXT_TOO_LONG', 'D-2', `${position} of ${this.maxContext}`);
     if (this.sessions.size >= MAX_SESSIONS) throw refuse('OVERLOADED', 'D-2', `${this.sessions.size} sessions`);
@@ -86,23 +98,28 @@ export class Drafter {
   // D-6, D-16, D-17. Sends one PROPOSE at a time, so that an ADVANCE can be handled in between.
   #draft(session) {
     const { channel, contract } = session;
+    if (!DRAFTS_AHEAD && session.ahead.length) return;
     const room = session.credit - channel.outstanding;
     const base = channel.verified.position + session.ahead.length;
-    const end = Math.min(contract.prompt.length + contract.max_tokens, this.maxContext);
+    const end = Math.min(DRAFTS_PAST_END ? Infinity : contract.prompt.length + contract.max_tokens, this.maxContext);
     const tokens = [];
     // If the target uses its own, unknown sampling method, guess the most likely token (S-22).
-    const sampling = contract.sampling.method === METHODS.OWN ? { ...contract.sampling, temperature: 0 } : contract.sampling;
+    const greedy = ALWAYS_GREEDY || contract.sampling.method === METHODS.OWN;
+    const sampling = greedy ? { ...contract.sampling, temperature: 0 } : contract.sampling;
     let context = contextOf(session.ahead, session.context);
     let last = session.ahead.length ? session.ahead.at(-1) : channel.verified.tokens.slice(contract.prompt.length).at(-1);
-    while (tokens.length < Math.min(room, session.window) && base + tokens.length < end) {
-      if (contract.stop_tokens.includes(last)) break; // never draft past a stop token
+    while (tokens.length < Math.min(room, FIXED_WINDOW ?? session.window) && base + tokens.length < end) {
+      if (!DRAFTS_PAST_END && contract.stop_tokens.includes(last)) break;
       [last] = siblings(row(this.model, context), sampling, base + tokens.length, 1); // D-11
       tokens.push(last);
       context = step(context, last);
     }
     if (!tokens.length) return;
     const digest = digestAfter(channel.verified.digest, session.ahead);
-    session.link.send('PROPOSE', session.slot, { position: base, base: short(digest), tokens });
+    const fields = { position: base, base: short(digest), tokens };
+    if (SENDS_PARENTS && session.connection.has('TREES') && session.fields.width > 1) fields.parents = Buffer.from([...tokens.keys()]);
+    if (SCORE !== null && session.connection.has('SCORES')) fields.scores = Buffer.alloc(tokens.length, SCORE);
+    session.link.send('PROPOSE', session.slot, fields);
     session.ahead.push(...tokens);
     this.wake(session);
   }

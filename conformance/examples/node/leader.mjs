@@ -1,6 +1,7 @@
 // The leader role (SPEC.md section 15): tracks sessions and finds the nodes that serve them.
 
 import { Session } from './leading.mjs';
+import { EXTENSIONS } from './options.mjs';
 import { SessionPlane } from './planes.mjs';
 import { majorityOf } from './quorum.mjs';
 import { QuorumSession } from './quorum_leading.mjs';
@@ -73,7 +74,8 @@ export class Leader {
 
   // K-1, Q-3, Q-4.
   checkProfile({ commit_profile: profile }) {
-    if (profile !== 0 && profile !== 2) throw refuse('COMMIT_PROFILE_UNSUPPORTED', 'K-1', `commit profile ${profile}`);
+    const supported = profile === 0 || (profile === 2 && EXTENSIONS.quorum);
+    if (!supported) throw refuse('COMMIT_PROFILE_UNSUPPORTED', 'K-1', `commit profile ${profile}`);
     if (profile === 2) this.group();
   }
 

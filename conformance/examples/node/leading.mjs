@@ -1,5 +1,6 @@
 // One session at its leader, under `solo` (SPEC.md sections 13, 15 and 16.2).
 
+import { choice } from './options.mjs';
 import { DraftSeat } from './seat.mjs';
 import { VerifySeat } from './assignment.mjs';
 import { Prefix, short } from './prefix.mjs';
@@ -9,10 +10,14 @@ import { Trie } from './trie.mjs';
 
 const PATIENCE_MS = 10000; // L-4
 const RETRY_MS = 100; // delay before retrying a failed verifier if there is no other
-const DRAFT_WAIT_MS = 20; // L-6: wait for a round's first draft
+const DRAFT_WAIT_MS = choice('leader L-6 wait', 20, 0); // wait for a round's first draft
 const MAX_SEATS = 16;
 const NUMBERS = 255; // S-18
-const BUDGET = 32; // maximum draft nodes per VERIFY
+const BUDGET = choice('leader TRIE-11 budget', 32, 2, 255); // maximum draft tokens per VERIFY
+const MAX_PARKED = choice('leader TRIE-4 parking', 8, 0);
+const SENDS_STATS = choice('leader S-19 stats', true, false);
+const BALANCES_LOAD = choice('leader L-1 least loaded', true, false);
+const ATTACHES_LATE = choice('leader L-12 attaches mid-stream', true, false);
 
 export class Session {
   constructor(leader, client) {
@@ -24,7 +29,7 @@ export class Session {
     this.contract = fields.contract;
     this.prefix = Prefix.ofContract(fields.contract); // the verified prefix
     this.prompt = fields.contract.prompt.length;
-    this.trie = new Trie(this.prefix.position, this.prefix.digest, { maxNodes: 1024, maxAhead: 256, maxParked: 8 });
+    this.trie = new Trie(this.prefix.position, this.prefix.digest, { maxNodes: 1024, maxAhead: 256, maxParked: MAX_PARKED });
     this.seats = [];
     this.numbers = new Map(); // drafters by node id, as `origins` numbers them
     this.failed = new Map(); // verifier links that failed or refused: link to refusal
@@ -58,7 +63,7 @@ export class Session {
     const fresh = all.filter(({ link }) => !this.failed.has(link));
     const load = ({ link }) => [...this.leader.sessions.values()].filter((one) => one.verifier?.link === link).length;
     const suits = ({ model }) => (this.contract.profile && !model.profile?.equals(this.contract.profile) ? 1 : 0);
-    fresh.sort((a, b) => suits(a) - suits(b) || load(a) - load(b));
+    if (BALANCES_LOAD) fresh.sort((a, b) => suits(a) - suits(b) || load(a) - load(b));
     for (const { link, model } of fresh) {
       const fields = { session: this.open.session, contract: this.contract, committed: this.committed, model: model.name };
       const seat = new VerifySeat(this, fields, link);
@@ -213,7 +218,7 @@ export class Session {
   linkUp(link) {
     if (this.over) return;
     for (const offer of this.leader.offering('drafter', this.contract)) {
-      if (offer.link === link && offer.fits) this.attach(link);
+      if (ATTACHES_LATE && offer.link === link && offer.fits) this.attach(link);
     }
     if (!this.verifier && this.opened) this.assign();
   }
@@ -225,6 +230,7 @@ export class Session {
   }
 
   stats() {
+    if (!SENDS_STATS) return undefined;
     const { drafted, accepted, waste } = this.trie.total();
     return { rounds: this.rounds, drafted, verified: this.verified, accepted, waste };
   }

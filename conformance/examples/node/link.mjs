@@ -5,12 +5,15 @@ import { Connection } from './connection.mjs';
 import * as cbor from './cbor.mjs';
 import { Splitter, frame } from './frames.mjs';
 import { toMap } from './messages.mjs';
+import { choice } from './options.mjs';
 import { Refusal, refuse } from './refusal.mjs';
 import { ERRORS, GREASE_FEATURES, GREASE_KEYS, VERSION } from './registry.mjs';
 import { TYPES } from './tables.mjs';
 
 const HANDSHAKE_MS = 10000; // C-5
-const FLOOD = { burst: 128, perSecond: 16 }; // C-11
+const FLOOD = choice('C-11 limit', { burst: 128, perSecond: 16 }, { burst: 66, perSecond: 8 }, { burst: 800, perSecond: 8 });
+const FIRST_PING = choice('H-1 first sequence', 0, 2 ** 32 - 1);
+const GREASE_DELAY_MS = choice('R-10 delay', 0, 300);
 const pick = (list) => list[crypto.randomInt(list.length)];
 const USELESS = new Set(['PING', 'STATUS_REQUEST']);
 
@@ -36,7 +39,7 @@ export class Link {
     this.after = [];
     this.tokens = FLOOD.burst;
     this.heard = this.pinged = this.filled = Date.now();
-    this.sequence = 0;
+    this.sequence = FIRST_PING;
     socket.on('data', (bytes) => this.#data(bytes));
     socket.on('error', () => this.#gone());
     socket.on('end', () => this.#gone());
@@ -151,11 +154,17 @@ export class Link {
     const { connection } = this;
     if (this.side === 'acceptor') this.#write('READY', 0, { negotiated: connection.agreed.negotiated });
     clearTimeout(this.timer);
-    const type = 0xe1 + 2 * crypto.randomInt(16);
-    this.socket.write(frame(type, 0, cbor.encode(new Map([[crypto.randomInt(100), 'grease']]))));
+    if (GREASE_DELAY_MS) setTimeout(() => this.#grease(), GREASE_DELAY_MS);
+    else this.#grease();
     this.interval = connection.agreed.heartbeat_ms;
     this.timer = setInterval(() => this.#beat(), Math.max(this.interval / 4, 10));
     this.node.opened(this);
+  }
+
+  #grease() {
+    if (!this.open) return;
+    const type = 0xe1 + 2 * crypto.randomInt(16);
+    this.socket.write(frame(type, 0, cbor.encode(new Map([[crypto.randomInt(100), 'grease']]))));
   }
 
   #useless() {

@@ -1,8 +1,9 @@
 // The `start`, `stop` and `reset` requests, which manage running nodes by name.
 
 import { Node } from './node.mjs';
+import { MINIMAL_ROLE } from './options.mjs';
 
-export const LIVE_ROLES = ['client', 'leader', 'drafter', 'verifier', 'voter'];
+export const LIVE_ROLES = MINIMAL_ROLE ? [MINIMAL_ROLE] : ['client', 'leader', 'drafter', 'verifier', 'voter'];
 
 const nodes = new Map();
 let count = 0;

@@ -7,15 +7,26 @@ import { Client } from './client.mjs';
 import { Drafter } from './drafter.mjs';
 import { Leader } from './leader.mjs';
 import { Link } from './link.mjs';
+import { EXTENSIONS, choice } from './options.mjs';
 import { sha256 } from './prefix.mjs';
 import { FEATURES, ROLES, VERSION } from './registry.mjs';
+import { Stage } from './stage.mjs';
 import { model } from './tm1.mjs';
 import { dial, listen } from './transport.mjs';
 import { Verifier } from './verifier.mjs';
 import { VoterRole } from './voter.mjs';
 
 const REDIAL_MS = [50, 100, 200, 400, 800, 1000]; // SEC-2
-const LIMITS = { max_payload: 1048576, max_channels: 1024 };
+const LIMITS = {
+  max_payload: choice('max_payload', 1048576, 65536, 2000000),
+  max_channels: choice('max_channels', 1024, 40, 65535),
+};
+const HEARTBEAT_MS = choice('heartbeat_ms', 2500, 1500, 600000);
+const MAX_CONTEXT = choice('max_context', 16384, 1000, 2 ** 32 - 1);
+const MAX_NODES = choice('verifier max_nodes', 128, 0, 1, 7, 255);
+const AGENT = choice('agent', 'dsdp-node-example/0.1', '');
+const OFFERED_FEATURES = ['TREES', 'SCORES', 'ORIGINS'].filter((name) => choice(name, true, false));
+if (EXTENSIONS.layers) OFFERED_FEATURES.push('LAYERS');
 
 const idOf = (pem) => sha256(spkiOf(new crypto.X509Certificate(pem).raw)); // N-1
 
@@ -33,13 +44,14 @@ export class Node {
     this.answered = new Map(); // the last peer seen at each address
     const target = model(config.target ?? 'tm-1:v=4096,s=7');
     const draft = model(config.draft ?? `${target.name},a=52429,d=1`);
-    const maxContext = config.max_context ?? 16384;
+    const maxContext = config.max_context ?? MAX_CONTEXT;
     this.roles = {};
-    if (roles.includes('verifier')) this.roles.verifier = new Verifier({ target, maxNodes: config.max_nodes ?? 128, maxContext });
+    if (roles.includes('verifier')) this.roles.verifier = new Verifier({ target, maxNodes: config.max_nodes ?? MAX_NODES, maxContext });
     if (roles.includes('voter')) this.roles.voter = new VoterRole(this, config.store);
     if (roles.includes('leader')) this.roles.leader = new Leader(this);
     if (roles.includes('client')) this.roles.client = new Client(this, target, config.session);
     if (roles.includes('drafter')) this.roles.drafter = new Drafter({ model: draft, maxContext });
+    if (roles.includes('stage')) this.roles.stage = new Stage({ target, maxContext });
   }
 
   hello() {
@@ -50,11 +62,11 @@ export class Node {
       instance: this.instance,
       roles: this.roleNames.map((name) => ROLES[name]).sort((a, b) => a - b),
       cluster: this.cluster,
-      features: Object.values(FEATURES),
-      limits: { ...LIMITS, heartbeat_ms: this.config.heartbeat_ms ?? 2500 },
+      features: OFFERED_FEATURES.map((name) => FEATURES[name]),
+      limits: { ...LIMITS, heartbeat_ms: this.config.heartbeat_ms ?? HEARTBEAT_MS },
       models: Object.values(this.roles).flatMap((role) => role.modelOffer?.() ?? []),
       nonce: crypto.randomBytes(16),
-      agent: 'dsdp-node-example/0.1',
+      agent: AGENT,
     };
   }
 

@@ -1,14 +1,16 @@
 // A leader's side of a draft channel (SPEC.md section 12).
 
+import { choice } from './options.mjs';
 import { DraftPlane } from './planes.mjs';
 import { DETACH } from './registry.mjs';
 import { refuse } from './refusal.mjs';
 
-const CREDIT = 48;
-const WINDOW = 8;
-const WIDTH = 4;
+const CREDIT = choice('leader D-6 credit', 48, 12, 1000);
+const WINDOW = choice('leader D-17 window', 8, 1, 255);
+const WIDTH = choice('leader width', 4, 1, 16);
+const USES_REF = choice('leader D-7 ref', true, false);
 const USELESS = 64; // D-19: PROPOSE messages between two ADVANCE that bring no new node
-const FAIR_CHANCE = 64; // D-19: rounds without an accepted draft
+const FAIR_CHANCE = choice('leader D-19 rounds', 64, 2 ** 32); // rounds without an accepted draft
 
 const openingFor = (session, link) => ({
   session: session.open.session,
@@ -55,7 +57,7 @@ export class DraftSeat extends DraftPlane {
   advance(path, origins) {
     if (this.gone || !this.slot) return;
     const position = this.channel.verified.position + path.length;
-    const { ref, rest } = this.channel.refFor(path);
+    const { ref, rest } = USES_REF ? this.channel.refFor(path) : { ref: 0, rest: path };
     this.useless = 0;
     this.silent += 1;
     this.link.send('ADVANCE', this.slot, { position, ref, tokens: rest });

@@ -6,9 +6,11 @@ import tls from 'node:tls';
 import { ALERT, alertRecord } from './alert.mjs';
 import { isOfNode, spkiOf } from './certificate.mjs';
 import { nodeId } from './identity.mjs';
+import { choice } from './options.mjs';
 
 const ALPN = 'dsdp/1';
 const HANDSHAKE_MS = 10000;
+const CHECKS_USAGES = choice('T-4 checks usages', true, false);
 const WHY = { CERT_HAS_EXPIRED: ALERT.CERTIFICATE_EXPIRED, CERT_NOT_YET_VALID: ALERT.BAD_CERTIFICATE };
 
 /** Wraps a TCP socket as the stream under TLS, so that an alert can be written directly to the socket. */
@@ -43,7 +45,7 @@ const options = ({ certificate, key, authority }) => ({
 /** The peer's node id by its certificate (T-6). */
 function peerOf(secure) {
   const certificate = secure.getPeerX509Certificate();
-  if (!certificate || !isOfNode(certificate)) throw new Error('no certificate of a node');
+  if (!certificate || (CHECKS_USAGES && !isOfNode(certificate))) throw new Error('no certificate of a node');
   return nodeId(spkiOf(certificate.raw));
 }
 

@@ -1,5 +1,6 @@
 // The verifier role on TM-1 (SPEC.md section 14).
 
+import { choice } from './options.mjs';
 import { VerifyPlane } from './planes.mjs';
 import { refuse } from './refusal.mjs';
 import { METHODS } from './registry.mjs';
@@ -8,7 +9,8 @@ import { contextOf, offer } from './tm1.mjs';
 import { walk } from './verifying.mjs';
 
 const MAX_SESSIONS = 64; // V-9
-const ROUND_SESSIONS = 32; // in one "forward pass" (V-7)
+const ROUND_SESSIONS = choice('verifier V-7 batch size', 32, 1); // in one "forward pass"
+const REPORTS_TIMING = choice('verifier V-13 timing', true, false);
 
 /** Contract checks that drafters and verifiers share (S-3, S-4). */
 export function checkContract(contract, m, methods = [METHODS.COUPLED]) {
@@ -107,7 +109,8 @@ export class Verifier {
     batch.forEach((session, i) => {
       session.context = answers[i].context;
       const queue = Math.round((start - session.since) * 1000);
-      session.link.send('VERDICT', session.channel, { ...answers[i].verdict, compute_us: compute, rows, queue_us: queue });
+      const timing = REPORTS_TIMING ? { compute_us: compute, rows, queue_us: queue } : {};
+      session.link.send('VERDICT', session.channel, { ...answers[i].verdict, ...timing });
     });
     if (this.queue.length) setImmediate(() => this.#pass());
   }

@@ -39,7 +39,7 @@ NODES = Nodes()
 def describe(request: dict[str, Any]) -> dict[str, Any]:
     return {
         "door": 1,
-        "name": "dsdproto example testee",
+        "name": "dsdproto example",
         "version": "0.1.0",
         "spec": 1,
         "roles": ["client", "leader", "drafter", "verifier", "voter"],

@@ -5,6 +5,8 @@ import * as cbor from './cbor.mjs';
 import { FUNCTIONS } from './compute.mjs';
 import { Splitter } from './frames.mjs';
 import * as messages from './messages.mjs';
+import { receives, sends, supports } from './minimal.mjs';
+import { CHOICES } from './options.mjs';
 import { Refusal } from './refusal.mjs';
 import { MAX_PAYLOAD } from './registry.mjs';
 import { bytes, fieldsFromJson, itemToJson, toJson } from './values.mjs';
@@ -30,8 +32,14 @@ function decode(request) {
   const { frames } = splitAll(data, MAX_PAYLOAD, true);
   if (frames.length !== 1) throw new Refusal('frame', 'FRAME_MALFORMED', 'F-1', `${frames.length} frames`);
   const [{ type, channel, payload }] = frames;
+  if (messages.NAMES.has(type) && !receives(messages.NAMES.get(type))) throw new Unsupported('a message for another role');
   const { name, fields } = messages.read(type, payload);
   return { message: name ? { type: name, channel, fields } : { type: 'ignored', channel } };
+}
+
+function encode({ type, channel, fields }) {
+  if (!sends(type)) throw new Unsupported('a message of another role');
+  return { bytes: messages.write(type, channel, fieldsFromJson(type, fields)) };
 }
 
 const VERBS = {
@@ -42,10 +50,10 @@ const VERBS = {
     spec: 1,
     language: `Node.js ${process.versions.node}`,
     roles: LIVE_ROLES,
-    supports: ['decode', 'encode', 'replay', ...(LIVE_ROLES.length ? ['start'] : []), ...Object.keys(FUNCTIONS)],
+    supports: ['decode', 'encode', 'replay', 'start', ...Object.keys(FUNCTIONS)].filter(supports),
   }),
   decode,
-  encode: ({ type, channel, fields }) => ({ bytes: messages.write(type, channel, fieldsFromJson(type, fields)) }),
+  encode,
   compute: (request) => {
     const compute = FUNCTIONS[request.function];
     if (!compute) throw new Unsupported(`function ${request.function}`);
@@ -75,6 +83,8 @@ async function answer(request) {
 
 // U+2028 and U+2029 are escaped: some readers split lines there.
 const line = (value) => JSON.stringify(value).replace(/[\u2028\u2029]/g, (c) => `\\u${c.charCodeAt(0).toString(16)}`);
+
+for (const [name, value] of Object.entries(CHOICES)) process.stderr.write(`${name}: ${JSON.stringify(value)}\n`);
 
 let waiting = Promise.resolve();
 function take(text) {

@@ -1,6 +1,6 @@
-// Package door is the adapter for the conformance suite: it reads one request per line and writes
+// Package adapter is the adapter for the conformance suite: it reads one request per line and writes
 // one response per line (conformance/IMPLEMENTERS.md).
-package door
+package adapter
 
 import (
 	"bufio"
