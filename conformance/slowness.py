@@ -53,7 +53,7 @@ class Slowness:
             self._look(now)
         while self._found and self._found[0][0] < now - WINDOW:
             self._found.popleft()
-        return min(MOST, max((factor for _, factor in self._found), default=1.0))
+        return min(MOST, self._found[0][1] if self._found else 1.0)
 
     def starved(self) -> float:
         """Seconds for which this process has waited for a core so far; 0.0 where the system does not say."""
@@ -67,5 +67,9 @@ class Slowness:
             return
         ran, waited = fresh[0] - self._last[0], fresh[1] - self._last[1]
         if ran + waited >= ENOUGH:
-            self._found.append((now, (ran + waited) / max(ran, ENOUGH / 2)))
+            factor = (ran + waited) / max(ran, ENOUGH / 2)
+            # Descending order keeps the maximum in front. Every wait of every case asks for it.
+            while self._found and self._found[-1][1] <= factor:
+                self._found.pop()
+            self._found.append((now, factor))
             self._last, self._looked = fresh, now
