@@ -63,7 +63,7 @@ def breaches() -> tuple[Breach, ...]:
         def add(
             name: str, clauses: str, behind: tuple[str, str, int], build: Build, code: str, channel: int = 0
         ) -> None:
-            title = f"at the {recorder}: {name.replace('-', ' ')}"
+            title = f"{name.replace('-', ' ')} (recorded by node `{recorder}`)"
             out.append(Breach(name, title, clauses, make, recorder, connection, behind, build, code, channel))
 
         return add

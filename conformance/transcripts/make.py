@@ -31,7 +31,8 @@ def recorded(where: Scene) -> Iterator[Vector]:
         if "violation" in conclusions:
             raise ValueError(f"transcript {where.name} at {recorder} violates the protocol: {conclusions['violation']}")
         name = f"transcript/{where.name}-at-{recorder}"
-        yield vector(name, f"{where.title}: at the {recorder}", where.clauses, ask(taken), ok=conclusions)
+        title = f"{where.title} (recorded by node `{recorder}`)"
+        yield vector(name, title, where.clauses, ask(taken), ok=conclusions)
 
 
 def ask(taken: dict[str, Any]) -> dict[str, Any]:
