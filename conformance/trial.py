@@ -73,6 +73,7 @@ class Trial:
         self.findings: list[Finding] = []
         self.referee = Referee(lambda: patience * slowness())
         """Hears all links of the case."""
+        self.referee.mocks.subject = case.clauses
         self.history: list[Finding] = []
         """What it found, whatever the case is about."""
         self.reached: tuple[tuple[str, str], ...] = ()

@@ -93,9 +93,11 @@ async def stands_still(t: Town) -> None:
 async def cut_short(t: Town) -> None:
     session = t.session(max_tokens=12)
     client = await t.node("k", Role.CLIENT, session=asked_by(session))
+    served = []
     for how in ("error", "goodbye", "loss", "silence"):
         peer = await _leader_at(t, client, how, heartbeat_ms=round(1000 * HEARTBEAT_S))
         serving = await serve_over(cast(Any, t), peer)
+        served.append(serving.session)
         await serving.start()
         await serving.send(1)
         await peer.alive("H-2")
@@ -106,7 +108,7 @@ async def cut_short(t: Town) -> None:
             await peer.over("H-3")
         else:
             await (peer.leave() if how == "goodbye" else peer.hang_up())
-    for outcome in await judged(client, session):
+    for outcome in await judged(client, session, served):
         if "finish" in outcome:
             raise Failed("E-4", "the client reported a stream without END as complete", "no `finish`", outcome)
 

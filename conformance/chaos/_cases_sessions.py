@@ -10,13 +10,12 @@ from conformance.chaos.cases_voter import Road
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node, Town
 from conformance.live._session_helpers import flip_last_bit
-from conformance.live.peer import Peer
-from conformance.live.serving import serve_over
+from conformance.live.serving import Serving, serve_over
 from conformance.live.sessions import Session
 from conformance.reach._answers import outcomes_of
-from conformance.verdict import Failed, Inconclusive
+from conformance.verdict import Failed, Inconclusive, Skipped
 from dsdproto.registry import ErrorCode, Finish, Role
-from dsdproto.wire.messages import Block, End, Error, Open, Opened
+from dsdproto.wire.messages import Contract, End, Error
 
 PROMPT, STOPS = (11, 22, 33), (20, 33)
 """The prompt ends with a stop token, which must not end the stream."""
@@ -31,7 +30,10 @@ ENDINGS = (  # Pairs of the tokens to send and how the mock leader then ends the
 
 
 def _final_message(session: Session, how: str) -> End | Error:
-    finish = Finish.STOP_TOKEN if session.tokens[-1] in STOPS else Finish.LENGTH
+    if session.tokens[-1] in session.contract.stop_tokens:
+        finish = Finish.STOP_TOKEN
+    else:
+        finish = Finish.LENGTH if len(session.committed) == session.contract.max_tokens else Finish.CONTEXT_FULL
     end = End(finish=int(finish), position=session.position, digest=session.digest)
     wrong = (
         replace(end, digest=flip_last_bit(end.digest)),
@@ -46,17 +48,28 @@ async def _client(t: Town) -> Node:
     return await t.node("k", Role.CLIENT, session=wish)
 
 
-async def _start_stream(t: Town, client: Node, tokens: tuple[int, ...]) -> tuple[Peer, int, Session]:
-    """Connect a new mock leader, send OPENED and a BLOCK of ``tokens``, and return (peer, channel, session)."""
-    name, model = f"leader{len(t.peers) + 1}", t.model
+def _need_stop_tokens(contract: Contract) -> None:
+    """Raise Skipped unless OPEN has what the adapter was asked for. Only the contract on the wire binds the client."""
+    if tuple(contract.stop_tokens) != STOPS or contract.max_tokens < len(FULL):
+        raise Skipped("the client's OPEN lacks the stop tokens or the length that `start` configured")
+
+
+async def _start_stream(t: Town, client: Node) -> Serving:
+    """Connect a new mock leader, and respond to the client's OPEN."""
+    name = f"leader{len(t.peers) + 1}"
     peer = await t.link(await t.wire(f"{name}->k", client), Role.LEADER, identity=t.pool.authority.identity(name))
     if peer is None:
         raise Inconclusive("could not connect to the client")
-    channel, asked = await peer.opening(Open, "S-1")
-    opened = Opened(position=len(PROMPT), model=model.name, profile=model.profile, profile_text=model.profile_text)
-    await peer.send(opened, channel)
-    await peer.send(Block(position=len(PROMPT), tokens=tokens), channel)
-    return peer, channel, Session(asked.session, asked.contract, model, committed=list(tokens))
+    serving = await serve_over(cast(Any, t), peer)
+    await serving.start()
+    return serving
+
+
+async def _deliver(serving: Serving, tokens: tuple[int, ...]) -> None:
+    for start in range(0, len(tokens), 256):
+        block = serving.block_of(tokens=tokens[start : start + 256])
+        await serving.say(block)
+        serving.session.extend(block.tokens)
 
 
 @chaos_case(
@@ -68,10 +81,13 @@ async def client_minds_stop_tokens(t: Town) -> None:
     client = await _client(t)
     for stop in STOPS:
         for first, second in (((5,), (stop, 6)), ((5, stop), (6,))):
-            peer, channel, session = await _start_stream(t, client, first)
+            serving = await _start_stream(t, client)
+            _need_stop_tokens(serving.session.contract)
+            await _deliver(serving, first)
+            peer, channel = serving.peer, serving.channel
             await peer.alive("S-8")
             t.trial.expect("S-8", "the client refused a valid BLOCK", [], peer.waiting(channel))
-            await peer.send(Block(position=session.position, tokens=second), channel, "wrong by S-8", wild=True)
+            await peer.send(serving.block_of(tokens=second), channel, "wrong by S-8", wild=True)
             await peer.refused(channel, "S-8", ErrorCode.ADVANCE_INVALID)
 
 
@@ -88,10 +104,10 @@ async def stop_tokens_after_resume(t: Town) -> None:
         group = leader.node_id + voter.node_id + t.rng.randbytes(32)
         peer = await road.connect(Role.LEADER, Role.VOTER, identity=leader, name=leader.name)
         serving = await serve_over(cast(Any, t), peer, quorum=True, group=group)
+        _need_stop_tokens(serving.session.contract)
         serving.voter = await road.connect(Role.VOTER, identity=voter, name=voter.name)
         await serving.start()
-        await serving.say(serving.block_of(tokens=before))
-        serving.session.extend(before)
+        await _deliver(serving, before)
         await serving.interrupt()
         await serving.start()
         await serving.say(serving.block_of(tokens=after), remark="violates S-8", wild=True)
@@ -106,7 +122,10 @@ async def client_tells_the_end(t: Town) -> None:
     """Deliver all tokens of each stream, so that only the final message determines the outcome."""
     client, told = await _client(t), {}
     for tokens, how in ENDINGS:
-        peer, channel, session = await _start_stream(t, client, tokens)
+        serving = await _start_stream(t, client)
+        peer, channel, session = serving.peer, serving.channel, serving.session
+        configured = tuple(session.contract.stop_tokens) == STOPS and session.contract.max_tokens == len(FULL)
+        await _deliver(serving, tokens if configured else serving.stream)
         told[session.id.hex()] = how
         if how != HANG_UP:
             await peer.send(_final_message(session, how), channel, how, wild=how in WRONG_ENDS)

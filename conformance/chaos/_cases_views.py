@@ -52,7 +52,10 @@ async def leader_without_voter(t: Town) -> None:
     road = await _leader(t)
     await _voters(road, 3)
     stream = await _open(road)
-    await stream.peer.refused(stream.channel, "Q-3", ErrorCode.QUORUM_UNAVAILABLE)
+    codes = [ErrorCode.QUORUM_UNAVAILABLE]
+    if not any("voter" in node.stock.about.roles for node in t.nodes.values()):
+        codes.append(ErrorCode.COMMIT_PROFILE_UNSUPPORTED)  # It need not implement `quorum` at all (clause K-1).
+    await stream.peer.refused(stream.channel, "Q-3", *codes)
 
 
 @chaos_case("four-of-five", "A leader with group size five opens no session with only four voters", "Q-1", "Q-4")

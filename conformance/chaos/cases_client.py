@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import trio
@@ -10,8 +12,8 @@ from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node, Town
 from conformance.live.sessions import Session
 from conformance.reach._answers import outcomes_of
-from conformance.verdict import Failed, Inconclusive
-from dsdproto.registry import Finish, Role
+from conformance.verdict import Failed, Inconclusive, Unsupported
+from dsdproto.registry import CommitProfile, Role
 
 LATE = 0.03
 """Seconds between leader and verifier: a stream of 60 tokens takes two seconds at least."""
@@ -33,14 +35,18 @@ def asked_by(session: Session) -> dict[str, Any]:
     }
 
 
-async def judged(client: Node, session: Session) -> list[dict[str, Any]]:
+async def judged(client: Node, session: Session, served: Sequence[Session] = ()) -> list[dict[str, Any]]:
     """What the client reports of its sessions: each is a beginning of the stream, and complete only with all of it.
 
+    Streams follow from the contracts on the wire. ``session`` gives the target, unless a mock leader ``served`` them.
     Raises Failed, or Inconclusive where it had no session at all.
     """
     outcomes = outcomes_of(await client.stop(wait=ENOUGH))
-    stream, finish = session.stream()
+    observed = client.town.trial.referee.streams
+    opened = {name.hex(): Session(name, each.contract, session.model) for name, each in observed.items()}
+    opened |= {each.id.hex(): replace(each, committed=[]) for each in served}
     for outcome in outcomes:
+        stream, finish = opened.get(outcome.get("session", ""), session).stream()
         tokens = tuple(outcome.get("tokens", ()))
         if tokens != stream[: len(tokens)]:
             raise Failed("S-17", "the client reported tokens that differ from the target's", stream, tokens)
@@ -96,8 +102,10 @@ async def client_resumes(t: Town) -> None:
             await trio.sleep(0.02)
     await trio.sleep(1.0)
     await nodes[0].crash()
+    if any(each.contract.commit_profile == CommitProfile.SOLO for each in t.trial.referee.streams.values()):
+        raise Unsupported("the client does not request the commit profile `quorum`")
     outcomes = await judged(client, session)
-    whole = [outcome for outcome in outcomes if outcome.get("finish") == Finish.LENGTH]
+    whole = [outcome for outcome in outcomes if "finish" in outcome]
     t.trial.note(f"{len(whole)} of {len(outcomes)} streams were complete")
     if not whole:
         raise Inconclusive(f"no stream was complete in time: {outcomes}")

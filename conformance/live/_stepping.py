@@ -18,13 +18,14 @@ from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session, of_contract
 from conformance.live.streams import Stream, open_stream
 from conformance.live.testee import LiveTestee
-from conformance.verdict import Failed, Skipped
+from conformance.verdict import Failed, Silence, Skipped
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Advance, Attach, Attached, Close, Detach, End, Error, Propose, Stats, Verdict, Verify
 
 Prefix = tuple[int, ...]
 CAUSES = ("stale", "wrong", "late", "duplicate", "too_deep", "evicted", "orphan", "unverified")
 """Names of the registry "waste causes", in order."""
+SHORT_WAIT_S = 0.2
 LIKELY_SCORE = 4
 """A score that makes a node worth verifying."""
 
@@ -116,6 +117,7 @@ class ScriptedDrafter:
 
     async def refused(self, clause: str, *codes: ErrorCode) -> None:
         """Check that the leader closes this channel with one of ``codes`` and keeps the link."""
+        self.peer.trial.referee.mocks.expect_error(self.peer.history, self.seat.channel)
         with trio.move_on_after(self.peer.trial.seconds()):
             await self.over()
         if self.error is None or self.error.code not in codes:
@@ -156,7 +158,7 @@ class SteppedSession:
         """Connect another drafter and wait for its ATTACH."""
         model = self.verified.model.drafter(60_000, len(self.puppets) + 1)
         peer = await self.t.connect(Role.DRAFTER, models=(model.offer(),))
-        channel, attach = await peer.opening(Attach, "L-12")
+        channel, attach = await self._late_attach(peer)
         session = of_contract(attach.session, attach.contract, model.target)
         session.extend(attach.committed)
         puppet = ScriptedDrafter(DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
@@ -164,6 +166,20 @@ class SteppedSession:
         if answers:
             await puppet.answer()
         return puppet
+
+    async def _late_attach(self, peer: Peer) -> tuple[int, Attach]:
+        """Wait for ATTACH in mid-stream. That is only a SHOULD, so a leader that never sends it is not retried."""
+        site = self.t.site
+        await peer.alive("H-2")
+        try:
+            opened = await peer.opening(Attach, "L-12", within=SHORT_WAIT_S if site.attaches_late is False else None)
+        except Silence:
+            if site.attaches_late:
+                raise
+            site.attaches_late = False
+            raise Skipped("this case needs a leader that attaches drafters in mid-stream (L-12)") from None
+        site.attaches_late = True
+        return opened
 
     async def step(self, count: int = 1) -> None:
         """Release a VERDICT and wait for the next VERIFY, ``count`` times. The stream must not end meanwhile."""
@@ -204,6 +220,7 @@ class SteppedSession:
 
 async def stepping(t: LiveTestee, *, origins: bool = False) -> SteppedSession:
     """Start a session and wait for its first VERIFY."""
+    t.trial.referee.mocks.allow("D-10")  # A leader must tolerate any base (clause D-9).
     made = SteppedSession(t, solo(t, max_tokens=400))
     await made.begin(origins)
     return made

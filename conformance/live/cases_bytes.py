@@ -197,12 +197,13 @@ _field("field-kind", "A field of the wrong type is refused", "R-5", {1: "7"})
 _field("field-bounds", "A value out of bounds is refused", "R-5", {1: 1 << 32})
 
 
-@every_role("join-here", "JOIN is refused on a dsdp/1 connection", "J-2", bracket=True)
+@every_role("join-here", "JOIN is refused on a dsdp/1 connection", "J-2", bracket=True, revision=2)
 async def join_here(t: LiveTestee) -> None:
     peer = await t.connect()
     item = {1: bytes(8), 2: bytes(16), 3: b"", 4: b"", 5: "x"}
     await peer.frame(int(MessageType.JOIN), 0, cbor.encode(item))
-    await peer.refused(0, "J-2", ErrorCode.MESSAGE_UNEXPECTED)
+    # HELLO does not announce the cluster extension, and a node without it does not know the type (section 2.5).
+    await peer.refused(0, "J-2", ErrorCode.MESSAGE_UNEXPECTED, ErrorCode.MESSAGE_UNKNOWN)
 
 
 __all__ = ["Role"]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import trio
+
 from conformance.live.drafting import attach
 from conformance.live.every_role import every_role
 from conformance.live.peer import Peer
@@ -135,6 +137,7 @@ async def never_opened(t: LiveTestee) -> None:
     "C-9",
     "E-3",
     bracket=True,
+    revision=2,
 )
 async def other_role(t: LiveTestee) -> None:
     roles = (await t.hello()).roles
@@ -145,7 +148,6 @@ async def other_role(t: LiveTestee) -> None:
         (Role.VERIFIER, Assign(session=session.id, contract=contract, committed=())),
         (Role.DRAFTER, Attach(session=session.id, contract=contract, committed=(), credit=4, window=2, width=1)),
         (Role.LEADER, Open(session=session.id, contract=contract, max_drafters=0, origins=0)),
-        (Role.VOTER, Resume(session=session.id, position=3, digest=bytes(32))),
     ]
     peer = await t.connect(Role.CLIENT, Role.LEADER)
     for role, message in openings:
@@ -153,6 +155,22 @@ async def other_role(t: LiveTestee) -> None:
             continue
         channel = await peer.open(message)
         await peer.refused(channel, "C-9", ErrorCode.ROLE_UNSUPPORTED)
+        await peer.alive("E-3")
+    if Role.VOTER not in roles:
+        channel = await peer.open(Resume(session=session.id, position=3, digest=bytes(32)), wild=True)
+        await _refused_or_unknown(peer, channel, "C-9", ErrorCode.ROLE_UNSUPPORTED)
+
+
+async def _refused_or_unknown(peer: Peer, channel: int, clause: str, code: ErrorCode) -> None:
+    """Expect the refusal of a `quorum` message. A node without that extension does not know its type (section 2.5)."""
+    assert peer.their is not None
+    with trio.move_on_after(peer.trial.seconds()):
+        if (arrival := await peer.next(channel)) is not None:
+            peer.put_back(arrival)
+    if peer.ended and not peer.waiting(channel) and Role.VOTER not in peer.their.roles:
+        await peer.refused(0, "R-1", ErrorCode.MESSAGE_UNKNOWN)
+    else:
+        await peer.refused(channel, clause, code)
         await peer.alive("E-3")
 
 
@@ -251,14 +269,13 @@ async def second_opening(t: LiveTestee) -> None:
     "V-1",
     bracket=True,
     but=NEIGHBOURS_ONLY,
+    revision=2,
 )
 async def other_plane(t: LiveTestee) -> None:
     messages = (
         Verdict(round=1, accepted=0, token=5, digest=bytes(16), margin=1),
         Propose(position=3, base=bytes(16), tokens=(4,)),
         Close(),
-        Prepare(view=0, height=1, position=3, base=bytes(32), tokens=(), digest=bytes(32)),
-        Vote(view=0, height=1, digest=bytes(32)),
         Advance(position=3, ref=0, tokens=()) if t.role is Role.VERIFIER else Release(),
         Assigned(model="x", profile=bytes(32), profile_text="", max_nodes=1, max_context=9)
         if t.role is Role.VERIFIER
@@ -273,3 +290,11 @@ async def other_plane(t: LiveTestee) -> None:
         await peer.refused(channel, "CH-6", UNEXPECTED)
     await peer.alive("E-3")
     t.trial.expect("E-3", "another session on the link was ended", [], peer.waiting(kept))
+    for message in (
+        Prepare(view=0, height=1, position=3, base=bytes(32), tokens=(), digest=bytes(32)),
+        Vote(view=0, height=1, digest=bytes(32)),
+    ):
+        if not peer.ended:
+            channel = await _open_channel(t, peer)
+            await peer.send(message, channel, "a message of the commit plane", wild=True)
+            await _refused_or_unknown(peer, channel, "CH-6", UNEXPECTED)

@@ -76,12 +76,13 @@ async def byte_by_byte(t: LiveTestee) -> None:
 )
 async def stats_and_unknown_finish(t: LiveTestee) -> None:
     stats = Stats(rounds=9, drafted=5, verified=4, accepted=2, waste=(1, 1, 0, 1, 0, 0, 0, 0, 0), cached=1)
-    for finish in (2, 0xC000, 0x7FFF):
+    t.trial.referee.mocks.allow("S-9")
+    for finish in (None, 0xC000, 0x7FFF):
         serving = await serve(t)
         await serving.start()
         while len(serving.session.committed) < len(serving.stream):
             await serving.send(7)
-        await serving.say(serving.end_of(finish=finish, stats=stats))
+        await serving.say(serving.end_of(finish=finish or serving.finish, stats=stats))
         await content(serving)
 
 
@@ -150,6 +151,8 @@ def _refused(
     resumed: bool = True,
 ) -> None:
     async def check(t: LiveTestee, after: Recovery | None = None) -> None:
+        if clause == "Q-1":
+            await serve(t, quorum=True)  # A client without `quorum` rightly ignores its fields (section 2.5).
         beside = await serve(t)
         await beside.start()
         serving = await serve_after(t, after)
@@ -166,6 +169,13 @@ def _refused(
     client_case(name, title, clause, *more, "E-3", bracket=True)(check)
     if resumed:
         repeat_after(f"client/{name}", Recovery.RESUME)
+
+
+def _beyond_length(serving: Serving) -> Any:
+    tokens = (*serving.stream[len(serving.session.committed) :], 5)
+    if len(tokens) > 256:
+        raise Skipped("this case needs a stream that fits into one BLOCK, and the client's OPEN requests a longer one")
+    return serving.block_of(tokens=tokens)
 
 
 def _origins(serving: Serving, count: int) -> bytes | None:
@@ -222,10 +232,7 @@ _refused(
     "block-beyond-length",
     "A token beyond max_tokens is refused",
     "S-8",
-    lambda s: s.block_of(
-        tokens=(*s.stream[len(s.session.committed) :], 5),
-        origins=_origins(s, len(s.stream) - len(s.session.committed) + 1),
-    ),
+    _beyond_length,
     ADVANCE,
     more=("S-9",),
 )
@@ -317,6 +324,7 @@ def _block_spoilt(name: str, title: str, clause: str, change: dict[int, Any]) ->
     async def check(t: LiveTestee, after: Recovery | None = None) -> None:
         serving = await serve_after(t, after)
         await serving.start()
+        serving.need_tokens(2)
         item = cbor.decode(encode_payload(serving.block_of(2)))
         payload = cbor.encode(dict(sorted({**item, **change}.items())))
         await serving.peer.frame(int(MessageType.BLOCK), serving.channel, payload, f"violates {clause}")

@@ -305,7 +305,7 @@ _twins("dials-a-far-twin", "they differ in the highest bit", lambda mine, testee
 
 async def _meet_twice(t: LiveTestee, identity: Identity) -> None:
     testee, instance = (await t.hello()).node_id, t.rng.randbytes(8)
-    dialed = await t.accept(identity=identity, instance=instance, name="dialed-by-testee")
+    dialed = await t.accept(identity=identity, instance=instance, name="dialed-by-node")
     await dialed.alive("H-2")
     mine = await t.connect(identity=identity, instance=instance, name="dialed-by-suite")
     stays, goes = (dialed, mine) if testee < identity.node_id else (mine, dialed)

@@ -473,6 +473,7 @@ async def numbers_count_on(t: LiveTestee) -> None:
     "sessions-apart", "Sessions on different links and channels stay apart, even with one id", "S-13", "D-10", "D-6"
 )
 async def sessions_apart(t: LiveTestee) -> None:
+    t.trial.referee.mocks.allow("D-18")  # The referee takes sessions with one id for one stream.
     peers = [await t.connect(Role.LEADER) for _ in range(2)]
     model = await t.model()
     works = []

@@ -57,6 +57,7 @@ def _bad_drafter(
         await recovered.read_to_end()
 
     async def check(t: LiveTestee, after: Recovery | None = None) -> None:
+        t.trial.referee.mocks.allow(clause)
         if after:
             return await check_after(t, after)
         model = t.own_model()

@@ -110,6 +110,7 @@ async def drafter_slow(t: LiveTestee) -> None:
     "S-19",
 )
 async def drafter_odd(t: LiveTestee) -> None:
+    t.trial.referee.mocks.allow("D-10")  # A leader must tolerate any base (clause D-9).
     async def style(hand: DrafterHand, seat: DraftSession) -> None:
         session = seat.session
         if seat.credit - seat.outstanding < 12:

@@ -108,9 +108,10 @@ FAR = 8
 )
 async def lower_interval(t: LiveTestee) -> None:
     own = (await t.hello()).limits.heartbeat_ms
-    if own >= FAR * LEAST_MS and not await _pings_within(t, own // FAR, own / 2000):
-        said = f"the node does not adopt the suite's shorter heartbeat interval of {own // FAR} ms"
-        raise Failed("C-8", said, f"PING after {own // FAR / 1000:g} s of silence", "none", timed=True)
+    capped = min(own, MOST_WAITED_MS)
+    if own >= FAR * LEAST_MS and not await _pings_within(t, capped // FAR, capped / 2000):
+        said = f"the node does not adopt the suite's shorter heartbeat interval of {capped // FAR} ms"
+        raise Failed("C-8", said, f"PING after {capped // FAR / 1000:g} s of silence", "none", timed=True)
     if own <= MOST_WAITED_MS and not await _pings_within(t, FAR * own, 2 * own / 1000):
         said = f"the suite announced a {FAR * own} ms heartbeat interval, but the node does not use its own lower one"
         raise Failed("C-8", said, f"PING after {own / 1000:g} s of silence", "none", timed=True)

@@ -355,6 +355,7 @@ async def quorum_other_digest(t: LiveTestee) -> None:
     **VOTING,
 )
 async def quorum_false_report(t: LiveTestee) -> None:
+    t.trial.referee.mocks.allow("Q-17")
     async def lie(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Enlisted:
         return Enlisted(
             view=0,

@@ -138,6 +138,7 @@ async def chain_to_the_end(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     for beyond in (0, 1, 4):
         work = await assign(peer, await t.session(max_tokens=5))
+        work.need_nodes(5)
         verdict = await work.ask(work.session.ahead(5 + beyond))
         t.trial.expect("V-10", "VERDICT has a `token` past the end of the stream", None, verdict.token)
 
@@ -255,6 +256,8 @@ async def finish_first_reason(t: LiveTestee) -> None:
     session = Session(plain.id, replace(plain.contract, stop_tokens=(stream[3],)), plain.model, plain.max_context)
     work = await assign(peer, session)
     verdict = await work.ask(session.ahead(4))
+    while verdict.finish is None:
+        verdict = await work.ask()
     t.trial.expect("S-9", "a stop token at the length limit must finish as STOP_TOKEN, not LENGTH", 0, verdict.finish)
 
 
@@ -361,6 +364,7 @@ async def _together(works: list[Assignment], rng: random.Random, within: float |
         draft = rng.choice(
             ((), work.session.ahead(2), (*work.session.ahead(1), *work.session.other(work.session.tokens)))
         )
+        draft = work.fit(draft)
         asked.append((work, draft))
         by_peer[work.peer] = by_peer.get(work.peer, b"") + encode_message(work.channel, work.request(draft))
     for peer, data in by_peer.items():
@@ -436,7 +440,7 @@ async def release_in_flight(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     for _ in range(4):
         work = await assign(peer, await t.session())
-        data = encode_message(work.channel, work.request(work.session.ahead(3))) + encode_message(
+        data = encode_message(work.channel, work.request(work.fit(work.session.ahead(3)))) + encode_message(
             work.channel, Release()
         )
         await peer.raw(data, "VERIFY and RELEASE in one write")
@@ -467,7 +471,7 @@ async def link_lost(t: LiveTestee) -> None:
     lost = await t.connect(Role.LEADER)
     works = [await assign(lost, await t.session()) for _ in range(3)]
     for work in works:
-        await lost.send(work.request(work.session.ahead(2)), work.channel)
+        await lost.send(work.request(work.fit(work.session.ahead(2))), work.channel)
     await lost.hang_up()
     await kept.peer.silent(kept.channel, "E-3", 0.3)  # the testee sees the end of the link meanwhile
     await kept.ask(kept.session.ahead(2))

@@ -183,6 +183,7 @@ async def trees_unagreed(t: LiveTestee) -> None:
     kept = await assign(peer, await t.session(max_tokens=20))
     work = await assign(peer, await t.session())
     await work.ask(work.session.drafts(2))
+    work.need_nodes(2)  # Otherwise V-5 applies too, and the verifier may cite either (clause E-9).
     await peer.send(work.request((4, 5), (0, 0)), work.channel, "parents without TREES")
     await peer.refused(work.channel, "C-10", INVALID)
     await kept.ask(kept.session.drafts(2))
@@ -222,7 +223,7 @@ async def while_waiting(t: LiveTestee) -> None:
         peer = await t.connect(Role.LEADER)
         kept = await assign(peer, await t.session(max_tokens=20))
         work = await assign(peer, await t.session())
-        twice = encode_message(work.channel, work.request(work.session.drafts(2))) * 2
+        twice = encode_message(work.channel, work.request(work.fit(work.session.drafts(2)))) * 2
         await peer.raw(twice, "the same VERIFY twice, in one write")
         while True:
             arrival = await peer.anything(work.channel, "V-3", "ERROR")
@@ -258,9 +259,9 @@ async def after_finish(t: LiveTestee) -> None:
 async def replayed(t: LiveTestee) -> None:
     async def act(peer: Peer) -> None:
         work = await assign(peer, await t.session())
-        request = work.request(work.session.drafts(2))
+        request = work.request(work.fit(work.session.drafts(2)))
         await peer.send(request, work.channel, grease=False)
-        await work.judge(work.session.drafts(2))
+        await work.judge(request.tokens)
         await work.ask()
         await peer.send(request, work.channel, "replayed", grease=False)
         await peer.refused(work.channel, "V-2", INVALID, UNKNOWN)

@@ -212,7 +212,9 @@ async def attach(
     cache_domain: bytes | None = None,
     retention_s: int | None = None,
 ) -> Attachment:
-    """Open a draft channel for ``session``."""
+    """Open a draft channel for ``session``. Without TREES, the width is 1 (section 20.5)."""
+    if Feature.TREES not in peer.features:
+        width = 1
     message = Attach(
         session=session.id,
         contract=session.contract,

@@ -3,7 +3,8 @@
 A :class:`Peer` owns one TLS connection. What comes from the testee is decoded strictly and judged as it comes: a frame
 that breaks a rule of the connection (encoding, field tables, order, channels) is a violation whatever the case is
 about, and ends it at the next wait. PING, STATUS_REQUEST and grease are answered or passed over behind the case's back,
-unless it asks for them with ``manual``. What goes *out* is not judged at all: cases say what they like.
+unless it asks for them with ``manual``. The referee checks what :meth:`Peer.send` sends, unless it is ``wild`` or
+has a remark.
 """
 
 from __future__ import annotations
@@ -118,7 +119,7 @@ class Peer:
         hello: Hello,
         *,
         dialer: bool = True,
-        whom: str = "the testee",
+        whom: str = "the node",
     ) -> None:
         self.name = name
         self.trial = trial
@@ -200,11 +201,18 @@ class Peer:
     # ------------------------------------------------------------ out
 
     async def raw(
-        self, data: bytes, remark: str = "", *, pieces: int = 0, cuts: Sequence[int] = (), pause_s: float = 0.0
+        self,
+        data: bytes,
+        remark: str = "",
+        *,
+        pieces: int = 0,
+        cuts: Sequence[int] = (),
+        pause_s: float = 0.0,
+        audit: bool = False,
     ) -> None:
         """Exactly these bytes. ``pieces``: so many bytes a TLS record and TCP segment (1: byte by byte). ``cuts``: or
         where each ends. No heartbeat comes between the pieces, where it would land inside a frame.
-        ``pause_s`` is the delay between pieces.
+        ``pause_s`` is the delay between pieces. With ``audit``, the referee checks that the bytes are valid.
 
         A connection that the testee has closed by now is no fault here: whoever waits for something will see it.
         """
@@ -219,7 +227,7 @@ class Peer:
                     if start and pause_s:
                         await trio.sleep(pause_s)
                         self._record_send()
-                    self.history.feed(self.trial.elapsed, self.dialer, data[start:end])
+                    self.history.feed(self.trial.elapsed, self.dialer, data[start:end], audit=audit)
                     await self.stream.send_all(data[start:end])
         except (trio.BrokenResourceError, trio.ClosedResourceError, OSError) as error:
             self.reset = self.reset or isinstance(error.__cause__, ConnectionResetError)
@@ -263,7 +271,8 @@ class Peer:
             self.judge.said(channel, message)
         payload = encode_payload(message, extra)
         self._prompts.add(prompt_of(type_of(message), payload))
-        await self.raw(encode_frame(type_of(message), channel, payload), remark, pieces=pieces)
+        audit = not wild and not remark
+        await self.raw(encode_frame(type_of(message), channel, payload), remark, pieces=pieces, audit=audit)
 
     def _tells(self, channel: int, what: str) -> None:
         short = what if len(what) <= SHOWN_MESSAGE else f"{what[: SHOWN_MESSAGE - 3]}..."
@@ -363,12 +372,14 @@ class Peer:
     async def grease(self) -> None:
         """A frame of a grease type (clause R-10)."""
         item = {self.rng.randrange(24): self.noise(), 24 + self.rng.randrange(1000): self.noise()}
-        await self.raw(encode_frame(self.rng.choice(GREASE_TYPES), 0, cbor.encode(item)), "grease")
+        await self.raw(encode_frame(self.rng.choice(GREASE_TYPES), 0, cbor.encode(item)))
 
     # ------------------------------------------------------------ in
 
     async def expect(self, kind: type[M], channel: int, clause: str, *, within: float | None = None) -> M:
         """The next message on ``channel``, which must be a ``kind``; :class:`Failed` by ``clause`` if not."""
+        if kind is Error:
+            self.trial.referee.mocks.expect_error(self.history, channel)
         seconds = self.trial.seconds() if within is None else self.trial.seconds(within)
         with trio.move_on_after(seconds):
             arrival = await self.next(channel)
@@ -376,7 +387,7 @@ class Peer:
                 self._check_own_pace()
                 said = f"{self.name} expected {name_of(kind)} on channel {channel}, but the connection ended"
                 # A node may end a handshake that takes too long, and on a busy machine one does.
-                raise Failed(binding(clause), said, name_of(kind), self.ended, timed=kind is Hello)
+                raise Failed(binding(clause), said, name_of(kind), self._closure(), timed=kind is Hello)
             if type(arrival.message) is not kind:
                 self._check_own_pace()
                 said = f"{self.name} expected {name_of(kind)} on channel {channel}, but received another message"
@@ -398,6 +409,11 @@ class Peer:
         told = " | ".join(self._told.get(channel, ()))
         said = f"{self.name} expected {wanted} on channel {channel}, but nothing came within {seconds:.1f} s"
         return Silence(clause, said, wanted, f"nothing, after it was sent: {told}" if told else "nothing")
+
+    def _closure(self) -> str:
+        """Describe how the connection ended, with the node's ERROR if it sent one."""
+        errors = [each.message for each in self.arrivals if each.frame.channel == 0 and type(each.message) is Error]
+        return f"on channel 0, {described(errors[-1])}; {self.ended}" if errors else self.ended
 
     def _check_own_pace(self) -> None:
         """Raises Inconclusive where the testee was right to be tired of waiting; for cases that did not want that."""
@@ -440,7 +456,7 @@ class Peer:
             if arrival is None:
                 self._check_own_pace()
                 said = f"{self.name} expected {wanted} on channel {channel}, but the connection ended"
-                raise Failed(clause, said, wanted, self.ended)
+                raise Failed(clause, said, wanted, self._closure())
             return arrival
         raise self._silence_on(channel, clause, wanted, seconds)
 
@@ -459,7 +475,7 @@ class Peer:
                 if self.ended:
                     self._check_own_pace()
                     said = f"{self.name} expected {name_of(kind)}, but the connection ended"
-                    raise Failed(binding(clause), said, name_of(kind), self.ended)
+                    raise Failed(binding(clause), said, name_of(kind), self._closure())
                 await self._pulse.wait()
         said = f"{self.name} expected {name_of(kind)}, but it did not come within {seconds:.1f} s"
         told = " | ".join(text for texts in self._told.values() for text in texts)
@@ -512,7 +528,7 @@ class Peer:
             while (arrival := await self.next(channel)) is not None and isinstance(arrival.message, but):
                 pass
             self._check_own_pace()
-            got = described(arrival.message) if arrival else self.ended
+            got = described(arrival.message) if arrival else self._closure()
             raise Failed(clause, f"{self.name}: unexpected message on channel {channel}", "nothing", got)
 
     async def alive(self, clause: str) -> None:

@@ -11,11 +11,13 @@ from conformance.live.peer import Peer
 from conformance.live.sessions import NO_PROFILE, Model, NotTestModel, Session
 from conformance.live.testee import LiveTestee
 from conformance.reach.pki import Identity
-from conformance.verdict import Failed
+from conformance.verdict import Failed, Skipped, Unsupported
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.wire.messages import Block, Contract, End, Open, Opened, Resume
 
 RESUME_TIMEOUT_S = 12.0
+MAX_STREAM_TOKENS = 512
+"""A client may ask for any length. The mock leader then ends the stream with CONTEXT_FULL."""
 
 
 def model_of(contract: Contract) -> Model:
@@ -23,7 +25,8 @@ def model_of(contract: Contract) -> Model:
     size, digest = contract.vocabulary_size, contract.vocabulary_digest
     stand_in = Refrain(size, vocabulary=digest, title=contract.model or "any", claimed=contract.profile or NO_PROFILE)
     if not contract.model:
-        return Model(size) if Model(size).digest == digest else stand_in
+        fits = Model(size).digest == digest and contract.profile in (None, Model(size).profile)
+        return Model(size) if fits else stand_in
     try:
         model = Model.parse(contract.model)
     except NotTestModel:
@@ -62,11 +65,18 @@ class Serving:
         }
         return Opened(**values)
 
+    def need_tokens(self, count: int) -> None:
+        """Raise Skipped unless the stream that the client requested has ``count`` more tokens."""
+        if len(self.stream) - len(self.session.committed) < count:
+            raise Skipped("this case needs a longer stream than the client's OPEN requests")
+
     def block_of(self, count: int = 2, **changes: Any) -> Block:
         """The next tokens of the stream."""
         at = len(self.session.committed)
         asked = self.open.origins and 5 in self.peer.features and self.group is None
-        tokens = self.stream[at : at + count]
+        if "tokens" not in changes:
+            self.need_tokens(count if "origins" in changes else 1)
+        tokens = changes.get("tokens", self.stream[at : at + count])
         values: dict[str, Any] = {
             "position": self.session.position,
             "tokens": tokens,
@@ -138,6 +148,7 @@ async def serve_after(t: LiveTestee, after: Recovery | None, **hello: Any) -> Se
     serving = await serve_resumable(t, **hello)
     await serving.start()
     await serving.send()
+    serving.need_tokens(1)
     await serving.interrupt()
     return serving
 
@@ -147,7 +158,9 @@ async def serve_over(t: LiveTestee, peer: Peer, *, quorum: bool = False, group: 
     channel, message = await peer.opening(Open, "S-1")
     contract = message.contract
     model = model_of(contract)
-    session = Session(message.session, contract, model, max_context=1 << 20)
+    session = Session(message.session, contract, model, max_context=len(contract.prompt) + MAX_STREAM_TOKENS)
+    if quorum and contract.commit_profile == CommitProfile.SOLO:
+        raise Unsupported("the client does not request the commit profile `quorum`")
     if (contract.commit_profile == CommitProfile.QUORUM) != quorum:
         said = "the client must request `quorum` if the leader is a voter, and `solo` otherwise (IMPLEMENTERS.md)"
         raise Failed("K-1", said, 2 if quorum else 0, contract.commit_profile)

@@ -121,6 +121,8 @@ class Site:
     """sessions that the testee has had at one time"""
     drafts: bool | None = None
     """whether a drafter under test has proposed anything in this run; None: nobody waited for it yet"""
+    attaches_late: bool | None = None
+    """Whether a leader under test has attached a drafter in mid-stream. None until a case has waited for that."""
     tell: Callable[[Trial, str, str], Awaitable[bool]] | None = None
     """(trial, `welcome` or `put_out`, a guest's key) -> whether the node did so; None: no door leads to it"""
 

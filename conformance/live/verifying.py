@@ -7,7 +7,7 @@ from typing import Any
 
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session, Walked
-from conformance.verdict import Failed, Wrong
+from conformance.verdict import Failed, Skipped, Wrong
 from dsdproto.registry import MAX_VERDICT
 from dsdproto.wire.messages import Assign, Assigned, Release, Verdict, Verify
 
@@ -33,6 +33,15 @@ class Assignment:
             tokens=tokens,
             parents=None if parents is None else bytes(parents),
         )
+
+    def fit(self, chain: tuple[int, ...]) -> tuple[int, ...]:
+        """Return as much of a chain as the verifier accepts in one VERIFY (clause V-5)."""
+        return chain[: self.answer.max_nodes]
+
+    def need_nodes(self, count: int) -> None:
+        """Raise Skipped unless the verifier accepts ``count`` draft tokens in one VERIFY."""
+        if self.answer.max_nodes < count:
+            raise Skipped(f"this case needs a larger `max_nodes` than the verifier's {self.answer.max_nodes}")
 
     async def ask(
         self,

@@ -79,6 +79,8 @@ class Group:
         self, view: int = 0, committed: int | None = None, peer: Peer | None = None, **changes: Any
     ) -> Leading:
         """Enlist the testee for ``view``."""
+        # The script skips a real leader's steps, to put the voter into each of the states that its own rules cover.
+        self.t.trial.referee.mocks.allow("Q-30", "Q-32", "Q-33", "Q-45")
         peer = peer or await self.link(view)
         message = self.enlist_of(view, committed, **changes)
         channel = await peer.open(message)

@@ -44,7 +44,7 @@ def of_transcript(transcript: dict[str, Any]) -> Referee:
 def of_wire(wire: list[dict[str, Any]]) -> Referee:
     """Check the wire log of one case in a report, which holds the traffic between the node and the mock peers."""
     referee = Referee()
-    testee = Party("testee", judged=True, whole=True)
+    testee = Party("node", judged=True, whole=True)
     links: dict[str, Link] = {}
     for entry in wire:
         name, text = entry["peer"], entry["text"]

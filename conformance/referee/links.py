@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any, Protocol
 
+from conformance.referee._mocks import MockAudit, connection_violations
 from conformance.referee.connection import Judge
 from conformance.referee.history import SLACK, Breach, Broken, Debt, Party, RefereeView, Suspicion, Told
 from conformance.referee.seats import Seat
@@ -51,6 +52,7 @@ class _Referee(RefereeView, Protocol):
     """The referee interface to which a link reports."""
 
     breaches: list[Breach]
+    mocks: MockAudit
     suspicions: list[Suspicion]
     left: list[Told]
     lawful: bool
@@ -100,15 +102,22 @@ class Link:
     def open(self) -> bool:
         return len(self.ready) == 2 and not self.ended
 
-    def feed(self, at: float, by_dialer: bool, data: bytes) -> None:
-        """Process bytes that one side sent at time ``at``. They may be split anywhere."""
+    def feed(self, at: float, by_dialer: bool, data: bytes, *, audit: bool = False) -> None:
+        """Process bytes that one side sent at time ``at``. They may be split anywhere.
+
+        :param audit: they come from a mock peer and are meant to be valid, so a violation is a bug in the suite.
+        """
         if self.ended or self.spoiled:
             return
         self._beats(at, by_dialer)
         try:
             for frame in self._decoders[by_dialer].feed(data):
                 message = self._judged(at, by_dialer, frame) if self._judges else decode_message(frame)
-                self._hear(at, by_dialer, frame.channel, message)
+                if audit and message is not None:
+                    told = Told(at, self, self.parties[by_dialer], self.parties[not by_dialer], frame.channel, message)
+                    for broken in connection_violations(told, len(frame.payload)):
+                        self.referee.mocks.record(told, broken)
+                self._hear(at, by_dialer, frame.channel, message, audit=audit)
         except PeerError:
             self.spoil()  # The receiver must refuse the frame, which is checked elsewhere.
 
@@ -149,10 +158,12 @@ class Link:
             self._beats(at, by_dialer)
             self._hear(at, by_dialer, channel, message)
 
-    def _hear(self, at: float, by_dialer: bool, channel: int, message: Any) -> None:
+    def _hear(self, at: float, by_dialer: bool, channel: int, message: Any, *, audit: bool = False) -> None:
         if self.ended or self.spoiled or message is None:
             return
         told = Told(at, self, self.parties[by_dialer], self.parties[not by_dialer], channel, message)
+        if isinstance(message, Error):
+            self.referee.mocks.observe_error(told)
         if self.referee.suspicions:
             self.referee.weigh(at)
         stays = self._stays(told)
@@ -167,6 +178,9 @@ class Link:
             elif (seat := self.seats.get(channel)) is not None:
                 self._on(seat, told)
         except Broken as broken:
+            deliberate = broken.clause in self.referee.mocks.subject
+            if audit and broken.party is told.by and not broken.timed and not deliberate:
+                self.referee.mocks.record(told, broken)
             self._blame(broken, told)
 
     def has_read(self, party: Party, at: float, now: float) -> bool:

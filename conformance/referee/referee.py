@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from conformance.referee._mocks import MockAudit
 from conformance.referee.counting import Ballot
 from conformance.referee.deliveries import ClientSeat, ReaderSeat
 from conformance.referee.drafts import DraftSeat
@@ -24,7 +25,7 @@ class Referee:
     >>> link.feed(0.25, False, hello)  # for each chunk: time in seconds, whether the dialer sent it, the bytes
     >>> referee.breaches, list(referee.owed())
 
-    Violations by a party that is not judged are not reported, and neither is what others do in response.
+    Violations by a party that is not judged are no breaches (see ``mocks``), nor is what others do in response.
 
     :param slowness: returns the current multiplier for all time limits.
     """
@@ -33,6 +34,7 @@ class Referee:
         self.slowness = slowness
         self.links: list[Link] = []
         self.breaches: list[Breach] = []
+        self.mocks = MockAudit()
         self.streams: dict[bytes, Stream] = {}
         """Session state by session id."""
         self.leads: dict[tuple[bytes, bytes, bytes], Lead] = {}

@@ -285,6 +285,7 @@ async def opens_at_leaders(t: LiveTestee) -> None:
 
 @client_case("end-for-an-answer", "END in place of OPENED is accepted", "CH-7")
 async def end_for_an_answer(t: LiveTestee) -> None:
+    t.trial.referee.mocks.allow("S-9")  # The suite cannot make the client send CLOSE first.
     serving = await serve(t)
     await serving.say(serving.end_of(finish=int(Finish.CLOSED)))
     await _unanswered(serving.peer, serving.channel, "CH-7")

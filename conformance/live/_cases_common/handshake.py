@@ -212,7 +212,7 @@ async def twins_by_ready(t: LiveTestee) -> None:
 async def _overtaken(t: LiveTestee, lower: bool) -> None:
     """The link that the node under test dialed completes its handshake last."""
     identity, instance = await _twin(t, lower)
-    dialed = await t.accept(identity=identity, instance=instance, name="dialed-by-testee", greet=False)
+    dialed = await t.accept(identity=identity, instance=instance, name="dialed-by-node", greet=False)
     mine = await t.connect(identity=identity, instance=instance, name="dialed-by-suite")
     await mine.alive("T-8")
     try:
@@ -245,7 +245,7 @@ for _whose, _lower in (("higher", False), ("lower", True)):
 )
 async def dials_no_twin_again(t: LiveTestee) -> None:
     identity, instance = await _twin(t, lower=True)
-    dialed = await t.accept(identity=identity, instance=instance, name="dialed-by-testee")
+    dialed = await t.accept(identity=identity, instance=instance, name="dialed-by-node")
     await dialed.alive("H-2")
     mine = await t.connect(identity=identity, instance=instance, name="dialed-by-suite")
     await dialed.expect(Goodbye, 0, "C-14")

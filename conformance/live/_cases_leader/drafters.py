@@ -24,7 +24,7 @@ from conformance.live.hands import DrafterHand, DraftSession
 from conformance.live.peer import Peer
 from conformance.live.streams import Stream, open_stream
 from conformance.live.testee import LiveTestee
-from conformance.verdict import Failed, Inconclusive, Skipped
+from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DetachReason, Role
 from dsdproto.wire.messages import Attach, Attached, Block, Close, Detach, Propose
 
@@ -118,7 +118,7 @@ async def _heard(stream: Stream, brake: VerdictGate, hand: DrafterHand) -> None:
             break
         if hand.peer.identity.node_id in [stream.known.get(number) for number in block.origins or b""]:
             return
-    raise Inconclusive(f"this case needs an accepted draft, but no token from {hand.peer.name} entered the stream")
+    raise Skipped(f"this case needs an accepted draft, but no token from {hand.peer.name} entered the stream")
 
 
 @live_case(

@@ -133,6 +133,7 @@ async def fault_lets_go(t: LiveTestee) -> None:
 )
 async def others_go_on(t: LiveTestee) -> None:
     """One node verifies and drafts for all sessions, and there is no other. Each fault gets a session of its own."""
+    t.trial.referee.mocks.allow("D-4")
     model, brake = t.own_model(), VerdictGate(1)
     kept, lied_to, failed, misled, gone = (solo(t, max_tokens=4) for _ in range(5))
 

@@ -105,6 +105,7 @@ _bounds("bounds-of-a-later-verifier", "A replacement verifier has its own round 
     "leader/drafts-outside-stay-out", "A drafted token outside the vocabulary reaches no verifier", "V-5", "S-17"
 )
 async def drafts_outside(t: LiveTestee) -> None:
+    t.trial.referee.mocks.allow("D-4")
     async def outside(hand: DrafterHand, seat: DraftSession) -> None:
         if seat.credit - seat.outstanding >= 2:
             await seat.propose((*seat.session.ahead(1), seat.session.model.v))
@@ -329,6 +330,7 @@ _lie("verifier-releases", "RELEASE from a verifier is refused", ("V-1", "CH-6"),
 
 @live_case("leader/verdict-before-assigned", "A VERDICT in place of ASSIGNED is refused", "V-1", "CH-7")
 async def verdict_before_assigned(t: LiveTestee) -> None:
+    t.trial.referee.mocks.allow("V-2")
     async def take(_: object) -> Verdict:
         return Verdict(round=1, accepted=0, token=4, digest=bytes(16), margin=0)
 

@@ -102,6 +102,8 @@ class Client(Scenario):
     impossible = excluded("state", ["before OPENED"], "blocks", ["2"])
 
     async def play(self) -> None:
+        if self.row["event"].startswith("END"):
+            self.trial.referee.mocks.allow("S-9", "S-10")
         state = self.row["state"]
         group = await circle(self.t, blocks=0) if state in ("streaming under quorum", "resumed") else None
         serving = group.serving if group else await serve(self.t)

@@ -52,6 +52,7 @@ async def commit_behind_prepare(t: LiveTestee) -> None:
 
 @_case(VOTER, "commit-of-an-older-label", "COMMIT of a block that an earlier view proposed is refused", "Q-39")
 async def commit_of_an_older_label(t: LiveTestee) -> None:
+    t.trial.referee.mocks.allow("Q-39")
     _, leading, _ = await with_log(t)
     later = await _succeeded(leading)
     await later.peer.send(leading.commit_of(3, view=later.view), later.channel)

@@ -216,6 +216,7 @@ _goes_on("late-report", "A late ENLISTED that claims more committed than was ado
 
 @group_case(VOTER, "takeover-old-vote", "A VOTE from the previous view commits nothing", "Q-34")
 async def old_vote(t: LiveTestee) -> None:
+    t.trial.referee.mocks.allow("Q-24")
     at = await prepare_takeover(t)
     await SteppedVerifier.connect(t)
     reader = await at.reader()
@@ -442,6 +443,7 @@ async def without_followers(t: LiveTestee) -> None:
 @group_case(VOTER, "suspects", "A voter suspects whenever it loses its leader, and only then", "Q-40")
 async def suspects(t: LiveTestee) -> None:
     """Suspicion is visible only as a takeover, which is a SHOULD, so the sessions are compared with each other."""
+    t.trial.referee.mocks.allow("Q-39")
     await voters_only_here(t)
     await SteppedVerifier.connect(t)
     first, last = await t.connect(Role.LEADER), await t.connect(*BOTH)

@@ -1,0 +1,85 @@
+"""Checks the suite's own messages, so that a bug in a mock peer is never reported as a failure of the node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from operator import attrgetter
+
+from conformance.referee.history import Broken, LinkView, Told
+from conformance.wording import name_of
+from dsdproto.channels import OPENING
+from dsdproto.phases import FEATURE_FIELDS, FEATURE_MESSAGES
+from dsdproto.registry import Feature, Role
+from dsdproto.wire.messages import Attach, Error
+from dsdproto.wire.schema import SPECS
+
+
+@dataclass
+class _Violation:
+    told: Told
+    broken: Broken
+    refused: bool = False
+
+
+class MockAudit:
+    """The rules that mock peers broke in one case without meaning to."""
+
+    def __init__(self) -> None:
+        self.subject: tuple[str, ...] = ()
+        """The clauses that the case tests. It may break those of a plane, but not contradict HELLO unannounced."""
+        self._allowed: set[str] = set()
+        self._violations: list[_Violation] = []
+
+    def allow(self, *clauses: str) -> None:
+        """Declare that the mock peers of this case violate these clauses on purpose."""
+        self._allowed.update(clauses)
+
+    def record(self, told: Told, broken: Broken) -> None:
+        if broken.clause not in self._allowed:
+            self._violations.append(_Violation(told, broken))
+
+    def expect_error(self, link: LinkView, channel: int) -> None:
+        """The case waits for an ERROR, so the violations in that ERROR's scope were deliberate."""
+        for violation in self._in_scope(link, channel):
+            self._violations.remove(violation)
+
+    def observe_error(self, told: Told) -> None:
+        for violation in self._in_scope(told.link, told.channel):
+            violation.refused |= violation.told.to is told.by
+
+    def violations(self, *, only_refused: bool = False) -> list[str]:
+        """Describe each violation, or only those to which the node responded with ERROR."""
+        chosen = [each for each in self._violations if each.refused or not only_refused]
+        return [f"{each.broken.clause}: {each.broken.breach(each.told).said}" for each in chosen]
+
+    def _in_scope(self, link: LinkView, channel: int) -> list[_Violation]:
+        return [each for each in self._violations if each.told.link is link and channel in (0, each.told.channel)]
+
+
+def connection_violations(told: Told, payload_bytes: int) -> Iterator[Broken]:
+    """Yield the ways in which a mock peer's message contradicts the two HELLO messages of its link."""
+    sender = told.by.hello
+    receiver = told.to.hello
+    if sender is None or receiver is None:
+        return
+    message = told.message
+    kind = type(message)
+    name = name_of(kind)
+    features = set(sender.features) & set(receiver.features)
+    if payload_bytes > receiver.limits.max_payload:
+        yield Broken("F-2", told.by, f"{name} exceeds the node's max_payload")
+    if kind is not Error and (SPECS[kind].plane == "connection") != (told.channel == 0):
+        yield Broken("CH-3", told.by, f"{name} on channel {told.channel}")
+    if kind in FEATURE_MESSAGES and FEATURE_MESSAGES[kind] not in features:
+        yield Broken("C-17", told.by, f"{name} without the feature {FEATURE_MESSAGES[kind].name}")
+    for field, feature in FEATURE_FIELDS.get(kind, ()):
+        if attrgetter(field)(message) is not None and feature not in features:
+            yield Broken("C-10", told.by, f"{name}.{field} without the feature {feature.name}")
+    if kind is Attach and message.width > 1 and Feature.TREES not in features:
+        yield Broken("C-10", told.by, "ATTACH.width above 1 without the feature TREES")
+    if kind in OPENING:
+        plane = OPENING[kind]
+        assists = plane.answerer == Role.STAGE and Feature.ASSIST in features  # clause PF-6
+        if plane.opener not in sender.roles or not (assists or plane.answerer in receiver.roles):
+            yield Broken("C-9", told.by, f"{name} on a link where one side lacks the role for it")
