@@ -102,6 +102,8 @@ class Case:
     """Seconds that it mostly waits, by its nature. Such cases begin first."""
     extension: str = ""
     """The document whose messages it uses, where neither its clauses, needs nor role tell."""
+    vector_roles: frozenset[Role] = frozenset()
+    """At levels 1 and 2, the roles that handle its messages. Empty means any role."""
 
     @property
     def family(self) -> str:
@@ -192,6 +194,7 @@ def case(
     serial: str = "",
     waits: float = 0.0,
     extension: str = "",
+    vector_roles: frozenset[Role] = frozenset(),
     registry: Registry = CASES,
 ) -> Callable[[CheckFunction], CheckFunction]:
     """Registers the decorated function as a case. ``level`` is by default the strongest level of its clauses.
@@ -205,7 +208,7 @@ def case(
             Case(
                 id=case_id, title=title, clauses=tuple(clauses), rung=rung, check=check, role=role,
                 level=strongest or Level.MUST, revision=revision, needs=tuple(needs), bracket=bracket, timeout=timeout,
-                quote=quote, since=since, serial=serial, waits=waits, extension=extension,
+                quote=quote, since=since, serial=serial, waits=waits, extension=extension, vector_roles=vector_roles,
             )
         )  # fmt: skip
         return check

@@ -23,7 +23,7 @@ from dsdpsystem._processes import quoted
 ABOUT = """\
 Test whether a node, written in any language, conforms to DSDP, and write a report.
 
-There are four test levels (--rung), each with its own badge:
+There are four test levels (--level), each with its own badge:
   1  static vectors       one request, one exact response               --exec
   2  passive transcripts  recorded connections, replayed                --exec
   3  live peer            the suite acts as the node's peers, over TLS  --exec or --dial
@@ -31,22 +31,25 @@ There are four test levels (--rung), each with its own badge:
 """
 EXAMPLES = """\
 getting started:
-  dsdp-conformance list --rung 1                        list the cases of level 1
-  dsdp-conformance run --exec 'node testee.js' --rung 1
+  dsdp-conformance list --level 1                       list the cases of level 1
+  dsdp-conformance run --exec 'node adapter.js' --level 1
                                                         test your code through JSON lines on stdin and stdout
+one role (the run ends with "drafter: passed", or with the work that is left):
+  dsdp-conformance list --role drafter                  list what a drafter must do
+  dsdp-conformance run --exec ./adapter --role drafter
 nodes of several implementations in one cluster:
-  dsdp-conformance run --exec 'node testee.js' --exec ./testee
+  dsdp-conformance run --exec 'node adapter.js' --exec ./adapter
 every implementation against every other, in each pairing of roles:
-  dsdp-conformance matrix --exec 'node testee.js' --exec ./testee --html matrix.html
+  dsdp-conformance matrix --exec 'node adapter.js' --exec ./adapter --html matrix.html
 a node that is already running:
   dsdp-conformance issue                                create certificates for the node and the suite
   dsdp-conformance run --dial 127.0.0.1:7051 --role verifier
 a report for your project's page:
-  dsdp-conformance run --exec 'node testee.js' --html report.html --badges badges/
+  dsdp-conformance run --exec 'node adapter.js' --html report.html --badges badges/
 only the vectors, for your own tests:
   dsdp-conformance vectors --write vectors/
 rerun one case with the same seed (every failure prints this command):
-  dsdp-conformance run --exec 'node testee.js' --seed 4711 --case verify/verdict-names-deepest
+  dsdp-conformance run --exec 'node adapter.js' --seed 4711 --case verify/verdict-names-deepest
 
 conformance/IMPLEMENTERS.md shows how to get a first level 1 result in ten minutes.
 """
@@ -56,13 +59,13 @@ RUN_EXAMPLES = """\
 exit status: 0 nothing failed; 1 FAIL, XPASS, INCONCLUSIVE or ERROR; 2 the run could not start; 130 interrupted.
 
 examples:
-  dsdp-conformance run --exec 'python testee.py' --rung 1 --rung 2
-  dsdp-conformance run --exec 'node testee.js' --role drafter --first
-  dsdp-conformance run --exec 'node testee.js' --case 'verify/*' --patience 3
+  dsdp-conformance run --exec 'python adapter.py' --level 1 --level 2
+  dsdp-conformance run --exec 'node adapter.js' --role drafter --first
+  dsdp-conformance run --exec 'node adapter.js' --case 'verify/*' --patience 3
   dsdp-conformance run --dial 10.0.0.7:7051 --role leader --role voter --html report.html
-  dsdp-conformance run --exec ./testee --document core --badges badges/
-  dsdp-conformance run --exec ./testee --spec draft-1
-  dsdp-conformance run --exec ./testee --expect known-failures.toml --junit junit.xml
+  dsdp-conformance run --exec ./adapter --document core --badges badges/
+  dsdp-conformance run --exec ./adapter --spec draft-1
+  dsdp-conformance run --exec ./adapter --expect known-failures.toml --junit junit.xml
   dsdp-conformance run --token-command 'dsdp token' --join-command 'dsdp join --home {home} {token}'
 
 An expectations file lists known failures (TOML):
@@ -77,8 +80,8 @@ each pairing and B the second. Each cell covers two runs, one with each side as 
 exit status: 0 no pairing failed; 1 a pairing failed; 2 the run could not start; 130 interrupted.
 
 examples:
-  dsdp-conformance matrix --exec 'node testee.js' --exec ./testee
-  dsdp-conformance matrix --exec 'node testee.js' --exec ./testee --document core --html matrix.html
+  dsdp-conformance matrix --exec 'node adapter.js' --exec ./adapter
+  dsdp-conformance matrix --exec 'node adapter.js' --exec ./adapter --document core --html matrix.html
 """
 
 
@@ -151,7 +154,7 @@ def _door_options(run: argparse.ArgumentParser) -> None:
         action="append",
         metavar="CMD",
         help="a program that reads JSON requests on standard input and responds on standard output. Repeat to build "
-        "mixed clusters with --rung 4",
+        "mixed clusters with --level 4",
     )
     door.add_argument("--dial", metavar="HOST:PORT", help="a running node that uses certificates from `issue`")
     dial = run.add_argument_group("with --dial")
@@ -190,16 +193,28 @@ def _door_options(run: argparse.ArgumentParser) -> None:
     )
 
 
+class _AddLevel(argparse.Action):
+    """Stores a number as a test level, and a key word as a requirement level."""
+
+    def __call__(self, parser: object, options: argparse.Namespace, value: object, flag: str | None = None) -> None:
+        if value in Level.__members__:
+            options.level = [*options.level, value]
+        else:
+            options.rung = [*options.rung, int(str(value))]
+
+
 def _selection_options(command: argparse.ArgumentParser) -> None:
     group = command.add_argument_group("case selection (each option may be repeated)")
-    group.add_argument("--rung", type=int, action="append", choices=[*Rung], default=[], help="test level, 1 to 4")
+    levels = [*(str(int(rung)) for rung in Rung), *Level.__members__]
+    group.add_argument("--level", action=_AddLevel, choices=levels, default=[], help="test level, or requirement level")
+    group.add_argument("--rung", type=int, action="append", choices=[*Rung], default=[], help=argparse.SUPPRESS)
     roles = [role.name.lower() for role in Role]
-    group.add_argument("--role", action="append", choices=roles, default=[], help="cases that test this role")
+    what = "what this role must do; add --document for an extension"
+    group.add_argument("--role", action="append", choices=roles, default=[], help=what)
     group.add_argument("--case", action="append", default=[], metavar="ID", help="case id or family; wildcards: * ?")
     group.add_argument("--document", action="append", choices=DOCUMENTS, default=[], help="the core, or an extension")
     group.add_argument("--section", action="append", default=[], metavar="N", help="SPEC.md section, such as 9 or 9.2")
     group.add_argument("--clause", action="append", default=[], metavar="ID", help="clause id, such as V-7")
-    group.add_argument("--level", action="append", choices=[level.name for level in Level], default=[])
 
 
 def _matrix_options(matrix: argparse.ArgumentParser) -> None:

@@ -50,15 +50,9 @@ def run(options: argparse.Namespace) -> int:
         selection = replace(selection, rungs=(Rung.LIVE,))  # the others have nothing to ask a node that already runs
     if options.exec is not None and len(options.exec) > 1:
         if set(selection.rungs) - {Rung.CHAOS}:
-            raise DsdpError("several --exec form a mixed cluster, which needs --rung 4; pass one for other levels")
+            raise DsdpError("several --exec form a mixed cluster, which needs --level 4; pass one for other levels")
         selection = replace(selection, rungs=(Rung.CHAOS,))
-    chosen = selection.of([*registry, *stories.named(registry, selection.ids)])
-    if options.exec is None and options.dial is None:
-        # Whoever has these commands alone is asked nothing else.
-        chosen = [case for case in chosen if case.joining]
-        if not chosen:
-            raise DsdpError("none of the selected cases tests joining: also specify a node with --exec or --dial")
-    chosen += stories.more(chosen, options.stories)
+    chosen = _chosen(registry, selection, options)
     expectations = read_expectations(options.expect, everything) if options.expect else {}
     seed = _seed(options)
     how = Options(
@@ -71,12 +65,12 @@ def run(options: argparse.Namespace) -> int:
         expectations=expectations,
         clauses=version.clauses,
     )
-    if options.first:
-        chosen = in_order(chosen, selection.roles)
     progress = _progress(options, seed)
     started, begin = now(), time.monotonic()
     with _door(options) as door:
         about = door.about()
+        if selection.roles:
+            chosen = _chosen(registry, replace(selection, supports=about.supports), options)
         if options.dial and options.certificates != CERTIFICATES:
             about = replace(about, door=f"{about.door} --certificates {quoted(str(options.certificates))}")
         if version.name != NOW:
@@ -108,6 +102,17 @@ def run(options: argparse.Namespace) -> int:
     if runner.interrupted == "interrupted":
         return INTERRUPTED
     return PASSED if made.passed else FAILED
+
+
+def _chosen(registry: Registry, selection: Selection, options: argparse.Namespace) -> list[cases.Case]:
+    chosen = selection.of([*registry, *stories.named(registry, selection.ids)])
+    if options.exec is None and options.dial is None:
+        # Whoever has these commands alone is asked nothing else.
+        chosen = [case for case in chosen if case.joining]
+        if not chosen:
+            raise DsdpError("none of the selected cases tests joining: also specify a node with --exec or --dial")
+    chosen += stories.more(chosen, options.stories)
+    return in_order(chosen, selection.roles) if options.first else chosen
 
 
 def matrix(options: argparse.Namespace) -> int:
@@ -209,7 +214,7 @@ def listing(options: argparse.Namespace) -> int:
     for rung in Rung:
         here = [case for case in chosen if case.rung is rung]
         if here:
-            print(f"rung {int(rung)}: {rung.title} ({len(here)} cases)")
+            print(f"level {int(rung)}: {rung.title} ({len(here)} cases)")
             width = max(len(case.id) for case in here)
             for case in here:
                 print(f"  {case.id:<{width}}  {case.level.name:<6}  {case.title}  [{' '.join(case.clauses)}]")
@@ -354,7 +359,8 @@ def _render(made: Report, options: argparse.Namespace) -> None:
 
         options.badges.mkdir(parents=True, exist_ok=True)
         for badge in made.badges:
-            (options.badges / f"rung-{badge.rung}.svg").write_text(svg(badge, made), "utf-8")
+            for prefix in ("level", "rung"):  # Existing pages link to the second name.
+                (options.badges / f"{prefix}-{badge.rung}.svg").write_text(svg(badge, made), "utf-8")
         for document in made.documents:
             if document.name in DOCUMENTS:  # a report that is rendered again is a file from anywhere
                 (options.badges / f"{document.name}.svg").write_text(document_svg(document, made), "utf-8")

@@ -20,6 +20,7 @@ from typing import Protocol
 import trio
 
 from conformance import _retry, reference
+from conformance._last_messages import last_messages
 from conformance.case import Case, Rung
 from conformance.clauses import Clause, Level, known
 from conformance.expectations import Expectation, applied
@@ -346,6 +347,8 @@ class Runner:
         excuse = _retry.excuse(trial, error, outcome.findings, stall) if outcome.verdict in BROKEN else ""
         if stall and excuse:
             outcome = Outcome(Verdict.INCONCLUSIVE, f"{excuse}; it failed: {outcome.reason}", [], trial.notes)
+        outcome.suite_violations = trial.referee.mocks.violations()
+        trial.wire.recent.clear()  # Results keep their wire logs until the run ends.
         return applied(outcome, self.options.expectations.get(case.id)), excuse
 
     def _not_reached(self, case: Case) -> Result:
@@ -380,9 +383,12 @@ def concluded(
     findings = [finding for finding in findings if finding not in later]
     if later and not findings:
         return Outcome(Verdict.INFO, f"{later[0].said}; clause {later[0].clause} is newer than --spec", [], trial.notes)
+    if findings and (refused := trial.referee.mocks.violations(only_refused=True)):
+        reason = f"the node refused a message in which the suite violated {refused[0]}"
+        return Outcome(Verdict.ERROR, reason, [], trial.notes, last_messages=last_messages(trial.wire.recent))
     if findings:
         verdict = Verdict.FAIL if any(_binds(case, finding, clauses) for finding in findings) else Verdict.WARN
-        return Outcome(verdict, findings[0].said, findings, trial.notes)
+        return Outcome(verdict, findings[0].said, findings, trial.notes, last_messages=last_messages(trial.wire.recent))
     for kind in PRECEDENCE:
         for inner in raised:
             if isinstance(inner, kind):

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
+from conformance._role_scope import adds_evidence, binds, documents_of
 from conformance.case import Case, Level, Rung
 from conformance.clauses import known
 from conformance.teaching import in_order
@@ -30,17 +31,28 @@ class Selection:
     clauses: tuple[str, ...] = ()
     levels: tuple[Level, ...] = ()
     documents: tuple[str, ...] = ()
+    supports: tuple[str, ...] = ()
+    """The adapter's verbs and functions. With ``roles``, the cases of optional ones are taken only if listed here."""
 
     def takes(self, case: Case) -> bool:
         return (
             (not self.rungs or case.rung in self.rungs)
-            and case.concerns(self.roles)
+            and self._fits_roles(case)
             and (not self.ids or any(_matches(case, pattern) for pattern in self.ids))
             and (not self.sections or any(_within(case, section) for section in self.sections))
             and (not self.clauses or any(name in case.clauses for name in self.clauses))
             and (not self.levels or case.level in self.levels)
             and (not self.documents or case.document in self.documents)
         )
+
+    def _fits_roles(self, case: Case) -> bool:
+        """A role selects what it must do, unless another filter asks for more by name."""
+        if not self.roles or self.ids or self.clauses or self.sections:
+            return case.concerns(self.roles)
+        supports = (*self.supports, "replay") if Rung.TRANSCRIPT in self.rungs else self.supports
+        documents = self.documents or {name for role in self.roles for name in documents_of(role)}
+        applies = any(binds(case, role) or adds_evidence(case, role, supports) for role in self.roles)
+        return applies and case.document in documents
 
     def of(self, cases: Iterable[Case]) -> list[Case]:
         """The cases taken, by rung; those of chosen roles in the order in which one builds. Raises SelectionError where

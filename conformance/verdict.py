@@ -128,6 +128,11 @@ class Finding:
     timed: bool = False
     """It rests on a bound of time, which patience stretches or a busy machine may miss."""
 
+    @property
+    def rule(self) -> str:
+        """The clause id for display, or `adapter` for the rules of the `--exec` interface."""
+        return "adapter" if self.clause == DOOR else self.clause
+
 
 @dataclass
 class Outcome:
@@ -140,6 +145,10 @@ class Outcome:
     notes: list[str] = field(default_factory=list)
     trace: str = ""
     """Of ERROR: where the suite went wrong."""
+    last_messages: list[str] = field(default_factory=list)
+    """For a live case that failed: the suite's last messages, and the node's responses."""
+    suite_violations: list[str] = field(default_factory=list)
+    """Rules that the suite's own messages broke unintentionally."""
 
 
 def leaves(error: BaseException) -> Iterator[BaseException]:

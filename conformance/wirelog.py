@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 
 MAX_ENTRIES = 2000
+MAX_RECENT = 200
 MAX_BYTES = 1 << 16
 
 
@@ -42,6 +44,8 @@ class WireLog:
         self._clock = clock
         self._start = clock()
         self.entries: list[Entry] = []
+        self.recent: deque[Entry] = deque(maxlen=MAX_RECENT)
+        """The latest entries, including dropped ones."""
         self.dropped = 0
 
     def sent(self, peer: str, data: bytes, remark: str = "") -> None:
@@ -64,8 +68,9 @@ class WireLog:
         self._add(Direction.RECEIVED, peer, line, "", door=True)
 
     def _add(self, direction: Direction, peer: str, data: bytes, text: str, *, door: bool = False) -> None:
+        entry = Entry(self._clock() - self._start, direction, peer, data[:MAX_BYTES], text, door, len(data))
+        self.recent.append(entry)
         if len(self.entries) >= MAX_ENTRIES:
             self.dropped += 1
             return
-        t = self._clock() - self._start
-        self.entries.append(Entry(t, direction, peer, data[:MAX_BYTES], text, door, len(data)))
+        self.entries.append(entry)

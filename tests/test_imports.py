@@ -133,9 +133,9 @@ conformance.mutants.table
 conformance.requirements
 conformance.referee
 conformance.case
-conformance.teaching
+conformance._role_scope conformance.teaching
 conformance.coverage conformance.expectations conformance.lanes conformance.selection conformance.trial
-conformance._retry conformance.reach conformance.testee
+conformance._last_messages conformance._retry conformance.reach conformance.testee
 conformance.runner
 conformance.live
 conformance.chaos

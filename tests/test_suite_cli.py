@@ -84,7 +84,7 @@ def test_a_run_writes_every_report(faked: FakeDoor, tmp_path: Path, capsys: pyte
     assert ElementTree.parse(files["junit"]).getroot().tag == "testsuites"
     said = capsys.readouterr()
     assert "seed 7" in said.err
-    assert "rung 1" in said.out
+    assert "level 1" in said.out
 
 
 def test_the_example_testee_through_the_door_that_strangers_use(tmp_path: Path) -> None:
@@ -218,7 +218,7 @@ def test_what_is_not_installed_is_said(missing: str) -> None:
 def test_the_command_runs_as_a_module() -> None:
     words = [sys.executable, "-m", "conformance", "list", "--case", "philox"]
     done = subprocess.run(words, capture_output=True, text=True, check=True)
-    assert done.stdout.startswith("rung 1: static vectors")
+    assert done.stdout.startswith("level 1: static vectors")
 
 
 # ---------------------------------------------------------------- list
@@ -227,7 +227,7 @@ def test_the_command_runs_as_a_module() -> None:
 def test_list_shows_cases(faked: FakeDoor, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["list", "--rung", "3"]) == 0
     said = capsys.readouterr().out
-    assert "rung 3: live peer (2 cases)" in said
+    assert "level 3: live peer (2 cases)" in said
     assert "verify/truncated" in said
     assert "prefix/empty" not in said
 

@@ -206,7 +206,7 @@ def test_junit_holds_nothing_that_xml_cannot() -> None:
 
 def test_the_summary_says_what_went_wrong_and_how_to_repeat_it() -> None:
     said = summary(sample(), colour=False)
-    assert "rung 1  static vectors       failed" in said
+    assert "level 1  static vectors       failed" in said
     assert "V-6: a truncated VERIFY was answered with the wrong code" in said
     assert "again: dsdp-conformance run --exec './testee --strict' --seed 4711 --case verify/truncated" in said
     headline = "2 failed, 1 passed unexpectedly, 1 hit a suite error, 1 inconclusive; 8 cases judged"

@@ -498,7 +498,7 @@ def test_where_no_terminal_is_a_line_comes_now_and_then() -> None:
 def test_cases_of_a_role_come_in_the_order_in_which_one_builds() -> None:
     found = [case.id for case in Selection(roles=(Role.DRAFTER,)).of(load())]
     families = list(dict.fromkeys(name.partition("/")[0] for name in found))
-    assert families[:8] == ["frame", "cbor", "message", "negotiate", "identity", "prefix", "drafter", "propose"]
+    assert families[:7] == ["frame", "cbor", "message", "negotiate", "prefix", "drafter", "vocabulary"]
     live = [case for case in map(load().__getitem__, found) if case.rung is Rung.LIVE]
     before = live[: [case.id for case in live].index("drafter/attached-first")]
     assert before and all(case.family == "drafter-link" and not case.bracket for case in before)

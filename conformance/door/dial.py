@@ -84,7 +84,7 @@ class DialDoor:
 
     def lacks(self, case: Case) -> Conclusion | None:
         if case.rung is not Rung.LIVE:
-            return Skipped(f"rung {int(case.rung)} needs --exec")
+            return Skipped(f"level {int(case.rung)} needs --exec")
         if case.role is None:
             return Unsupported(f"the case needs {', '.join(case.needs)}")
         if self.roles and case.role not in self.roles:
@@ -103,7 +103,7 @@ class DialDoor:
         return None
 
     def trial(self, trial: Trial) -> AbstractContextManager[Any]:
-        raise Skipped("rungs 1 and 2 need --exec: these test levels cannot run over --dial")
+        raise Skipped("levels 1 and 2 need --exec: they cannot run over --dial")
 
     def live_trial(self, trial: Trial) -> AbstractAsyncContextManager[Any]:
         return live_trial(trial, self._site)

@@ -58,7 +58,7 @@ class ExecDoor:
         except ValueError as error:
             raise LocalError(f"--exec {command!r}: {error}") from error
         if not self.command:
-            raise LocalError("--exec needs a command, for example --exec 'python testee.py'")
+            raise LocalError("--exec needs a command, for example --exec 'python adapter.py'")
         self.process = Process(self.command, cwd)
         self.seconds = seconds
         self.patience = max(1.0, patience)
@@ -189,7 +189,7 @@ class ExecDoor:
         names = self.about().roles
         together = WITH_GUESTS if guests else TOGETHER.get(role, (role,))
         roles = [each for each in together if each.name.lower() in names]
-        identity = self._authority.testee(f"testee-{role.name.lower()}")
+        identity = self._authority.testee(f"node-{role.name.lower()}")
         request = {
             "verb": "start",
             "roles": [each.name.lower() for each in roles],

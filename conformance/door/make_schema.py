@@ -12,12 +12,14 @@ from typing import Any
 
 import dsdproto.wire.messages  # noqa: F401  (fills the table)
 from conformance.door import verbs
+from conformance.door._field_tables import with_tables
 from conformance.door.shapes import hexadecimal, integers, record, ref, uint
 from dsdproto.registry import MAX_VOCABULARY, MessageType
 from dsdproto.wire.kinds import Bytes, Kind, Text, Tokens, Uint, Uints
 from dsdproto.wire.schema import SPECS, Array, Spec, Sub, wire_classes
 
 SCHEMA = Path(__file__).with_name("verbs.schema.json")
+GUIDE = Path(__file__).parents[1] / "IMPLEMENTERS.md"
 
 
 def field_shape(kind: Kind) -> dict[str, Any]:
@@ -59,7 +61,7 @@ def schema() -> dict[str, Any]:
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "$id": "urn:dsdp:conformance:door:1",
-        "title": "DSDP conformance: the exec door, version 1",
+        "title": "DSDP conformance: the adapter interface, version 1",
         "description": verbs.ABOUT,
         "oneOf": [ref("request"), ref("answer")],
         "$defs": {**verbs.definitions(names), **records, **fields},
@@ -68,12 +70,19 @@ def schema() -> dict[str, Any]:
 
 def main() -> int:
     check = "--check" in sys.argv[1:]
-    text = json.dumps(schema(), indent=1, ensure_ascii=False) + "\n"
-    same = SCHEMA.exists() and SCHEMA.read_text("utf-8") == text
-    if not same and not check:
-        SCHEMA.write_text(text, "utf-8", newline="\n")
-    print(f"{SCHEMA.name}: {'up to date' if same else 'differs' if check else 'written'}")
-    return 1 if check and not same else 0
+    document = schema()
+    texts = {
+        SCHEMA: json.dumps(document, indent=1, ensure_ascii=False) + "\n",
+        GUIDE: with_tables(GUIDE.read_text("utf-8"), document["$defs"]),
+    }
+    stale = False
+    for path, text in texts.items():
+        same = path.exists() and path.read_text("utf-8") == text
+        if not same and not check:
+            path.write_text(text, "utf-8", newline="\n")
+        print(f"{path.name}: {'up to date' if same else 'differs' if check else 'written'}")
+        stale |= not same
+    return 1 if check and stale else 0
 
 
 if __name__ == "__main__":

@@ -36,7 +36,7 @@ class MixedDoor:
     def lacks(self, case: Case) -> Conclusion | None:
         """Return why this adapter cannot run the case, or None if it can. Level 4 (`Rung.CHAOS`) is cluster tests."""
         if case.rung is not Rung.CHAOS:
-            return Skipped("several --exec form a mixed cluster, which needs --rung 4")
+            return Skipped("several --exec form a mixed cluster, which needs --level 4")
         if "start" not in self.about().supports:
             return Unsupported("not all implementations support start")
         return None

@@ -95,7 +95,7 @@ def request_shapes(messages: list[str]) -> dict[str, Shape]:
             ),
             "config": ref("config"),
         },
-        about="run a live node until stop, reset or the end of input (rungs 3 and 4); respond once it listens",
+        about="run a live node until stop, reset or the end of input (levels 3 and 4); respond once it listens",
     )
     guest = {"node": text("a leader's name, as returned by start"), "key": text("a guest's key (G-1)")}
     return {

@@ -392,7 +392,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(TRIE, "            self._count(source, Waste.DUPLICATE)\n", "")),
     leader("trie-late-twice", "counts a late node twice", "TRIE-9", "leader/books-next-draft",
         Patch(TRIE, "child.sources[0], Waste.LATE", "child.sources[0], Waste.LATE, 2")),
-    answers("trie-waste-of-another", "books wrong nodes to the drafter that proposed them last", "TRIE-9", "trie/shared-and-wrong",
+    answers("trie-waste-of-another", "attributes wrong draft tokens to the drafter that proposed them last", "TRIE-9", "trie/shared-and-wrong",
         Patch(TRIE, "self._count(node.sources[0], cause)", "self._count(node.sources[-1], cause)")),
     leader("leader-books-without-who-left", "leaves the drafts of a drafter that left out of `drafted`", "TRIE-9", "leader/books-drafter-left",
         before(MACHINE, "                text = message.text if isinstance", "                session.trie.drafted.pop(seat.entry.number, 0)\n")),
@@ -417,11 +417,11 @@ MUTANTS: tuple[Mutant, ...] = (
         before(TRIE, "            node.cost = min(node.cost, cost)\n", "            if cost < node.cost:\n                node.sources.insert(0, source)\n")),
     leader("leader-origin-who-stays", "names the next drafter where the first one has left", "TRIE-12", "leader/origin-stays",
         Patch(ROUNDS, "origins[index] = int(node.sources[0])", "origins[index] = next((d.entry.number for d in session.drafters.values() if d.entry.number in node.sources), 0)")),
-    answers("trie-credits-the-last", "credits the last drafter of a node in the books", "TRIE-12", "trie/shared-and-accepted",
+    answers("trie-credits-the-last", "credits the last drafter of a draft token in the counters", "TRIE-12", "trie/shared-and-accepted",
         Patch(TRIE, "gained[origin[0]] += 1", "gained[origin[-1]] += 1")),
     # TRIE-12.2
     leader("trie-duplicate-is-stale", "counts the same node of a later drafter as STALE", "TRIE-12", "leader/books-same-node",
         Patch(TRIE, "self._count(source, Waste.DUPLICATE)", "self._count(source, Waste.DUPLICATE if source in node.sources else Waste.STALE)")),
-    answers("trie-duplicate-of-the-first", "books a duplicate to the node's origin", "TRIE-12", "trie/two-agree",
+    answers("trie-duplicate-of-the-first", "attributes a duplicate to the node's origin", "TRIE-12", "trie/two-agree",
         Patch(TRIE, "self._count(source, Waste.DUPLICATE)", "self._count(node.sources[0], Waste.DUPLICATE)")),
 )  # fmt: skip

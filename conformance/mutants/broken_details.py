@@ -94,7 +94,7 @@ MUTANTS = (
         "            node.cost = min(node.cost, cost)\n", "            node.cost = max(node.cost, cost)\n"),
     _at("trie", "trie-stale-is-wrong", "counts proposals below older prefixes as wrong", "TRIE-3", "trie/stale",
         Unchecked(within="_place", about="token")),
-    _at("trie", "trie-forgets-the-parked", "leaves parked proposals out of the books at the end", "TRIE-9", "trie/parked-at-the-end",
+    _at("trie", "trie-forgets-the-parked", "leaves parked proposals out of the counters at the end", "TRIE-9", "trie/parked-at-the-end",
         "            self._count(proposal.source, Waste.UNVERIFIED, len(proposal.tokens))\n", "            pass\n"),
     # ---------------------------------------------------------------- promises and votes
     _at("commit.ballot", "adopts-less-than-is-committed", "adopts a log although another member knows more to be committed", "Q-31", "commit/adopt-refused-commit-beyond-the-best-log",

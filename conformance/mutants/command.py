@@ -28,7 +28,7 @@ examples:
   dsdp-conformance selftest
   dsdp-conformance selftest --only verifier-leaks-errors voter-votes-twice
   dsdp-conformance selftest --json > selftest.json
-  dsdp-conformance run --exec ./testee --html report.html --selftest selftest.json
+  dsdp-conformance run --exec ./adapter --html report.html --selftest selftest.json
 """
 
 

@@ -1,8 +1,8 @@
 """Summarizes a run by specification document (the core and each extension) and by requirement (SPEC.md, 2.4).
 
 Only cases for the implementation's roles count. It is not bound by a feature that it does not announce, so a document
-can pass without that feature. A missing `--exec` function leaves part of a document untested, so that document is
-partial at best.
+can pass without that feature. A missing `--exec` function that one of the roles needs leaves part of a document
+untested, so that document is partial at best.
 """
 
 from __future__ import annotations
@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cache
 
+from conformance._role_scope import adds_evidence, binds
 from conformance.case import WELCOME, Case, Rung
 from conformance.clauses import ADVICE, CORE, DOCUMENTS, known
 from conformance.report.model import BadgeState, Document, counts
 from conformance.requirements import requirements
 from conformance.runner import Result
-from conformance.teaching import FIRST, VECTORS
+from conformance.teaching import FIRST
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
 
@@ -53,16 +54,16 @@ def documents(
     """
     cases = {case.id: case for case in (*suite, *(result.case for result in results))}.values()
     there = {case.document for case in cases}
-    mine = [case for case in cases if _concerns(case, roles)]
     found = {result.case.id: result for result in results}
+    mine = [case for case in cases if _concerns(case, roles, found.get(case.id))]
     return [_document(name, mine, found, roles, holders, votes) for name in DOCUMENTS if name in there]
 
 
-def _concerns(case: Case, roles: Collection[Role]) -> bool:
+def _concerns(case: Case, roles: Collection[Role], result: Result | None) -> bool:
     if case.rung >= Rung.LIVE:
         return case.role is None or case.role in roles
-    needed_by = [role for role, families in VECTORS.items() if case.family in families]
-    return not roles or not needed_by or any(role is None or role in roles for role in needed_by)
+    supports = case.needs if result is not None and result.outcome.verdict.ran else ()
+    return not roles or any(binds(case, role) or adds_evidence(case, role, supports) for role in roles)
 
 
 def _document(
@@ -77,7 +78,7 @@ def _document(
     here = [found[case.id] for case in cases if case.id in found]
     verdicts = [result.outcome.verdict for result in here]
     # A violated clause counts against its document, whichever case found the violation.
-    breaking = [result for result in found.values() if result.outcome.verdict is Verdict.FAIL and _breaks(result, name)]
+    breaking = [result for result in found.values() if result.outcome.verdict is Verdict.FAIL and breaks(result, name)]
     elsewhere = sum(result.case.document != name for result in breaking)
     gaps = _gaps(name, cases, here, roles)
     if not breaking and not any(result.case.document == name for result in found.values()):
@@ -104,7 +105,7 @@ def _document(
     return Document(name, state, "; ".join(parts), counts(verdicts), len(here), len(cases), len(held), sum(held))
 
 
-def _breaks(result: Result, name: str) -> bool:
+def breaks(result: Result, name: str) -> bool:
     clauses = known()
     return any(each.clause in clauses and clauses[each.clause].document == name for each in result.outcome.findings)
 
@@ -127,7 +128,7 @@ def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result], vote
     return bool(telling) and said != {Verdict.UNSUPPORTED}
 
 
-def _gap(result: Result) -> bool:
+def is_gap(result: Result) -> bool:
     """Return whether a case produced no result although its rules apply to the implementation."""
     case, verdict = result.case, result.outcome.verdict
     if verdict is Verdict.UNSUPPORTED:
@@ -139,12 +140,12 @@ def _gaps(name: str, cases: Sequence[Case], here: Sequence[Result], roles: Colle
     """Return the reasons that the run does not cover the whole document."""
     gaps = [f"{len(cases) - len(here)} not selected"] * (len(here) < len(cases))
     gaps += ["no role was tested"] * (name == CORE and not roles)
-    return gaps + list(dict.fromkeys(result.outcome.reason for result in here if _gap(result)))
+    return gaps + list(dict.fromkeys(result.outcome.reason for result in here if is_gap(result)))
 
 
 def _without(here: Sequence[Result]) -> list[str]:
     """Return the features that no case could exercise, either at all or in one particular role."""
-    cases = [(result.case, result.outcome.verdict.ran) for result in here if not _gap(result)]
+    cases = [(result.case, result.outcome.verdict.ran) for result in here if not is_gap(result)]
     needs = [(need, case.role, ran) for case, ran in cases for need in case.needs if need.isupper()]
     tried = {(need, role) for need, role, ran in needs if ran}
     had = {need for need, _ in tried}
@@ -166,4 +167,4 @@ def _held(
 
 
 def _applies(result: Result) -> bool:
-    return result.outcome.verdict not in (Verdict.UNSUPPORTED, Verdict.SKIP) or _gap(result)
+    return result.outcome.verdict not in (Verdict.UNSUPPORTED, Verdict.SKIP) or is_gap(result)

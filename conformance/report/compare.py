@@ -82,7 +82,7 @@ def _versions(before: Report, after: Report) -> list[str]:
     pairs = [
         ("suite", before.suite.version, after.suite.version),
         ("specification", before.spec.digest[:16], after.spec.digest[:16]),
-        ("testee", f"{before.testee.name} {before.testee.version}", f"{after.testee.name} {after.testee.version}"),
+        ("under test", f"{before.testee.name} {before.testee.version}", f"{after.testee.name} {after.testee.version}"),
         ("reached by", before.testee.door, after.testee.door),
     ]
     return [f"{name}: {safe(old)} -> {safe(new)}" for name, old, new in pairs if old != new]

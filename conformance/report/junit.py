@@ -22,7 +22,7 @@ def xml(report: Report) -> str:
         cases = [case for case in report.cases if case.rung == rung]
         if cases:
             seconds = sum(case.seconds for case in cases)
-            name = f"rung {int(rung)}: {rung.title}"
+            name = f"level {int(rung)}: {rung.title}"
             suite = tree.SubElement(
                 root, "testsuite", name=name, timestamp=report.run.started, time=f"{seconds:.3f}", **_counts(cases)
             )
@@ -75,8 +75,9 @@ def text(case: CaseReport) -> str:
     """What there is to say about a case, in lines."""
     lines = [case.title]
     for finding in case.findings:
-        lines.append(f"{finding.clause}: {finding.said}")
+        lines.append(f"{finding.rule}: {finding.said}")
         lines += [f"  wanted: {finding.wanted}", f"  got:    {finding.got}"] if finding.wanted or finding.got else []
+    lines += case.last_messages
     if not case.findings and case.reason:
         lines.append(case.reason)
     lines += [f"note: {note}" for note in case.notes]

@@ -11,9 +11,10 @@ from importlib import metadata
 
 from conformance.case import Case, Rung
 from conformance.clauses import document, known
-from conformance.report import _documents, _pairs, model
+from conformance.report import _documents, _pairs, _roles, model
 from conformance.requirements import requirements
 from conformance.runner import Options, Result
+from conformance.selection import Selection
 from conformance.teaching import FIRST
 from conformance.testee import About
 from conformance.verdict import Verdict
@@ -89,7 +90,9 @@ def report(
     judged = [role for role in Role if role.name.lower() in about.roles and (role in roles or not roles)]
     verdicts = [case.verdict for case in cases]
     everything = [result.case for result in results] if suite is None else list(suite)
-    available = Counter(case.rung for case in everything if case.concerns(roles))
+    scope = Selection(roles=tuple(roles), supports=about.supports)
+    selected = {case.id for case in cases}
+    available = Counter(case.rung for case in everything if case.id in selected or scope.takes(case))
     cited = {name for case in cases for name in [*case.clauses, *(finding.clause for finding in case.findings)]}
     return model.Report(
         format=model.FORMAT,
@@ -117,6 +120,7 @@ def report(
         judged_roles=[role.name.lower() for role in judged],
         requirements={name: requirements()[name].text for case in cases for name in case.requirements},
         pairs=_pairs.pair_coverage(results),
+        role_verdicts=[_roles.role_verdict(role, everything, results) for role in dict.fromkeys(roles)],
     )
 
 
@@ -154,6 +158,8 @@ def _case(result: Result, about: About, options: Options, keep: Keep, holds: lis
         again=result.again,
         document=case.document,
         requirements=holds,
+        last_messages=list(outcome.last_messages),
+        suite_violations=list(outcome.suite_violations),
     )
 
 

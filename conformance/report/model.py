@@ -26,6 +26,7 @@ from dsdproto.registry import Role
 FORMAT = 1
 LATER = frozenset(
     {"selftests", "judged_by", "timed", "again", "document", "documents", "judged_roles", "requirements", "pairs"}
+    | {"role_verdicts", "last_messages", "suite_violations"}
 )
 """Keys that reports of format 1 did not have from the beginning."""
 T = TypeVar("T")
@@ -114,6 +115,10 @@ class CaseReport:
     """Empty in reports from before the specification had several."""
     requirements: list[str] = field(default_factory=list)
     """Ids of those that it holds."""
+    last_messages: list[str] = field(default_factory=list)
+    """For a live case that failed: the suite's last messages, and the node's responses."""
+    suite_violations: list[str] = field(default_factory=list)
+    """Rules that the suite's own messages broke unintentionally."""
 
     @property
     def family(self) -> str:
@@ -164,6 +169,16 @@ class Document:
 
 
 @dataclass(frozen=True)
+class RoleVerdict:
+    """Whether the implementation does everything that one role must."""
+
+    role: str
+    state: BadgeState
+    remaining: list[str]
+    """The work that is left, one line per item."""
+
+
+@dataclass(frozen=True)
 class PairCoverage:
     """The pairs of conditions of one pairwise scenario, each as `factor: value + factor: value`."""
 
@@ -192,6 +207,8 @@ class Report:
     requirements: dict[str, str] = field(default_factory=dict)
     """The sentences of those that the cases hold, by id."""
     pairs: list[PairCoverage] = field(default_factory=list)
+    role_verdicts: list[RoleVerdict] = field(default_factory=list)
+    """One for each role given with `--role`."""
 
     def held_by(self, case: CaseReport) -> dict[str, str]:
         """Sentences by id of the requirements that a case holds; of the clauses that it found broken, if it has any."""

@@ -156,7 +156,11 @@ def summary(report: Report, *, colour: bool) -> str:
         painted(f"{count} {name}", COLOURS[Verdict(name)], colour) for name, count in report.summary.items()
     )
     result = painted(headline(report), "1;32" if report.passed else "1;31", colour)
-    return "\n".join([*lines, "", f"{counts}   in {run.seconds:.1f} s", result]) + "\n"
+    lines += ["", f"{counts}   in {run.seconds:.1f} s", result]
+    for each in report.role_verdicts:
+        lines.append(painted(f"{safe(each.role)}: {each.state.value}", BADGES.get(each.state, ""), colour))
+        lines += [f"  {safe(item)}" for item in each.remaining]
+    return "\n".join(lines) + "\n"
 
 
 def _clauses(report: Report) -> str:
@@ -168,7 +172,7 @@ def _clauses(report: Report) -> str:
 
 def _badge(badge: Badge, colour: bool) -> str:
     state = painted(f"{badge.state.value:<14}", BADGES.get(badge.state, ""), colour)
-    return f"  rung {badge.rung}  {badge.title:<20} {state} {badge.text}"
+    return f"  level {badge.rung}  {badge.title:<20} {state} {badge.text}"
 
 
 def _document(document: Document, colour: bool) -> str:
@@ -199,9 +203,10 @@ def detail(group: Group, colour: bool, holds: Mapping[str, str]) -> list[str]:
     else:
         lines = [f"{verdict} {case.id}: {case.title}"]
     for finding in case.findings:
-        lines.append(f"  {finding.clause}: {safe(finding.said)}")
+        lines.append(f"  {finding.rule}: {safe(finding.said)}")
         if finding.wanted or finding.got:
             lines += [f"    wanted {_short(finding.wanted)}", f"    got    {_short(finding.got)}"]
+    lines += [f"  {safe(line)}" for line in case.last_messages]
     if not case.findings or case.verdict in (Verdict.XFAIL, Verdict.XPASS):
         lines.append(f"  {safe(case.reason)}")
     lines += [f"  requirement {name}: {safe(holds[name])}" for name in list(holds)[:SHOWN_NAMES]]

@@ -9,10 +9,12 @@ import cbor2
 from conformance.case import Level, Rung, case
 from conformance.reach.exec import ExecTestee
 from conformance.static import vectors
+from conformance.static._roles import roles_of
 from conformance.static.compare import difference
 from conformance.static.vectors import Vector
-from conformance.verdict import Failed
+from conformance.verdict import Failed, Unsupported
 from dsdproto.registry import MessageType
+from dsdproto.wire.frames import encode_frame
 
 _JOINING = (MessageType.JOIN, MessageType.JOINED)
 _VOTING = (MessageType.RESUME, *range(MessageType.ENLIST, MessageType.DISMISS + 1, 2))
@@ -44,14 +46,29 @@ def extension(each: Vector) -> str:
     return "cluster" if kind in _JOINING else "quorum" if grouped or kind in _VOTING else ""
 
 
+def _knows_extension(t: ExecTestee, name: str) -> bool:
+    """Return whether the decoder knows any message type of an extension. It need not (section 2.5)."""
+    for kind in _JOINING if name == "cluster" else _VOTING:
+        try:
+            refusal = t.ask("decode", layer="message", bytes=encode_frame(kind, 1, b"\xa0").hex()).refusal
+        except Unsupported:
+            continue
+        if refusal is None or refusal.code != "MESSAGE_UNKNOWN":
+            return True
+    return False
+
+
 def check_of(each: Vector) -> Callable[[ExecTestee], None]:
     def check(t: ExecTestee) -> None:
         full = vectors.with_row(each)
         if full is not each:
             t.allow(_WIDE_ROW_TIMEOUT_S)
         request = dict(full["request"])
-        found = difference(each, t.ask(request.pop("verb"), **request))
+        answer = t.ask(request.pop("verb"), **request)
+        found = difference(each, answer)
         if found is not None:
+            if (name := extension(each)) and not _knows_extension(t, name):
+                raise Unsupported(f"it does not know the messages of the {name} extension")
             said, wanted, got = found
             for name, value in each.get("intermediates", {}).items():
                 t.trial.note(f"intermediate value: {name} = {value}")
@@ -72,4 +89,5 @@ for name in vectors.files():
             since=each.get("since", ""),
             needs=(needs(each),),
             extension=extension(each),
+            vector_roles=roles_of(each),
         )(check_of(each))

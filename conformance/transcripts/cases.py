@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from conformance.case import Rung, case
 from conformance.static import vectors
+from conformance.static._roles import roles_of
 from conformance.static.cases import check_of
 from conformance.transcripts import HERE, KIND
 
@@ -17,4 +18,5 @@ for name in vectors.files(HERE):
             revision=each["revision"],
             since=each.get("since", ""),
             needs=("replay",),
+            vector_roles=roles_of(each),
         )(check_of(each))

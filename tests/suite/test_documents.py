@@ -167,4 +167,5 @@ def test_a_report_of_the_last_release_opens(tmp_path: Path, capsys: pytest.Captu
     assert cli.main(["report", str(old), "--html", str(tmp_path / "r.html"), "--badges", str(tmp_path)]) == 1
     said = capsys.readouterr().out
     assert "FAIL frame/one" in said and "by document" not in said
-    assert sorted(path.name for path in tmp_path.glob("*.svg")) == [f"rung-{rung}.svg" for rung in (1, 2, 3, 4)]
+    badges = [f"{prefix}-{level}.svg" for prefix in ("level", "rung") for level in (1, 2, 3, 4)]
+    assert sorted(path.name for path in tmp_path.glob("*.svg")) == badges

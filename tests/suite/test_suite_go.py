@@ -88,7 +88,7 @@ def test_it_stands_on_the_standard_library_alone() -> None:
 @needs_go
 def test_rung_3(testee: str, tmp_path: Path) -> None:
     roles = [part for role in Role if role is not Role.STAGE for part in ("--role", role.name.lower())]
-    found = run_suite([testee], tmp_path / "report.json", "--rung", "3", *roles)["3"]
+    found = run_suite([testee], tmp_path / "report.json", "--rung", "3", "--case", "*", *roles)["3"]
     assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED"}, found
     cases = json.loads((tmp_path / "report.json").read_text())["cases"]
     skipped = {case["id"]: case["reason"] for case in cases if case["verdict"] == "SKIP"}

@@ -55,7 +55,7 @@ def test_a_node_goes_to_a_testee_that_has_its_roles() -> None:
 
 def test_the_other_rungs_ask_one_testee(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", "--exec", "a", "--exec", "b", "--rung", "1"]) == 2
-    assert "several --exec form a mixed cluster, which needs --rung 4" in capsys.readouterr().err
+    assert "several --exec form a mixed cluster, which needs --level 4" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -64,7 +64,7 @@ def test_nodes_of_either_testee_are_asked() -> None:
     with MixedDoor([ExecDoor(EXAMPLE), ExecDoor(EXAMPLE)]) as door:
         (result,) = Runner(door, Options(seed=1, patience=3.0)).run([CASES["chaos/promises-survive"]])
     assert result.outcome.verdict is Verdict.PASS
-    assert result.outcome.notes == ["b (voter) is dsdproto example testee"]
+    assert result.outcome.notes == ["b (voter) is dsdproto example"]
 
 
 # ---------------------------------------------------------------- languages

@@ -1,7 +1,7 @@
 """Measure which basic blocks of the Go example the suite runs. Needs Go, and Linux or macOS.
 
     python -m conformance.mutants._coverage build DIR
-    dsdp-conformance run --exec DIR/testee
+    dsdp-conformance run --exec DIR/adapter
     python -m conformance.mutants._coverage report DIR
 
 Runs accumulate until the next build. `report` exits with 1 if a block has neither run nor a reason in reasons.toml.

@@ -51,7 +51,7 @@ def build_go(changed: dict[str, str], directory: Path) -> Path:
     for number, (file, source) in enumerate(changed.items()):
         (directory / f"{number}.go").write_text(source, "utf-8")
         replace[str(EXAMPLES / "go" / file)] = str(directory / f"{number}.go")
-    overlay, program = directory / "overlay.json", directory / "testee"
+    overlay, program = directory / "overlay.json", directory / "adapter"
     overlay.write_text(json.dumps({"Replace": replace}), "utf-8")
     build = ["go", "build", "-overlay", str(overlay), "-o", str(program), "."]
     built = subprocess.run(build, cwd=EXAMPLES / "go", capture_output=True, text=True)

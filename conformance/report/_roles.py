@@ -1,0 +1,64 @@
+"""Gives each role under test one verdict: passed, or the work that is left."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+
+from conformance._role_scope import adds_evidence, documents_of, is_required
+from conformance.case import Case, Rung
+from conformance.report._documents import FAILED, UNSURE, breaks, is_gap
+from conformance.report.model import BadgeState, RoleVerdict
+from conformance.runner import Result
+from conformance.verdict import Verdict
+from dsdproto.registry import Role
+
+MAX_SHOWN_CASES = 3
+_PROBLEMS = (
+    (FAILED, BadgeState.FAILED, "failed"),
+    (UNSURE, BadgeState.INCOMPLETE, "without a verdict"),
+    ((Verdict.XFAIL,), BadgeState.KNOWN_FAILURES, "known to fail"),
+)
+"""The verdicts that keep a role from passing, worst first."""
+
+
+def role_verdict(role: Role, suite: Iterable[Case], results: Sequence[Result]) -> RoleVerdict:
+    """Judge a role by the ``results`` of a run. ``suite`` has all cases, including those that were not selected."""
+    required = {case.id: case for case in suite if is_required(case, role)}
+    relevant = [result for result in results if _counts(result, role)]
+    states = []
+    remaining = []
+    for verdicts, state, label in _PROBLEMS:
+        if ids := [result.case.id for result in relevant if result.outcome.verdict in verdicts]:
+            states.append(state)
+            remaining.append(f"{_cases(ids)} {label}: {_examples(ids)}")
+
+    gaps: dict[str, list[str]] = {}
+    for result in relevant:
+        if result.case.id in required and is_gap(result):
+            gaps.setdefault(result.outcome.reason, []).append(result.case.id)
+    remaining += [f"{_cases(ids)} not tested, {reason}: {_examples(ids)}" for reason, ids in gaps.items()]
+
+    selected = {result.case.id for result in results}
+    for level in Rung:
+        if ids := [name for name, case in required.items() if case.rung is level and name not in selected]:
+            hint = "" if level is Rung.LIVE else " (needs --exec)"
+            remaining.append(f"{_cases(ids)} of level {int(level)} not selected{hint}")
+    states.append(BadgeState.PARTIAL if remaining or not required else BadgeState.PASSED)
+    return RoleVerdict(role.name.lower(), states[0], remaining)
+
+
+def _counts(result: Result, role: Role) -> bool:
+    """Return whether a result bears on the role. Any of its cases can reveal a violation of the core."""
+    case = result.case
+    documents = documents_of(role)
+    if case.role is role and any(breaks(result, name) for name in documents):
+        return True
+    return is_required(case, role) or (case.document in documents and adds_evidence(case, role, case.needs))
+
+
+def _cases(ids: Collection[str]) -> str:
+    return "1 case" if len(ids) == 1 else f"{len(ids)} cases"
+
+
+def _examples(ids: Sequence[str]) -> str:
+    return ", ".join(ids[:MAX_SHOWN_CASES]) + (", ..." if len(ids) > MAX_SHOWN_CASES else "")

@@ -1,0 +1,108 @@
+"""`--role` selects what a role must do, and the report says whether it passed."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from conformance import cli
+from conformance.case import Rung, load
+from conformance.report.html import page
+from conformance.report.make import report
+from conformance.report.model import Report
+from conformance.report.terminal import summary
+from conformance.runner import Options, Result
+from conformance.selection import Selection
+from conformance.testee import About
+from conformance.verdict import DOOR, Finding, Outcome, Verdict
+from conformance.wirelog import WireLog
+from dsdproto.registry import Role
+
+CASES = load()
+GUIDE = Path(cli.__file__).with_name("IMPLEMENTERS.md").read_text("utf-8")
+REPLAY = Selection(roles=(Role.DRAFTER,), rungs=(Rung.TRANSCRIPT,)).of(CASES)[0].id
+TRIE = next(case.id for case in CASES if case.family == "trie")
+LIVE = "drafter/attached-first"
+MISSING = Outcome(Verdict.UNSUPPORTED, "it is missing")
+FAILED = Outcome(Verdict.FAIL, "wrong", [Finding(DOOR, "wrong")])
+
+
+def listed(capsys, *filters):
+    assert cli.main(["list", "--json", *filters]) == 0
+    return {case["id"]: case for case in json.loads(capsys.readouterr().out)}
+
+
+def drafter_report(outcomes):
+    """Report on a small suite whose cases pass by default. An outcome of None means not selected."""
+    outcomes = dict.fromkeys(("frame/one", TRIE, REPLAY, LIVE), Outcome(Verdict.PASS)) | outcomes
+    results = [Result(CASES[name], each, 0.0, WireLog(lambda: 0.0)) for name, each in outcomes.items() if each]
+    about = About("x", "1", "--exec x", ("drafter",))
+    run = {"started": "", "seconds": 1, "command": "", "platform": ""}
+    made = report(results, about, Options(1), suite=[CASES[name] for name in outcomes], roles=[Role.DRAFTER], **run)
+    return Report.from_json(made.to_json())
+
+
+@pytest.mark.parametrize("role", Role)
+def test_role_needs_the_functions_that_the_guide_lists(role):
+    row = re.search(rf"^\| {role.name.lower()} \| (.*)", GUIDE, re.MULTILINE)[1]
+    needs = {case.needs[0] for case in Selection(roles=(role,)).of(CASES) if case.rung < Rung.LIVE}
+    assert needs == {"decode", "encode", "negotiate", *re.findall(r"`(\w+)`", row)}
+
+
+def test_role_decodes_what_it_receives_and_encodes_what_it_sends(capsys):
+    cases = listed(capsys, "--role=drafter")
+    candidates = {f"message/{verb}{name}-least" for verb in ("", "encode-") for name in ("attach", "propose", "open")}
+    assert candidates & set(cases) == {"message/attach-least", "message/encode-propose-least"}
+    assert {case["document"] for case in cases.values()} == {"core"}
+
+
+@pytest.mark.parametrize("option", ["--document=cluster", "--case=*/join-here", "--clause=J-2"])
+def test_named_extension_cases_are_selected(option, capsys):
+    assert "drafter-link/join-here" in listed(capsys, "--role=drafter", option)
+
+
+def test_optional_verbs_run_only_if_supported():
+    assert not Selection(roles=(Role.DRAFTER,)).takes(CASES[REPLAY])
+    selection = Selection(roles=(Role.DRAFTER,), supports=("replay", "trie"))
+    assert selection.takes(CASES[REPLAY])
+    assert not selection.takes(CASES[TRIE])
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "ending"),
+    [
+        ({}, "passed"),
+        ({REPLAY: MISSING, TRIE: MISSING}, "passed"),
+        ({REPLAY: None, TRIE: None, LIVE: Outcome(Verdict.WARN)}, "passed"),
+        ({REPLAY: FAILED}, f"failed\n  1 case failed: {REPLAY}"),
+        ({LIVE: Outcome(Verdict.ERROR)}, f"incomplete\n  1 case without a verdict: {LIVE}"),
+        ({LIVE: MISSING}, f"partial\n  1 case not tested, it is missing: {LIVE}"),
+        ({"frame/one": MISSING}, "partial\n  1 case not tested, it is missing: frame/one"),
+        ({LIVE: None}, "partial\n  1 case of level 3 not selected"),
+    ],
+)
+def test_summary_ends_with_the_role_verdict(outcomes, ending):
+    made = drafter_report(outcomes)
+    assert summary(made, colour=False).endswith(f"\ndrafter: {ending}\n")
+    assert made.documents[0].state == made.role_verdicts[0].state
+
+
+def test_level_takes_numbers_and_key_words(capsys):
+    cases = listed(capsys, "--level=3", "--level=SHOULD")
+    assert {(case["rung"], case["level"]) for case in cases.values()} == {(3, "SHOULD")}
+    assert cases == listed(capsys, "--rung=3", "--level=SHOULD")
+
+
+def test_visible_text_uses_standard_terms(capsys):
+    for command in ([], ["run"], ["list"], ["matrix"], ["selftest"]):
+        with pytest.raises(SystemExit):
+            cli.main([*command, "--help"])
+    made = drafter_report({LIVE: FAILED})
+    html = re.sub(r"(?s)<(style|script).*?</\1>|<[^>]*>", "", page(made))
+    terminal = summary(made, colour=False)
+    assert "drafter: failed" in html
+    assert "  adapter: wrong\n" in terminal
+    prose = re.sub(r"(?s)```.*?```|`[^`]*`|\]\([^)]*\)", "", GUIDE)
+    text = "\n".join([capsys.readouterr().out, html, terminal, prose, *(case.title for case in CASES)])
+    assert re.findall(r"(?i)\b(?:doors?|testees?|books|rungs?|at the ada)\b", text) == []
