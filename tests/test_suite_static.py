@@ -105,6 +105,8 @@ def check(document: dict, definition: str, value: object, name: str) -> None:
 
 def test_the_published_schema_is_up_to_date() -> None:
     assert json.loads(make_schema.SCHEMA.read_text()) == make_schema.schema()
+    guide = make_schema.GUIDE.read_text("utf-8")
+    assert guide == make_schema.with_tables(guide, make_schema.schema()["$defs"])
 
 
 # ---------------------------------------------------------------- planted faults fail the right cases

@@ -105,6 +105,8 @@ async def not_offered(t: LiveTestee) -> None:
         (unavailable, {"last": last + 1}),
         (too_long, {"max_context": offer.max_context + 1}),
     ):
+        if code is too_long and offer.max_context == (1 << 32) - 1:
+            continue  # SEAT cannot ask for more.
         await peer.refused(await peer.open(seat_of(offer, **changes)), "LY-2", code)
     await (await seat(t, peer)).compute(chain([5, 6]))
 
