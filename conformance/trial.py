@@ -13,7 +13,7 @@ import trio
 
 from conformance.case import Case
 from conformance.referee import Referee
-from conformance.verdict import Failed, Finding, Inconclusive
+from conformance.verdict import Failed, Finding, Inconclusive, Skipped
 from conformance.wirelog import WireLog
 
 STEP_SECONDS = 5.0
@@ -141,6 +141,10 @@ class Trial:
     def began(self) -> float:
         """When the case began, by the clock that it was given."""
         return self._start
+
+    def not_staged(self, reason: str) -> Inconclusive | Skipped:
+        """Return what to raise if the node's legal choices avoided the case's situation: retry once, then skip."""
+        return Skipped(reason) if self.again else Inconclusive(reason)
 
     def note(self, text: str) -> None:
         """A remark that stands in the report whatever the verdict is."""

@@ -10,7 +10,7 @@ from conformance.case import Level, Rung, case
 from conformance.live.drafting import Attachment, attach, drafts_with
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee
-from conformance.verdict import Failed, Inconclusive, Unsupported
+from conformance.verdict import Failed, Skipped, Unsupported
 from dsdproto.registry import ErrorCode, Method, Role
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Advance, Attach, Attached, Error, Propose
@@ -286,6 +286,8 @@ async def credit_after_off_path(t: LiveTestee) -> None:
 
 # ---------------------------------------------------------------- ADVANCE
 
+NO_CHAINS = "this case needs a chain, and the drafter proposes one token at a time, which is legal (D-16, D-17)"
+
 
 async def _drafted(t: LiveTestee, chain: int = 2, credit: int = 12, **session: int) -> Attachment:
     """A session with a chain of that many nodes outstanding, and nothing on its way. A drafter that has seen few of its
@@ -297,6 +299,10 @@ async def _drafted(t: LiveTestee, chain: int = 2, credit: int = 12, **session: i
         for _ in range(ATTEMPTS):
             await work.gather(1)
             await settle(work)
+            if work.depth > 1:
+                t.site.drafts_chains = True
+            elif chain > 1 and t.site.drafts_chains is False:
+                raise Skipped(NO_CHAINS)
             if work.depth >= chain:
                 return work
             deepest = max(work.ahead, key=len)
@@ -304,7 +310,10 @@ async def _drafted(t: LiveTestee, chain: int = 2, credit: int = 12, **session: i
                 break
             await work.advance(deepest[work.session.position :])
         await work.detach()
-    raise Inconclusive(f"in {SESSIONS} sessions the drafter did not draft {chain} tokens in a row")
+    if not t.site.drafts_chains:
+        t.site.drafts_chains = False
+        raise Skipped(NO_CHAINS)
+    raise t.trial.not_staged(f"in {SESSIONS} sessions the drafter did not draft {chain} tokens in a row")
 
 
 async def _goes_on(work: Attachment) -> None:

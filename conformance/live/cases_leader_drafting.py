@@ -13,7 +13,7 @@ from conformance.live.hands import ENDED, DrafterHand, DraftSession, VerifierHan
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream
 from conformance.live.testee import LiveTestee
-from conformance.verdict import Failed, Inconclusive
+from conformance.verdict import Failed
 from dsdproto.registry import DetachReason, ErrorCode
 from dsdproto.wire.messages import Error, Verdict, Verify
 
@@ -176,7 +176,7 @@ async def origin(t: LiveTestee) -> None:
     stream = await whole(t, solo(t, max_tokens=12), origins=True)
     named = {stream.known[number] for block in stream.blocks for number in block.origins or b"" if number}
     if not (both.is_set() and named):
-        raise Inconclusive("this case needs a verified draft that two drafters both proposed, and none occurred")
+        raise t.trial.not_staged("this case needs a verified draft that two drafters both proposed, and none occurred")
     if follower.peer.identity.node_id in named:
         said = "the leader's `origins` attributes a token to a drafter that was not the first to propose it"
         raise Failed("TRIE-12", said, leader.peer.identity.node_id, follower.peer.identity.node_id)

@@ -121,6 +121,8 @@ class Site:
     """sessions that the testee has had at one time"""
     drafts: bool | None = None
     """whether a drafter under test has proposed anything in this run; None: nobody waited for it yet"""
+    drafts_chains: bool | None = None
+    """Whether a drafter under test has had a chain outstanding. None until a case has waited for that."""
     attaches_late: bool | None = None
     """Whether a leader under test has attached a drafter in mid-stream. None until a case has waited for that."""
     tell: Callable[[Trial, str, str], Awaitable[bool]] | None = None

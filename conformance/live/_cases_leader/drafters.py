@@ -118,7 +118,8 @@ async def _heard(stream: Stream, brake: VerdictGate, hand: DrafterHand) -> None:
             break
         if hand.peer.identity.node_id in [stream.known.get(number) for number in block.origins or b""]:
             return
-    raise Skipped(f"this case needs an accepted draft, but no token from {hand.peer.name} entered the stream")
+    reason = f"this case needs an accepted draft, but no token from {hand.peer.name} entered the stream"
+    raise hand.peer.trial.not_staged(reason)
 
 
 @live_case(
