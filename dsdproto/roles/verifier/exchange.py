@@ -57,6 +57,9 @@ class Computing(Protocol):
     @property
     def covered(self) -> int: ...
 
+    @property
+    def inputs(self) -> tuple[int, ...]: ...
+
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
