@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import sys
 import tempfile
 from base64 import b64encode
 from contextlib import AsyncExitStack, closing, suppress
@@ -40,7 +41,7 @@ START_TIMEOUT_S = 300.0
 
 
 async def bench_images(
-    model: ModelFiles, llama_server: str, pictures: int, max_tokens: int, with_folder: bool
+    model: ModelFiles, llama_server: str | None, pictures: int, max_tokens: int, with_folder: bool
 ) -> dict[str, Any]:
     """Return the ``--json`` report. Raises UsageError, ChildFailed and NoAnswer."""
     source = model.path
@@ -54,8 +55,10 @@ async def bench_images(
         say("writing the GGUF files")
         write_gguf(gguf, read_config(source), read_weights(source), source, "Q8_0")
         export_projector(source, mmproj, max(SIZE))
-        llama = [llama_server, "-m", str(gguf), "--mmproj", str(mmproj), "-t", str(len(cores())), "-c", CONTEXT]
-        llama += ["--device", "none", "--no-mmproj-offload", "--host", LOOPBACK, "--port"]
+        llama = [sys.executable, "-m", f"{__package__}._pinned_server", str(gguf), str(mmproj), CONTEXT]
+        if llama_server:
+            llama = [llama_server, "-m", str(gguf), "--mmproj", str(mmproj), "-t", str(len(cores())), "-c", CONTEXT]
+            llama += ["--device", "none", "--no-mmproj-offload", "--host", LOOPBACK, "--port"]
         commands = {"llama.cpp": llama, "dsdp": _up(gguf)}
         if with_folder:
             commands["dsdp, folder"] = _up(_with_same_tiles(source, work / "folder"))

@@ -29,7 +29,7 @@ def add(kinds: Any) -> None:
     )
     option = parser.add_argument
     option("--model", "-m", default=MODEL, metavar="MODEL", help="a SmolVLM folder (default: %(default)s)")
-    option("--llama-server", default="llama-server", metavar="PROGRAM", help="the baseline (default: %(default)s)")
+    option("--llama-server", metavar="PROGRAM", help="the baseline (default: the build in the gguf extra)")
     option("--pictures", type=count(1), default=4, metavar="N", help="pictures per server (default: %(default)s)")
     option("--max-tokens", type=count(8), default=128, metavar="N", help="response length (default: %(default)s)")
     option("--folder", action="store_true", help="also serve the folder itself, with the PyTorch encoder")
@@ -41,9 +41,9 @@ def run(args: argparse.Namespace) -> int:
     from dsdpmodels.files.models_store import locate
     from reference_nodes._display.fetching import ensure_model
 
-    program = shutil.which(args.llama_server)
-    if program is None:
-        raise UsageError(f"{args.llama_server} was not found; install llama.cpp, or pass --llama-server")
+    program = args.llama_server
+    if program and not shutil.which(program):
+        raise UsageError(f"{program} was not found; omit --llama-server to use the pinned build")
     ensure_model(args.model)
     report = run_trio(bench_images, locate(args.model), program, args.pictures, args.max_tokens, args.folder)
     print_report(args, report, images_text)
