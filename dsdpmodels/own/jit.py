@@ -20,6 +20,7 @@ from llvmlite import ir
 from dsdpsystem._native import arm_extensions
 
 from . import _kernel_cache
+from ._compilation_units import split
 
 LANES = 8  # width of the basic vector; part of the kernel class, since it orders the reductions
 
@@ -322,19 +323,27 @@ class Library:
             features=features,
             opt=3,
         )
-        source = str(module)
-        key = _kernel_cache.cache_key(source, cpu, features, vectorize)
-        cached = _kernel_cache.load(key)
-        if cached is None:
-            self._parsed = optimised(source, machine, vectorize)
-        else:  # The engine loads cached code in place of a module, so an empty one will do.
-            self._parsed = llvm.parse_assembly(f'target triple = "{module.triple}"')
-        compiled: list[bytes] = []
-        self._engine = llvm.create_mcjit_compiler(self._parsed, machine)
-        self._engine.set_object_cache(lambda _, code: compiled.append(code), lambda _: cached)
+        empty = f'target triple = "{module.triple}"'
+        cached: dict[str, bytes | None] = {}
+        units = []
+        for source in split(module):
+            key = _kernel_cache.cache_key(source, cpu, features, vectorize)
+            cached[key] = _kernel_cache.load(key)
+            # The engine loads cached code in place of a module, so an empty one will do.
+            unit = llvm.parse_assembly(empty) if cached[key] else optimised(source, machine, vectorize)
+            unit.name = key
+            units.append(unit)
+        self._engine = llvm.create_mcjit_compiler(units[0], machine)
+        for unit in units[1:]:
+            self._engine.add_module(unit)
+        compiled: dict[str, bytes] = {}
+        self._engine.set_object_cache(
+            notify_func=lambda unit, code: compiled.update({unit.name: code}),
+            getbuffer_func=lambda unit: cached[unit.name],
+        )
         self._engine.finalize_object()
-        if compiled:
-            _kernel_cache.store(key, compiled[0])
+        for key, code in compiled.items():
+            _kernel_cache.store(key, code)
 
     def function(self, name: str) -> Callable[..., None]:
         """The compiled function `name`; ctypes releases the interpreter lock while it runs."""

@@ -106,7 +106,10 @@ compile_forward(Shape(hidden=64, intermediate=64, heads=2, kv_heads=1, head_dim=
 """
 
 
-def test_second_process_reuses_the_forward_pass():
+def test_processes_and_models_share_kernels(directory):
     without_compiler = "from dsdpmodels.own import jit; del jit.optimised"
     for seed, script in enumerate([FORWARD, without_compiler + FORWARD]):
         subprocess.run([sys.executable, "-c", script], env=os.environ | {"PYTHONHASHSEED": str(seed)}, check=True)
+    assert len(list(directory.iterdir())) == 3
+    subprocess.run([sys.executable, "-c", FORWARD.replace("hidden=64", "hidden=128")], check=True)
+    assert len(list(directory.iterdir())) == 4, "attention and the matrix product are reused"
