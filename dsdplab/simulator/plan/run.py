@@ -176,7 +176,9 @@ def seldom_collected() -> Iterator[None]:
     if not hasattr(gc, "freeze"):  # PyPy's collector needs no such help
         yield
         return
-    before, spared = gc.get_threshold(), gc.get_freeze_count()
+    before = gc.get_threshold()
+    # Any earlier freeze has hidden the `gc` module. `gc.get_freeze_count` would walk all frozen objects.
+    spared = not any(each is gc for each in gc.get_objects())
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 0, 4)  # ended sessions are cycles that have aged: older generations need their turn too
