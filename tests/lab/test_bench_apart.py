@@ -41,6 +41,8 @@ from tests.backend_models import SMALL, config_of, random_weights, write_model
 from tests.lab.test_live_devices import ticking
 from tests.live import TARGET, drafter
 
+pytestmark = pytest.mark.slow
+
 PROMPTS = [Prompt("one", kind="words"), Prompt("two", kind="words"), Prompt("3 + 4", kind="sums")]
 
 
@@ -285,7 +287,6 @@ def test_a_slow_first_answer_does_not_make_another_kind_the_fastest() -> None:
     assert llamacpp.fastest(engines, (1, 2), reads=False) == "Q4_1"  # type: ignore[type-var]
 
 
-@pytest.mark.slow
 def test_bench_speed_has_llamacpp_beside_the_nodes(tmp_path: Path) -> None:
     pytest.importorskip("xllamacpp")
     (tmp_path / "logs").mkdir()

@@ -33,6 +33,8 @@ from dsdpmodels.llamacpp import open_target
 from dsdpmodels.loading import load_target
 from reference_nodes.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("xllamacpp")
 TINY = Shape(128, 2, 2, 1, 256, 512)
 Forward = Callable[[Sequence[int]], None]
@@ -48,7 +50,6 @@ def test_all_engines_get_the_same_weights(tmp_path: Path) -> None:
     assert np.abs(ours - theirs).max() < 0.1 * ours.std()
 
 
-@pytest.mark.slow
 def test_every_cell_is_measured(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setitem(random_llama.SIZES, "tiny", TINY)
     assert main(["bench", "engines", "--models", "tiny", "--rounds", "3", "--threads", "1", "--json"]) == 0
@@ -63,7 +64,6 @@ def test_every_cell_is_measured(monkeypatch: pytest.MonkeyPatch, capsys: pytest.
     assert all(name in engines_text(found) for name in (OWN4, LLAMA16, "8 rows: the built-in engine"))
 
 
-@pytest.mark.slow
 def test_a_forward_computes_as_many_rows_as_it_is_said_to(monkeypatch: pytest.MonkeyPatch) -> None:
     computed: list[list[tuple[int, int]]] = []  # of each engine, ids that it got and rows that it computed
 
@@ -90,7 +90,6 @@ def test_a_forward_computes_as_many_rows_as_it_is_said_to(monkeypatch: pytest.Mo
     assert computed == [[(rows, rows) for _ in range(rounds + 1) for rows in ROWS]] * len(computed)
 
 
-@pytest.mark.slow
 def test_qwen_is_compared_on_one_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     monkeypatch.setitem(_random_qwen.REAL_WIDTHS, "tiny", _random_qwen.Widths(4, 256, 2, 1, 1, 2, 256, 1024, experts=4))
@@ -99,7 +98,6 @@ def test_qwen_is_compared_on_one_file(monkeypatch: pytest.MonkeyPatch, tmp_path:
     assert "128 rows" in engines_text(found) and "a prompt: the" in engines_text(found) and not any(tmp_path.iterdir())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FAMILY_SLICES)
 def test_both_engines_run_each_family_at_real_widths(monkeypatch, tmp_path, name):
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
@@ -108,7 +106,6 @@ def test_both_engines_run_each_family_at_real_widths(monkeypatch, tmp_path, name
     assert found["plain_over_llamacpp"][name] > 0 and not any(tmp_path.iterdir())
 
 
-@pytest.mark.slow
 def test_the_made_head_is_right_three_times_in_four(monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
     """And `dsdp bench head` runs. With one guess a round, a round has 1.75 tokens; with more, up to 4."""
     for name, layers in (("TARGET_WIDTHS", 48), ("DRAFTER_WIDTHS", 4)):

@@ -22,6 +22,8 @@ from tests.backend_models import SMALL, write_model
 from tests.lab.test_live_devices import ticking
 from tests.support.tiny_hf import write_folder
 
+pytestmark = pytest.mark.slow
+
 STAGE = """
 import socket, sys
 with socket.create_server(("127.0.0.1", int(sys.argv[sys.argv.index("-p") + 1]))) as server:
@@ -86,7 +88,6 @@ def test_layers_lie_as_ours_do(programs: Path, tmp_path: Path) -> None:
     assert {(each["-t"], each["-tb"]) for each in given} == {("1", "1")}
 
 
-@pytest.mark.slow
 def test_the_benchmark_has_it_beside(programs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     model = str(write_model(tmp_path / "model", SMALL))

@@ -8,6 +8,8 @@ import pytest
 
 from reference_nodes.cli.main import main as dsdp
 
+pytestmark = pytest.mark.slow
+
 
 def test_more_sessions_than_fit(capsys: pytest.CaptureFixture[str]) -> None:
     sizes = ("--prompt-tokens", "96", "-n", "32", "--sessions", "4,12,20")

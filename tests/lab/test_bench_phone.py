@@ -26,6 +26,8 @@ from reference_nodes.cli.main import main
 from reference_nodes.runtime.offers import load_verifier
 from tests.support.tiny_hf import tokenizer_json, write_folder, write_tokenizer
 
+pytestmark = pytest.mark.slow
+
 NO_BROWSER = pytest.mark.skipif(chromium.found() is None, reason="there is no Chromium: see .ci/install")
 PROMPT, TOKENS, FORWARD = 20, 24, 0.2
 
@@ -94,7 +96,6 @@ def command(model: str, draft: str, *more: str) -> int:
     return main(["bench", "phone", "--model", model, "--draft-model", draft, *few, *more])
 
 
-@pytest.mark.slow
 @NO_BROWSER
 def test_a_real_tab_drafts_the_targets_own_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model = tiny(tmp_path / "model")
@@ -107,7 +108,6 @@ def test_a_real_tab_drafts_the_targets_own_text(tmp_path: Path, capsys: pytest.C
     assert "Speedups are simulated" in report.phone_text(found)
 
 
-@pytest.mark.slow
 @NO_BROWSER
 def test_it_fails_where_a_text_differs_or_nothing_was_drafted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -5,10 +5,13 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+import pytest
 import trio
 
 from dsdplab.bench.receipts import bench_receipts, receipts_text
 from tests.support.tiny_hf import write_folder
+
+pytestmark = pytest.mark.slow
 
 
 def test_each_change_is_found(tmp_path: Path) -> None:

@@ -13,6 +13,8 @@ from reference_nodes.errors import UsageError
 from tests.live import TARGET
 from tests.support.http_side import living
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def urls(tmp_path_factory):

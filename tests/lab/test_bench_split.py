@@ -16,6 +16,8 @@ from tests.backend_models import SMALL, write_model
 from tests.lab.test_live_devices import ticking
 from tests.live import TARGET, drafter
 
+pytestmark = pytest.mark.slow
+
 
 def test_each_part_costs_its_computing_and_a_round_trip() -> None:
     plan = Plan(TARGET, (drafter(1, 0.95),), (1, 3), (0.0, 20.0), max_tokens=24, few=8, lost=(600,))
@@ -39,7 +41,6 @@ def test_all_layers_have_a_machine() -> None:
     assert pieces(24, [1, 2, 3]) == [range(8), range(8, 12), range(12, 16), range(16, 24)]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems do not say it")
 def test_the_memory_of_a_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))

@@ -23,6 +23,8 @@ from reference_nodes.runtime.offers import load_verifier
 from tests.cluster import contract
 from tests.core.test_sessions_following import Town, _timed, prompt
 
+pytestmark = pytest.mark.slow
+
 DEVICE = "14,2,2.5"
 
 

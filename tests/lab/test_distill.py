@@ -198,12 +198,14 @@ def test_taps_have_the_bits_of_the_whole_forward_and_of_a_shorter_model(target):
     assert np.array_equal(taps, again)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("taps", [[2, 2], [0], [4], [3, 1]])
 def test_taps_must_ascend_inside_the_model(target, taps):
     with pytest.raises(ValueError, match="must ascend"):
         Tapped(Llama(read_config(target), read_weights(target), 8, 8), taps, 5)
 
 
+@pytest.mark.slow
 def test_a_row_is_the_same_whatever_is_written_beside_it(target):
     jobs = random_jobs(9, 1, 0.0) + [replace(job, key=job.key + 9) for job in random_jobs(9, 2)]
     together = {job.key: row for job, row in writer_of(target, headers=[[5, 6]]).write(iter(jobs))}
@@ -303,6 +305,7 @@ def test_shards_without_the_trunks_tap_are_named(target, tmp_path):
         Rows([tmp_path], 3, 2).refresh()
 
 
+@pytest.mark.slow
 def test_training_lowers_the_loss_and_the_average_follows(target, tmp_path):
     torch.manual_seed(0)
     student, embedding = student_of(target, layers=(0, 1))

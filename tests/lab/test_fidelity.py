@@ -32,6 +32,8 @@ from dsdproto.roles.drafter import DrafterConfig
 from dsdproto.roles.work import DraftDone
 from reference_nodes.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 ABOUT = {"base_rtt": 0.001, "passing": 0.0002, "cores": 2}
 
 # ---------------------------------------------------------------- a machine that two share

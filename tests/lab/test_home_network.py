@@ -230,6 +230,7 @@ def test_users_of_one_machine_get_the_throughput_of_all(machines, users, share):
     assert throughput(machines, users) >= share * machines * throughput(1, users // machines)
 
 
+@pytest.mark.slow
 def test_the_leaders_work_per_token_does_not_grow_with_the_users(monkeypatch):
     handle = Leader.handle
     lines = [0]

@@ -27,6 +27,8 @@ from tests.backend_models import SMALL, write_model
 from tests.lab.test_plan_run import small
 from tests.live import TARGET, drafter
 
+pytestmark = pytest.mark.slow
+
 FORWARD = 0.01
 """Seconds that any forward takes here."""
 
@@ -63,7 +65,6 @@ def test_a_run_with_real_models_moves_by_what_forwards_take() -> None:
     assert report["verifiers.rows_per_forward"] == 1.0
 
 
-@pytest.mark.slow
 def test_the_clock_alone_decides() -> None:
     first, again = (run(parse(live()), models=LiveModels(ticking())) for _ in range(2))
     assert first.figures == again.figures

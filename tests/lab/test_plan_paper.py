@@ -159,6 +159,7 @@ def test_network_is_what_it_says() -> None:
         awc.net_of({"mean": [0.0], "scale": [1.0], "layers": {}})
 
 
+@pytest.mark.slow
 def test_training_finds_what_its_labels_say() -> None:
     """Labels that follow from acceptance alone: the network learns the rule, and the file it writes can be read."""
     pytest.importorskip("torch")

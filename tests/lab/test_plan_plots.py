@@ -19,6 +19,8 @@ from dsdplab.simulator.plan.sources import joined, of_results, only, read_source
 from dsdplab.simulator.plan.style import MOST_LINES, add_legend, save, styled
 from reference_nodes.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("matplotlib", reason="figures need matplotlib (extra `plots`)")
 
 WINDOWS = ('{kind="static", size=4}', '{kind="adaptive"}')

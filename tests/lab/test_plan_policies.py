@@ -76,6 +76,7 @@ def test_no_drafter_and_no_window_are_the_target_alone() -> None:
         assert outcome(*setting)["speculation.tokens_per_round"] == 1.0
 
 
+@pytest.mark.usual("verifying.max_sessions=1")
 @pytest.mark.parametrize("limit", ["verifying.leader_sessions=1", "verifying.max_sessions=1"])
 def test_admission_refuses_what_is_too_much_and_clients_may_ask_again(limit: str) -> None:
     # Who asks again is served later: the run has to last until then.

@@ -119,6 +119,7 @@ def test_what_interferes_runs_by_messages_and_the_report_says_why(settings: str,
     assert rows == same
 
 
+@pytest.mark.slow
 def test_memory_does_not_grow_with_simulated_time() -> None:
     workload = {"kind": "poisson", "rate": 4.0, "prompt": 8, "output": 6}
     device = {"gpu": {"kind": "affine", "base": 0.005}, "cpu": {"kind": "affine", "base": 0.001}}

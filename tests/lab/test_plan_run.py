@@ -177,6 +177,7 @@ def test_every_router_and_batcher_serves_all(routing: str, batching: str) -> Non
     assert {row.leader for row in rows} == {"target-0", "target-1"}
 
 
+@pytest.mark.slow
 def test_refused_requests_are_counted_as_refused() -> None:
     workload = {"kind": "poisson", "rate": 10.0, "prompt": 8, "output": 200}
     report = run(parse(small(workload=workload, verifying={"max_sessions": 2, "leader_sessions": 2})))
@@ -186,6 +187,7 @@ def test_refused_requests_are_counted_as_refused() -> None:
     assert counts["arrived"] == counts["done"] + counts["refused"] + counts["unfinished"]
 
 
+@pytest.mark.slow
 def test_command_prints_a_report(capsys: pytest.CaptureFixture[str], tmp_path: Any) -> None:
     rows = tmp_path / "rows.csv"
     argv = ["sim", "run", "lan-laptops", "--duration", "12", "--set", "warmup=2", "--rows", str(rows)]

@@ -57,6 +57,7 @@ def test_the_rules_keep_both_invariants(views: int, tmp_path: Path) -> None:
     assert "quorum.pml" not in said.partition("unreached in")[2], "an action was never taken"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("broken", "views", "invariant"), BROKEN)
 def test_a_broken_rule_is_refuted(broken: str, views: int, invariant: str, tmp_path: Path) -> None:
     assert f"assertion violated {invariant} " in search(tmp_path, views, broken)
