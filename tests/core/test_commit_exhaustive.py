@@ -170,7 +170,7 @@ def places_and_local(machine: NodeMachine) -> list[tuple[int, int]]:
     return [*places(machine), (LOCAL_NEAR, 2002), (LOCAL_FAR, 2001)]
 
 
-@pytest.mark.usual("bob", "cid")
+@pytest.mark.usual("bob")
 @pytest.mark.parametrize("name", NODES)
 def test_every_state_meets_every_message(name):
     met, refused = meet(STATES, name, SAMPLES, places_and_local)
@@ -178,6 +178,7 @@ def test_every_state_meets_every_message(name):
     assert refused > met / 20, "nonsense is refused in words, not swallowed"
 
 
+@pytest.mark.usual("ada", "bob")
 @pytest.mark.parametrize("name", NODES)
 def test_every_state_survives_every_other_event(name):
     session = bytes(16)

@@ -156,6 +156,7 @@ def test_a_slow_first_forward_does_not_tilt_the_line() -> None:
     assert CapacityModel().verifiers(Load(7, 70), 0.0, [times]) == pytest.approx(2, rel=0.01)
 
 
+@pytest.mark.usual("0.2")
 @pytest.mark.parametrize("row", [0.02, 0.2])
 def test_the_cost_of_a_row_is_learned_and_survives_a_steady_load(row: float) -> None:
     fleet = Fleet(1, row)

@@ -138,9 +138,17 @@ def harvest() -> list[tuple[str, NodeMachine, float]]:
 STATES = harvest()
 
 
-@pytest.mark.parametrize("name", ["client", "leader", "target", "second", "drafter1"])
-def test_every_state_meets_every_message(name):
-    met, refused = meet(STATES, name, SAMPLES)
+@pytest.mark.parametrize(
+    ("name", "stride"),
+    [
+        *((name, 1) for name in ("client", "target", "second", "drafter1")),
+        ("leader", 3),
+        pytest.param("leader", 1, marks=pytest.mark.slow),
+    ],
+)
+def test_every_state_meets_every_message(name, stride):
+    states = [state for state in STATES if state[0] == name]
+    met, refused = meet(states[::stride], name, SAMPLES)
     assert met > 200
     assert refused > met / 20  # nonsense is refused in words, not swallowed
 

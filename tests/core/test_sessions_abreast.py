@@ -94,6 +94,7 @@ def test_who_waits_for_room_does_not_wait_for_the_last_forward() -> None:
     assert not town.ends.keys() & set(sessions[:2]) and watched.under_way == 2
 
 
+@pytest.mark.usual("1-2-1.1")
 @pytest.mark.parametrize(("drafters", "sessions", "gain"), [(0, 8, 1.2), (1, 2, 1.1), (1, 4, 1.2)])
 def test_it_is_faster(drafters: int, sessions: int, gain: float) -> None:
     took = []

@@ -80,12 +80,18 @@ def in_context(body: dict[str, Any]) -> dict[str, Any]:
     return body
 
 
-@pytest.mark.parametrize("api", [api for api in APIS if APIS[api][2]])
-def test_no_change_to_an_official_clients_request_goes_unnoticed(api: str) -> None:
+@pytest.mark.parametrize(
+    ("api", "stride"),
+    [
+        *((api, 7 if api == "messages" else 1) for api in APIS if APIS[api][2]),
+        pytest.param("messages", 1, marks=pytest.mark.slow),  # It has by far the most variants.
+    ],
+)
+def test_no_change_to_an_official_clients_request_goes_unnoticed(api: str, stride: int) -> None:
     unknown_values = cycle(["a", 7, False, ["a"], {"a": 1}, {}, ""])
     unnoticed = {}
     num_accepted = 0
-    for body in map(in_context, variants(APIS[api][2])):
+    for body in map(in_context, list(variants(APIS[api][2]))[::stride]):
         request = outcome(api, body)
         if request is None:
             continue

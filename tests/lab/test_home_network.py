@@ -185,6 +185,7 @@ def test_the_scheduler_is_close_to_the_best_fixed_assignment():
     assert statistics.median(ratios) >= 0.9
 
 
+@pytest.mark.usual("0", "1", "2")
 @pytest.mark.parametrize("seed", range(12))
 def test_machines_with_shorter_contexts_shorten_no_response(seed):
     rng = random.Random(seed)

@@ -20,7 +20,7 @@ SHAPE = SMALL | {"layers": 2, "head_dim": 128}
 """A head has more vectors than fit the registers."""
 
 
-@pytest.mark.usual("q4-2-2-2", "q4-1-3-1")
+@pytest.mark.usual("q4-2-2-2")
 @pytest.mark.parametrize(
     ("form", "threads", "heads", "kv_heads"),
     [("q4", 2, 2, 2), ("q4", 1, 3, 1), ("", 1, 2, 2), ("", 2, 7, 1), ("q4", 3, 8, 1)],

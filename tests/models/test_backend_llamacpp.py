@@ -94,6 +94,7 @@ def test_the_cache_is_as_large_as_it_is_taken_for(folder: Path, family: str) -> 
     assert Model(library.load_library(), path, PROCESSOR).position_bytes == pytest.approx(each, abs=24) and not session
 
 
+@pytest.mark.usual("llama", "qwen3_moe")
 @pytest.mark.parametrize("family", ["llama", "qwen3", "gemma3_text", "phi3", "qwen3_moe"])
 def test_the_same_tokens_as_transformers(folder: Path, family: str) -> None:
     import torch

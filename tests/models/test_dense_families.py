@@ -61,6 +61,7 @@ def check_close(ours: np.ndarray, theirs: np.ndarray, share: float) -> None:
     assert clear.mean() > 0.5 and np.array_equal(ours.argmax(1)[clear], theirs.argmax(1)[clear])
 
 
+@pytest.mark.usual("qwen2", "qwen3")
 @pytest.mark.parametrize("family", OTHERS)
 def test_a_folder_is_computed_as_transformers_does(folders: Any, family: str) -> None:
     files = locate(str(folders(family)))

@@ -209,6 +209,7 @@ def test_a_window_goes_back_after_its_cache_has_grown(folder: Path, context: int
         assert rows.row(0).tobytes() == right[end - 1].tobytes(), end
 
 
+@pytest.mark.usual("qwen3.8-27b-1.0-6.0")
 @pytest.mark.parametrize(
     ("name", "forwards", "rows"), [(QWEN, 1.0, 6.0), (GEMMA, 1.0, 6.0), pytest.param(GRANITE, 1.4, 11.0)]
 )

@@ -145,6 +145,7 @@ def test_tree_nodes_and_sessions_share_forward_passes(folders):
     assert model.counters.forwards == 1
 
 
+@pytest.mark.usual("user-variables0", "system user assistant user assistant user-variables1")
 @pytest.mark.parametrize("variables", [{}, {"enable_thinking": False}])
 @pytest.mark.parametrize("roles", ["user", "system user", "system user assistant user assistant user"])
 def test_the_draft_model_sees_its_own_chat_template(folders, roles, variables):

@@ -81,6 +81,7 @@ def test_the_cut_does_not_depend_on_blocks(tmp_path, family):
         assert pieces.thought_tokens <= limit + 2 * kept.endswith(("日", "本")), f"seed {limit}"
 
 
+@pytest.mark.usual("Qwen 3.5")
 @pytest.mark.parametrize("family", ["Qwen 3.5", "gpt-oss"])
 @in_trio
 async def test_text_schemas_and_calls_follow_the_cut(tmp_path, family):

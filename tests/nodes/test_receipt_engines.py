@@ -70,6 +70,7 @@ def test_receipt_selects_its_engine(llama_receipt: Path, capsys: pytest.CaptureF
     assert (code, report.get("same"), report.get("tokens")) == (0, True, NUM_TOKENS), report
 
 
+@pytest.mark.usual("smollm3-llama.cpp")
 @pytest.mark.parametrize(("family", "former"), [("phi3", "torch"), ("smollm3", "llama.cpp")])
 def test_receipt_from_the_default_engine_of_0_6_0(
     family: str, former: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -78,6 +79,7 @@ def test_receipt_from_the_default_engine_of_0_6_0(
     assert (code, report.get("same"), report.get("tokens")) == (0, True, NUM_TOKENS), report
 
 
+@pytest.mark.usual("llama.cpp")
 def test_engine_option_overrides_the_receipt(llama_receipt: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code, report = check(llama_receipt, capsys, "--engine", "own")
     assert (code, report["error"]["code"]) == (1, "cannot-check")
