@@ -87,6 +87,7 @@ def line(process: subprocess.Popen[str], event: str, node: object = None) -> dic
 # ---------------------------------------------------------------- the demo
 
 
+@pytest.mark.slow
 def test_the_demo_finds_its_nodes_and_gives_the_same_text(dsdp: Start) -> None:
     asked = ["demo", "--model", TARGET, "--drafters", "2", "--max-tokens", "60", "--prompt", "hello"]
     out, _ = finished(dsdp(*asked, "--json"))

@@ -156,6 +156,7 @@ async def test_kill_9(town: Town) -> None:
         await finish_equal(here, asked)
 
 
+@pytest.mark.slow
 @in_trio
 async def test_sigstop(town: Town) -> None:
     """A frozen process keeps its connection: the heartbeat finds out, and meanwhile the stream goes on."""

@@ -69,6 +69,7 @@ def fits(text: str | None, schema: dict[str, Any]) -> bool:
     return text is not None and Draft202012Validator(schema, registry=REGISTRY).is_valid(json.loads(text))
 
 
+@pytest.mark.slow
 @pytest.mark.model
 @pytest.mark.timeout(900)
 @pytest.mark.trio

@@ -88,16 +88,16 @@ def kill(terminal: Terminal) -> None:
     os.killpg(terminal.pid, signal.SIGKILL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "tokens", "other"),
     [
-        (TARGET, 600, None),
-        pytest.param(TARGET, 600, "tm-1:v=256,s=3", marks=pytest.mark.slow),
+        (TARGET, 600, "tm-1:v=256,s=3"),
         pytest.param(REAL, 100, SMALL, marks=[*real, pytest.mark.alone]),  # Status reports a busy machine.
     ],
 )
 def test_an_answer_outlives_the_first_machine_and_another_model_comes(
-    tmp_path: Path, model: str, tokens: int, other: str | None
+    tmp_path: Path, model: str, tokens: int, other: str
 ) -> None:
     with begun(tmp_path, model) as typed:
         others = typed.join("two"), typed.join("three")
@@ -109,8 +109,6 @@ def test_an_answer_outlives_the_first_machine_and_another_model_comes(
         seen, whole = "".join(asked.lines), asked.ends()
         assert len(seen) < len(whole) - 1, "in mid-answer"
         assert whole == typed.answer("three", f"-n {tokens}")
-        if other is None:
-            return
 
         again = typed.machines.type("one", "dsdp up")
         again.shows(r"(?m)^safe ", LOADED)

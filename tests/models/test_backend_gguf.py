@@ -215,6 +215,7 @@ def test_a_file_drafts_too(tmp_path: Path) -> None:
         assert len(candidates.logits) > 200
 
 
+@pytest.mark.slow
 def test_idle_layers_of_blocks_add_nothing(tmp_path: Path) -> None:
     files = locate(str(write(tmp_path / "tiny.gguf", "Q4_0")))
     assert np.array_equal(logits(load_target(files, layers_times=3)), logits(load_target(files)))

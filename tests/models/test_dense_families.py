@@ -80,7 +80,7 @@ def test_every_row_equals_decoding_alone(folders: Any, family: str, options: str
     assert campaign(target, load_target(files, compute=Compute(threads=1)), seed=1, rounds=6, longest=90) > 50
 
 
-@pytest.mark.usual("qwen3")
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["qwen2", "qwen3"])
 def test_bits_do_not_depend_on_the_code_generation(folders: Any, family: str, monkeypatch: pytest.MonkeyPatch) -> None:
     files = locate(str(folders(family)))

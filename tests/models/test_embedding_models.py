@@ -159,6 +159,7 @@ def test_chunks_give_the_vector_of_a_single_pass(pooling, causal, tmp_path, monk
     np.testing.assert_allclose(chunked, encode(load_encoder(path, ONE_THREAD), texts, False).vectors, atol=0.02)
 
 
+@pytest.mark.slow
 def test_worker_stays_within_its_budget_at_the_full_context(tmp_path):
     pytest.importorskip("xllamacpp")
     path = write_decoder(tmp_path / "model.gguf", {"pooling_type": 3, "context_length": MAX_CONTEXT}, rows=16000)

@@ -291,6 +291,7 @@ def test_an_unknown_tokenizer_is_refused_before_anything_is_converted(
     assert list((tmp_path / "home" / "models").iterdir()) == []
 
 
+@pytest.mark.slow
 def test_a_real_vocabulary_there_and_back(tmp_path: Path) -> None:
     """SmolLM2's tokenizer written to a GGUF file and read from it gives the same ids."""
     source = tmp_path / "smollm2"

@@ -280,6 +280,7 @@ async def test_in_a_cluster_of_the_test_model_the_best_drafter_wins(tmp_path: Pa
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("at_once")
 @in_trio
 async def test_beside_a_tiny_llama_the_relative_that_guesses_right_wins(tmp_path: Path) -> None:

@@ -82,6 +82,7 @@ def test_results_are_those_of_the_whole(tm1: tuple[HeadExecutor, list[StageExecu
     assert tm1[0].backend is not None and tm1[0].backend.profile == whole.backend.profile
 
 
+@pytest.mark.slow
 def test_a_real_model(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
     work = VerifyWork((item("a", (1, 2, 3), 4, 5),), None, ())
