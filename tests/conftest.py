@@ -10,6 +10,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import zlib
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -57,21 +59,39 @@ LONG = (
     "lan/",
     "test_demo.py",
     "nodes/test_engines_end_to_end.py",
+    "models/test_families.py",
+    "http/test_http_chat.py",
+    "lab/test_swarm.py",
+    "http/test_http_page.py",
 )
-"""Files whose tests take minutes together. They begin first, so that no process is left alone with one at the end."""
+"""The longest files. They begin first, so that no process is left alone with one at the end."""
 TIMEOUTS_S = {"campaign": 0, "vllm": 7200, "programs": 7200, "platforms": 7200, "slow": 3600}
 """By mark, in place of ``timeout`` in pyproject.toml; 0: none."""
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """One for each core, since each pays for its own imports and kernels. One more for slow tests, which often wait."""
-    return (os.cpu_count() or 1) + (1 if config.option.markexpr.startswith("slow") else 0)
+    """One per core, and one more because tests with real nodes often wait. Each worker repeats the collection."""
+    has_spare = config.option.markexpr.startswith(("slow", "not slow"))
+    return (os.cpu_count() or 1) + has_spare
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Pause the garbage collector, since imports create millions of objects and almost no garbage."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` chooses
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     def place(item: pytest.Item) -> int:
-        return next((n for n, name in enumerate(LONG) if f"tests/{name}" in item.path.as_posix()), len(LONG))
+        path = item.path.as_posix()
+        # Mix the folders, so that some workers compute while others wait for nodes and browsers.
+        mixed = zlib.crc32(item.path.name.encode()) if hasattr(config, "workerinput") else 0
+        return next((n for n, name in enumerate(LONG) if f"tests/{name}" in path), len(LONG) + mixed)
 
     items.sort(key=place)
     missing = _mark_unusual_cases(items)

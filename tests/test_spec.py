@@ -95,6 +95,8 @@ def cited_in_code() -> dict[str, str]:
         for path in sorted((ROOT / package).rglob("*.py")):
             source = path.read_text("utf-8")
             where = path.relative_to(ROOT).as_posix()
+            if not re.search(r"[A-Z][0-9]*-\d", source):
+                continue  # Parsing is slow, and many files cite nothing.
             for node in ast.walk(ast.parse(source)):
                 if isinstance(node, ast.Constant) and isinstance(node.value, str):
                     whole = re.fullmatch(r"[A-Z][A-Z0-9]*(?:-[A-Z][A-Z0-9]*)?-\d+", node.value)

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from tests.lab.stand_ins import write_family
-from tests.project.test_printed_commands import LAB, PRINTED, runner_of
-from tests.support.printed import ROOT, Printed
+from tests.project.test_printed_commands import LAB, runner_of
+from tests.support.printed import ROOT, Printed, all_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.model]
 
@@ -27,7 +27,7 @@ AN_HOUR = re.compile(r"sim paper(?! --quick)")
 """Its tables, which say nothing before the first cell is through. `--quick` makes the same."""
 LINES = [
     each
-    for each in sorted(PRINTED, key=lambda each: each.line)
+    for each in sorted(all_lines(messages=False), key=lambda each: each.line)
     if runner_of(each.line) == LAB and (each.whole or (each.where.endswith(".md") and not GAP.search(each.line)))
     if "--cluster" not in each.line  # It needs a running cluster.
     if not AN_HOUR.search(each.line) and len(each.line.split()) > 2  # else a sentence speaks of all commands of a kind

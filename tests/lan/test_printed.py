@@ -23,7 +23,8 @@ from tests.lan.namespaces import run
 from tests.lan.terminals import Machines, Terminal
 from tests.lan.typist import Forked
 from tests.live import TARGET, drafter
-from tests.project.test_printed_commands import PRINTED, TYPED, parts, runner_of, words_of
+from tests.project.test_printed_commands import TYPED, parts, runner_of, words_of
+from tests.support.printed import all_lines
 
 pytestmark = [
     pytest.mark.slow,
@@ -93,7 +94,7 @@ def test_they_work_as_printed(machines: Machines) -> None:
     homes = Homes(machines.folder, machines.folder / "one", machines.folder / "two")
     (machines.folder / "key.txt").write_text("a-key-that-is-long-enough\n")
     wrong = {}
-    lines = {each.line for each in PRINTED if each.whole and {runner_of(part) for part in parts(each)} == {TYPED}}
+    lines = {each.line for each in all_lines() if each.whole and {runner_of(part) for part in parts(each)} == {TYPED}}
     assert len(lines) > 30
     for line in sorted(lines):
         command = next((words[1] for part in line.split(" && ") if (words := words_of(part))[0] == "dsdp"), "")

@@ -79,8 +79,6 @@ SPECIAL = {
 }
 """What needs more than a machine or two; counts before the rest."""
 
-PRINTED = all_lines()
-
 
 def words_of(line: str) -> list[str]:
     """Of a command without the variables before it; brackets stand for what may be left out."""
@@ -107,9 +105,9 @@ def runner_of(line: str) -> str | None:
 
 
 def test_somebody_runs_each() -> None:
-    nobody = {part: each.where for each in PRINTED for part in parts(each) if runner_of(part) is None}
+    nobody = {part: each.where for each in all_lines() for part in parts(each) if runner_of(part) is None}
     assert nobody == {}, "add how they are run to RUN_BY"
-    assert len(PRINTED) > 200
+    assert len(all_lines()) > 200
 
 
 @pytest.mark.parametrize("test", sorted({test for test in (*RUN_BY.values(), *SPECIAL.values()) if "::" in test}))
@@ -122,7 +120,7 @@ def test_who_runs_them_is_there(test: str) -> None:
 def test_each_option_is_one_of_its_command() -> None:
     """Also where a sentence names only a part of a command."""
     parser, wrong = make_parser(), {}
-    for each in PRINTED:
+    for each in all_lines():
         for part in (part for part in parts(each) if words_of(part)[0] == "dsdp"):
             its, (_, *words) = parser, words_of(part)
             for word in words:
@@ -137,7 +135,7 @@ def test_each_option_is_one_of_its_command() -> None:
 
 def test_each_whole_one_parses() -> None:
     parser, refused = make_parser(), []
-    for each in PRINTED:
+    for each in all_lines():
         for part in (part for part in parts(each) if each.whole and words_of(part)[0] == "dsdp"):
             try:
                 parser.parse_args(words_of(re.split(r" [<>] ", part)[0])[1:])
@@ -149,7 +147,7 @@ def test_each_whole_one_parses() -> None:
 def test_what_is_installed_can_be() -> None:
     """With extras that there are, and never by the project's name alone."""
     extras = set(re.findall(r"^([\w-]+) = \[", (ROOT / "pyproject.toml").read_text("utf-8"), re.M))
-    lines = [part for each in PRINTED for part in parts(each) if re.search(r"(pipx?|uv tool) install", part)]
+    lines = [part for each in all_lines() for part in parts(each) if re.search(r"(pipx?|uv tool) install", part)]
     assert len(lines) >= 5
     for line in lines:
         assert {extra for named in re.findall(r"\[(.*?)\]", line) for extra in named.split(",")} <= extras, line
@@ -157,7 +155,7 @@ def test_what_is_installed_can_be() -> None:
 
 
 def test_modules_that_are_run_are_there() -> None:
-    modules = {found[1] for each in PRINTED if (found := re.search(r"\bpython3? -m ([\w.]+)", each.line))}
+    modules = {found[1] for each in all_lines() if (found := re.search(r"\bpython3? -m ([\w.]+)", each.line))}
     assert len(modules) >= 5 and all(find_spec(module) is not None for module in modules)
 
 

@@ -101,7 +101,7 @@ def lines_of_messages() -> Iterator[Printed]:
 
 
 @cache
-def all_lines() -> list[Printed]:
-    """Each once."""
-    found = [*lines_of_guides(), *lines_of_help(), *lines_of_messages()]
+def all_lines(messages: bool = True) -> list[Printed]:
+    """Return each line once. `messages` includes those in the sources, which take seconds to parse."""
+    found = [*lines_of_guides(), *lines_of_help(), *(lines_of_messages() if messages else ())]
     return list({(each.line, each.whole): each for each in reversed(found)}.values())
