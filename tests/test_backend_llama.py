@@ -70,6 +70,7 @@ def test_logits_agree_with_transformers(tmp_path: Path, shape: dict[str, int], c
     assert (ours.argmax(1) == theirs.argmax(1)).mean() > 0.98
 
 
+@pytest.mark.slow
 @pytest.mark.model
 def test_smollm2_logits_agree_with_transformers() -> None:
     try:

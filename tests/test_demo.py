@@ -147,6 +147,7 @@ def test_ctrl_c_takes_the_nodes_along(dsdp: Start) -> None:
 # ---------------------------------------------------------------- from init to run
 
 
+@pytest.mark.slow
 def test_a_cluster_from_init_to_run(dsdp: Start, tmp_path: Path) -> None:
     finished(dsdp("init"))
     desk = dsdp("token", "--host", "127.0.0.1", "--json")

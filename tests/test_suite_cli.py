@@ -215,6 +215,7 @@ def test_what_is_not_installed_is_said(missing: str) -> None:
     assert f"{missing} is not installed: {install_command()}" in done.stderr
 
 
+@pytest.mark.slow
 def test_the_command_runs_as_a_module() -> None:
     words = [sys.executable, "-m", "conformance", "list", "--case", "philox"]
     done = subprocess.run(words, capture_output=True, text=True, check=True)

@@ -92,6 +92,7 @@ def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
     assert faults(results) == []
 
 
+@pytest.mark.slow
 def test_the_largest_report_has_every_optional_field():
     cases = [each for each in load() if each.id.endswith("/largest-report")]
     with ExecDoor([sys.executable, "-m", "reference_nodes.door"]) as door:

@@ -381,6 +381,7 @@ def test_sessions_with_long_texts_move_to_a_verifier_that_serves_others_by_then(
         assert stream == alone(replace(each, max_tokens=len(stream)))
 
 
+@pytest.mark.slow
 def test_sessions_alone_at_their_verifier_stay_there() -> None:
     town = Town(leader=LeaderConfig())
     terms = [contract(prompt(40 + i), max_tokens=1000) for i in range(2)]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader
@@ -62,6 +64,7 @@ def test_of_two_that_guess_alike_one_rests() -> None:
     assert sent(cluster, "target", Advance) < 1.5 * sent(single, "target", Advance)
 
 
+@pytest.mark.slow
 def test_who_rests_takes_over_when_the_other_leaves() -> None:
     cluster = Cluster()
     leader = cluster.target()

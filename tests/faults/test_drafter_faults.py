@@ -184,6 +184,7 @@ async def test_a_drafter_that_wakes_up_is_used_again(town: Town) -> None:
         await finish_equal(here, asked)
 
 
+@pytest.mark.slow
 @in_trio
 async def test_sigterm_is_a_goodbye(town: Town) -> None:
     asked = contract(TOKENS)

@@ -90,6 +90,7 @@ async def visit(folder: Path, browser: Browser, tiny: bool = True) -> AsyncItera
         await trio.to_thread.run_sync(browser.visit, "about:blank")
 
 
+@pytest.mark.slow
 @in_trio
 async def test_a_browser_reads_the_code_and_drafts(tmp_path: Path, chromium: Browser, target_ms: list[float]) -> None:
     async with visit(tmp_path, chromium) as here:

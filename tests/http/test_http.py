@@ -473,6 +473,7 @@ async def test_where_it_cannot_listen_it_says_so(town: Town) -> None:
             await serve_http(node, HttpOptions(port=0))
 
 
+@pytest.mark.slow
 @in_trio
 async def test_the_command_prints_where_it_is(town: Town) -> None:
     name = town.identity().name

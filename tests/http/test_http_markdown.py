@@ -99,6 +99,7 @@ def test_each_piece_of_text_knows_its_place() -> None:
     assert sum(check(node) for _, _, node in units_of(TEXT)) > 25
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "line", "head"),
     [

@@ -60,6 +60,7 @@ def retentions(monkeypatch):
     return found
 
 
+@pytest.mark.slow
 def test_chat_at_the_context_limit_prefills_at_most_once_in_five_turns(ask):
     messages = [SYSTEM]
     misses = []

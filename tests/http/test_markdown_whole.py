@@ -72,8 +72,10 @@ def check(seed: int, bits: int) -> None:
     assert heard == units_of(text), f"seed {seed}"
 
 
-def test_no_word_is_lost() -> None:
-    for seed in range(100):
+@pytest.mark.usual("0")
+@pytest.mark.parametrize("first", range(0, 100, 25))
+def test_no_word_is_lost(first: int) -> None:
+    for seed in range(first, first + 25):
         check(seed, 40 if seed % 30 else 500)
 
 

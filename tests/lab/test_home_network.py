@@ -71,6 +71,7 @@ def test_work_returns_to_a_machine_that_recovers():
     assert seconds[2] > 1.8 * seconds[0] and seconds[-1] < 1.2 * seconds[0]
 
 
+@pytest.mark.usual("0")
 @pytest.mark.parametrize("busy_from", [0, 1])
 def test_drafting_returns_to_a_machine_that_recovers(busy_from):
     second = Machine(rtt=0.0005, drafts=True, loads=((busy_from, 0.0, 0.05), (3, 0.0, 1.0)))
@@ -107,6 +108,7 @@ def test_a_long_conversation_begins_on_the_faster_machine():
     assert verifier_of(network, Request(2000, 16, pause=20.0)) == 1
 
 
+@pytest.mark.slow
 def test_a_paused_drafter_does_not_keep_slow_remote_drafting_on():
     machines, requests = draw(382)
     assert sum(times(machines[:1], requests, 382)) >= 0.95 * sum(times(machines, requests, 382))
@@ -169,9 +171,10 @@ def best_fixed(machines, requests, seed):
     return best
 
 
-@pytest.mark.parametrize("first", [0, *[pytest.param(seed, marks=pytest.mark.slow) for seed in range(5, 500, 5)]])
+@pytest.mark.usual("0")
+@pytest.mark.parametrize("first", range(0, 500, 2))
 def test_no_random_cluster_is_slower_than_its_first_machine(first):
-    for seed in range(first, first + 5):
+    for seed in range(first, first + 2):
         machines, requests = draw(seed)
         speedup = sum(times(machines[:1], requests, seed)) / sum(times(machines, requests, seed))
         print(f"seed {seed}: {speedup:.3f}")

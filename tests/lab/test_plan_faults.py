@@ -12,6 +12,8 @@ from dsdplab.simulator.plan import ScenarioError, parse, run
 from dsdplab.simulator.plan.rows import COLUMNS, RowWriter
 from tests.lab.test_plan_run import small
 
+pytestmark = pytest.mark.slow
+
 
 def quorum(**changes: Any) -> dict[str, Any]:
     """Three members that vote, one client that drafts."""
@@ -22,7 +24,6 @@ def quorum(**changes: Any) -> dict[str, Any]:
     return table | changes
 
 
-@pytest.mark.slow
 def test_killed_leader_costs_a_solo_stream_and_not_one_of_a_quorum() -> None:
     fault = [{"kind": "kill", "who": "target-0", "at": 2.0, "length": 3.0}]
     in_turn = [fault[0] | {"who": f"target-{index}", "at": 2.0 + 5.0 * index} for index in range(3)]
@@ -35,7 +36,6 @@ def test_killed_leader_costs_a_solo_stream_and_not_one_of_a_quorum() -> None:
     assert alone["faults.strikes"] == {"kill": 1}
 
 
-@pytest.mark.usual("kill")
 @pytest.mark.parametrize(
     "kind", ["kill", "power", "pause", "cut", "one-way", "pair", "isolate", "split", "clog", "slow"]
 )
@@ -52,7 +52,6 @@ def test_every_kind_of_fault_strikes_ends_and_costs(kind: str) -> None:
     assert counts["done"] > late
 
 
-@pytest.mark.slow
 def test_faults_come_back_at_their_rate_and_strike_the_same_in_every_run() -> None:
     fault = [{"kind": "slow", "who": "edge", "every": 1.0, "length": 0.1}]
     one, two = (run(parse(small(fault=fault, duration=30.0, window=window)), paired=False) for window in WINDOWS)
@@ -72,7 +71,6 @@ def test_client_that_dies_loses_its_requests_and_asks_again() -> None:
     assert max(row.arrived for row in rows if row.status == "done") > 8.0
 
 
-@pytest.mark.slow
 def test_who_does_not_fit_into_memory_waits_and_nothing_is_computed_twice() -> None:
     workload = {"kind": "closed", "clients": 4, "prompt": 200, "output": 100}
     device = {"gpu": {"kind": "affine", "base": 0.03, "per_row": 1e-4}, "cpu": {"kind": "affine", "base": 0.005}}
@@ -86,7 +84,6 @@ def test_who_does_not_fit_into_memory_waits_and_nothing_is_computed_twice() -> N
     assert tight["latency.tpot.mean"] < 1.1 * ample["latency.tpot.mean"], "whoever has room is as fast as ever"
 
 
-@pytest.mark.slow
 def test_lossy_and_narrow_links_are_slower_and_lose_nothing() -> None:
     window = {"kind": "static", "size": 4}
     good = run(parse(small(window=window)))
@@ -182,7 +179,6 @@ def leaving(**state: Any) -> dict[str, Any]:
     return table
 
 
-@pytest.mark.slow
 def test_verifiers_that_leave_hand_over_their_sessions_and_what_they_computed() -> None:
     fetched, computed = (run(parse(leaving(move=move)), paired=False) for move in ("both", "compute"))
     for report in (fetched, computed):

@@ -9,6 +9,8 @@ import pytest
 from dsdplab.simulator.plan import Report, ScenarioError, parse, run, text_of
 from dsdplab.simulator.plan.row import Row
 
+pytestmark = pytest.mark.slow
+
 
 def cluster(**changes: Any) -> dict[str, Any]:
     """One leader with eight streams that never end, one verifier from the beginning and another one from 10 s on."""
@@ -30,7 +32,6 @@ def cluster(**changes: Any) -> dict[str, Any]:
     return table | changes
 
 
-@pytest.mark.slow
 def test_sessions_move_to_a_verifier_that_joins_until_both_have_as_many() -> None:
     report = run(parse(cluster(series=1.0)))
     joining, moves = report["joining"], report["series.changeovers"]
@@ -68,7 +69,6 @@ def streams(rows: list[Row], node: str) -> list[float]:
     return sorted(row.arrived for row in rows if row.node == node)
 
 
-@pytest.mark.usual("poisson")
 @pytest.mark.parametrize("kind", ["closed", "poisson"])
 def test_clients_ask_while_their_node_is_there(kind: str) -> None:
     table = cluster(duration=50.0, drain=10.0)

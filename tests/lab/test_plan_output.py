@@ -14,6 +14,8 @@ from dsdplab.simulator.plan.rows import COLUMNS, RowWriter, cell
 from dsdplab.simulator.plan.schema import ScenarioError
 from reference_nodes.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 SMALL = """
 duration = 6.0
 warmup = 1.1

@@ -87,6 +87,7 @@ def test_rounds_are_those_that_the_luck_leaves(acceptance: float) -> None:
         assert report["speculation.rounds"] == rounds_needed(luck(acceptance), 200, size), size
 
 
+@pytest.mark.usual("0.8")
 @pytest.mark.parametrize("acceptance", ACCEPTANCES)
 def test_luck_leaves_the_closed_form_of_tokens_per_round(acceptance: float) -> None:
     for size in SIZES:

@@ -20,6 +20,8 @@ from dsdpmodels.loading import load_draft, load_target
 from reference_nodes.cli.main import main
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
 
+pytestmark = pytest.mark.slow
+
 TARGET = "tm-1:v=512,s=7"
 DRAFT = "tm-1:v=512,s=7,a=52429,d=1"
 SMALL = Grid(rows=(1, 2, 5), sessions=(1, 2), contexts=(8, 24), positions=(4,), repeat=3)
@@ -224,7 +226,6 @@ def test_the_machine_is_named(tmp_path):
     assert machine(1)["threads"] == 1 and machine(1)["cores"] >= 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("draft", [DRAFT, "ngram"])
 def test_the_node_itself_takes_some_time(draft):
     # How much depends on what else the machine does; how it is told apart is tested with made-up traces.
@@ -309,7 +310,6 @@ def test_a_file_that_is_none_is_refused(tmp_path):
 # ---------------------------------------------------------------- the command
 
 
-@pytest.mark.slow
 def test_the_command_writes_a_profile(tmp_path, capsys):
     out = tmp_path / "t.json"
     options = ["--rows", "1,3", "--sessions", "1", "--contexts", "8", "--repeat", "2"]
@@ -321,7 +321,6 @@ def test_the_command_writes_a_profile(tmp_path, capsys):
     assert "1 x 1 x 8" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_the_command_measures_beside_another_process(tmp_path, capsys):
     out = tmp_path / "d.json"
     options = ["--rows", "1", "--sessions", "1", "--contexts", "8", "--repeat", "2", "--beside", TARGET, "--json"]

@@ -68,6 +68,7 @@ def pair(home: Path) -> Iterator[Pair]:
 SERVES: dict[str, Any] = {"roles": ["leader", "verifier"], "target": TARGET, "follow": ["eth0"]}
 
 
+@pytest.mark.slow
 def test_a_new_lease_is_followed(tmp_path: Path) -> None:
     from tests.lan.namespaces import run
 

@@ -39,6 +39,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_the_example_serves_and_drafts(site: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model = write_folder(site / "tiny", eos_token_id=None)
     assert main(["init"]) == 0

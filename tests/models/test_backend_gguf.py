@@ -109,6 +109,7 @@ def test_products_use_the_weights_of_the_file(
     assert np.array_equal(product(x[some : some + 1], weight)[0], found[some])  # whatever the number of rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Q4_0", "Q4_1", "Q8_0"])
 def test_the_code_generation_does_not_matter(kind: str) -> None:
     rng, width = np.random.default_rng(0), 2112  # more than all tiles take before the next k

@@ -64,6 +64,7 @@ def test_what_else_a_mixture_may_say(tiny: Tinies, changes: dict[str, Any]) -> N
     assert off(logits_of(target_of(tiny("qwen3_moe", **changes).folder, 2)), tiny("qwen3_moe", **changes).logits) < 3e-3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3.8-27b", pytest.param("qwen3.6-35b-a3b", marks=SLOW)])
 def test_folders_as_they_are_published(tiny: Tinies, tmp_path: Path, name: str) -> None:
     """With a part for pictures, and with sizes that fill no vector."""

@@ -148,6 +148,7 @@ def test_advice_where_something_is_not_known(long: str) -> None:
     assert context_advice(None, 100, 300).endswith("`--max-context 512`, if the model allows that.")
 
 
+@pytest.mark.slow
 def test_serve_says_it_and_run_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["init"]) == 0
     words = ["serve", "--roles", "leader,verifier", "--model", "tm-1", "--max-context", "20", "--host", "127.0.0.1"]

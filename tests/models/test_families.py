@@ -46,7 +46,7 @@ def config_of(model):
     return json.loads((model.folder.path / "config.json").read_text())
 
 
-@pytest.mark.usual("smollm3", "phi-4-mini", "ministral-3", "gemma-4-e2b", "gemma-4-26b", "lfm3", "gpt-oss")
+@pytest.mark.usual("smollm3", "gemma-4-e2b", "lfm3", "gpt-oss")
 @pytest.mark.parametrize("name", CASES)
 def test_folders_match_transformers(tiny, name):
     files = tiny[name].folder
@@ -139,7 +139,7 @@ def test_bits_are_equal_across_batches_trees_threads_and_splits(tiny, name):
     live(targets, alone, 200, seed=1, longest=160, meanwhile=lose)
 
 
-@pytest.mark.usual("smollm3")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BLOCK_CASES)
 def test_q4_stays_close_and_is_cached(tiny, monkeypatch, name):
     files = locate(f"{tiny[name].folder.path}:q4")
@@ -166,6 +166,7 @@ def test_capped_logits_of_selected_ids_have_the_same_bits(tiny):
     assert rows.masked(0, allowed)[allowed].tobytes() == rows.row(0)[allowed].tobytes()
 
 
+@pytest.mark.slow
 def test_a_q4_drafter_caps_its_logits(tiny):
     draft = load_draft(locate(f"{tiny['gemma-4-e2b'].folder.path}:q4"), None, 900, 600, Compute(threads=1))
     ((found,),) = draft.expand([ExpandRequest("a", TEXT, (), (), (0,))])

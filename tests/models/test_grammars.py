@@ -244,6 +244,7 @@ def test_a_tokenizer_without_bytes_offers_no_grammars(tmp_path: Path, caplog: py
     assert "no grammars: the model's tokenizer cannot encode every text" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.model
 def test_byte_level_tokenizers(tmp_path: Path) -> None:
     directory = locate_text("smollm2").path

@@ -250,6 +250,7 @@ def test_a_repository_without_what_it_takes_is_refused_before_anything_is_fetche
     assert not hub.sent
 
 
+@pytest.mark.slow
 def test_the_command_honours_the_environment(hub: Hub, tmp_path: Path) -> None:
     here = os.environ | {
         "HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf"), "DSDP_HOME": str(tmp_path / "home"),

@@ -252,6 +252,7 @@ def test_some_requests_fail_in_some_way(rig: Rig, kind: Kind) -> None:
         rig.run(kind, rng.random() < 0.5, plan_of(rng.choice(FAULTS), point, rng.choice((1, FOREVER))))
 
 
+@pytest.mark.slow
 def test_the_last_range_of_a_layer_fails_in_each_way(rig: Rig) -> None:
     """No digest would tell of it later."""
     last = rig.run(layers, False, {}) - 1

@@ -65,6 +65,7 @@ def test_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch, bits: int, optio
         assert multiplied(gemm, x[:rows], packed).tobytes() == expected[:rows].tobytes(), f"{rows} rows"
 
 
+@pytest.mark.usual("6")
 @pytest.mark.parametrize("bits", PLANES)
 def test_k_quants_are_what_the_package_gguf_reads(bits: int) -> None:
     """Also where the rows fill no panel. What is left is the rounding of a row to bytes."""

@@ -197,6 +197,7 @@ def test_every_row_at_length(folder: Path, name: str, kind: str, threads: int) -
     run(folder, name, kind, threads, rows=2500, longest=700)
 
 
+@pytest.mark.usual("short cache")
 @pytest.mark.parametrize("context", [2048, 800], ids=["short cache", "whole cache"])
 def test_a_window_goes_back_after_its_cache_has_grown(folder: Path, context: int) -> None:
     path, text = popular_gguf(folder, GEMMA), tokens(530)

@@ -40,6 +40,7 @@ def test_a_scale_that_is_nan_is_refused():
         MICROSCALED.pack([Blocks("MXFP4", np.full((8, 17), 255, np.uint8), 32)], aligned)
 
 
+@pytest.mark.slow
 def test_published_folders_match_transformers(tmp_path):
     tiny = Tiny("gpt-oss", tmp_path / "floats")
     folder = shutil.copytree(tiny.folder.path, tmp_path / "mxfp4")

@@ -224,6 +224,7 @@ def test_a_promise_holds_whatever_the_gates(folders: Folders, monkeypatch: Any, 
         live([target], twin(target), rows=150, seed=3, longest=60)
 
 
+@pytest.mark.slow
 def test_the_probe_of_a_deep_model_computes_a_quarter_of_it(tmp_path: Path) -> None:
     """Version 0.3.0 computed 42 forwards of 248 rows together, with all layers."""
     kinds = (["conv"] * 2 + ["full_attention"]) * 4

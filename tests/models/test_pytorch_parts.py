@@ -100,6 +100,7 @@ def without_others(model: Path, copy: Path, part: range) -> Path:
     return copy
 
 
+@pytest.mark.slow
 def test_what_cannot_be_cut_is_refused(tmp_path: Path) -> None:
     files = locate(str(write_random_model("llama", tmp_path)))
     with pytest.raises(ModelError, match=r"llama\.cpp was chosen"):
@@ -126,6 +127,7 @@ def test_layers_that_need_more_than_rows(tmp_path: Path, monkeypatch: pytest.Mon
         load_head(locate(str(write_random_model("llama", tmp_path))), 1, ONE)
 
 
+@pytest.mark.slow
 def test_as_nodes_load_them(tmp_path: Path) -> None:
     """Two sessions' forwards at a time give the tokens of the whole model."""
     name = str(write_random_model("qwen3", tmp_path))

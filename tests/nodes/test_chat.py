@@ -117,6 +117,7 @@ def test_a_question_without_an_answer_is_a_failure(address: str) -> None:
     assert (found.stdout, found.returncode) == ("", 1) and TARGET in found.stderr
 
 
+@pytest.mark.slow
 def test_run_without_a_prompt_is_a_chat_on_a_terminal(address: str) -> None:
     keyboard, terminal = pty.openpty()
     command = [*DSDP, "run", "-t", "0", "-n", str(LENGTH), "--peer", address]

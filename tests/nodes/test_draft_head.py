@@ -20,6 +20,7 @@ from tests.live import Town, in_trio, vocabulary
 TINY = Widths(4, 256, 2, 1, 1, 2, 256, 1024)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["auto", pytest.param("llama.cpp", marks=pytest.mark.slow)])
 @in_trio
 async def test_a_node_uses_the_head_of_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, engine: str) -> None:

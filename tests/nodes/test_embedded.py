@@ -145,6 +145,7 @@ print(pickle.loads(pickle.dumps(cluster)).stream("Hi", max_tokens=4).read(), flu
 """
 
 
+@pytest.mark.slow
 @in_trio
 async def test_a_process_that_is_forked_off_connects_anew(town: Town) -> None:
     """As gunicorn --preload and Celery do it."""

@@ -87,6 +87,7 @@ def listed_with(typed):
     return list(dict.fromkeys([typed, *stored, files.name]))
 
 
+@pytest.mark.usual("hub", "short:q4", "hub-gguf:q4", "folder:q4", "gguf")
 @every_model
 def test_each_spelling_names_the_same_files_in_each_command(typed, tmp_path, capsys):
     files, names = locate(typed), listed_with(typed)

@@ -116,6 +116,7 @@ def test_smollm2_s_tokenizer_is_here_without_its_weights() -> None:
         locate_text("smolm2")
 
 
+@pytest.mark.slow
 @pytest.mark.model
 def test_the_tokenizer_that_ships_is_that_of_the_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     whole = locate("smollm2")

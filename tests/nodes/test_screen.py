@@ -208,6 +208,7 @@ for seed in range(30):
 """
 
 
+@pytest.mark.slow
 def test_the_same_on_a_terminal_of_the_system() -> None:
     """Where stdout and stderr have buffers of their own."""
     ours, theirs = open_terminal(12)

@@ -55,6 +55,7 @@ def response_in(output):
     return " ".join(lines)
 
 
+@pytest.mark.slow
 def test_paste_history_wrapping_and_help(address):
     options = ["--peer", address, "-n", str(LENGTH), "-t", "0"]
     with terminal_chat(*options) as type_keys:

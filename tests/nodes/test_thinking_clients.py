@@ -23,6 +23,7 @@ TOOL = {"name": "f", "parameters": {"type": "object", "properties": {"n": {"type
 THOUGHT, CALL = "<|channel>thought\nHm.\n<channel|>", "<|tool_call>call:f{n:1}<tool_call|>"
 
 
+@pytest.mark.slow
 @in_trio
 async def test_python_and_dsdp_run(tmp_path: Path) -> None:
     actor, town = Actor(tmp_path, FAMILIES["Gemma 4"]), Town.found(tmp_path / "town")

@@ -46,7 +46,7 @@ def test_without_a_profile_it_promises_nothing():
     assert result.outcome.verdict is Verdict.UNSUPPORTED
 
 
-@pytest.mark.usual("True")
+@pytest.mark.slow
 @pytest.mark.parametrize("announced", [True, False])
 def test_a_run_keeps_within_two_sessions(announced):
     names = ["verifier/batch-on-a-link", "verifier/chain-right", *(f"pairs/verifier-{n}" for n in range(1, 5))]

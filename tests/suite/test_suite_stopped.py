@@ -44,7 +44,7 @@ def command(request: pytest.FixtureRequest, tmp_path: Path) -> list[str]:
     return [*PYTHON, "--nodes", "reference_nodes.door"] if request.param == "reference" else PYTHON
 
 
-@pytest.mark.usual("reference")
+@pytest.mark.slow
 def test_a_node_that_was_stopped_keeps_its_links(command: list[str], tmp_path: Path) -> None:
     """First it has not sent PING yet when it stops. Then it has, and the answer comes while it stands still."""
     number = tmp_path / "pid"
