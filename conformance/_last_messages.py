@@ -29,7 +29,7 @@ def last_messages(entries: Sequence[Entry]) -> list[str]:
 def _exchange(peer: str, entries: list[Entry]) -> Iterator[str]:
     sent = [index for index, entry in enumerate(entries) if entry.direction is Direction.SENT]
     responses = entries[sent[-1] + 1 :] if sent else entries
-    yield f"{peer} last sent: {_describe(entries[sent[-1]]) if sent else 'nothing'}"
+    yield f"{peer} last sent: {_describe(entries[sent[-1]]) if sent else 'nothing recently'}"
     # The node may have closed the connection before the suite's last message.
     fatal = [entry for entry in entries if entry.direction is Direction.RECEIVED and _is_fatal(entry)]
     errors = [entry for entry in responses if _frame(entry).type == MessageType.ERROR]

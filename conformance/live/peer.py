@@ -64,6 +64,9 @@ HANDSHAKE_SECONDS = 9.5
 """Somewhat less than those of clause C-5."""
 SHOWN_SENT, SHOWN_MESSAGE = 3, 120
 """How many of the messages that the testee left without an answer a finding names, and in how many characters each."""
+PING_BURST = 56
+PING_INTERVAL_S = 1 / 7
+"""Somewhat below what every node must accept (clause C-11), to leave room for grease and refused messages."""
 ODD_KEYS = tuple(range(65, 256, 2))
 """Private, odd: whoever did not agree on them ignores them (clauses R-1, R-2)."""
 TIRED = (
@@ -159,6 +162,7 @@ class Peer:
         self._pulse = trio.Event()
         self._sending = trio.Lock()
         self._next = 1 if dialer else 2
+        self._pings_paid_until = 0.0
         self._hello_payload = b""
         self._their_payload = b""
         self._told: dict[int, deque[str]] = {}
@@ -533,6 +537,10 @@ class Peer:
 
     async def alive(self, clause: str) -> None:
         """PING is answered: the connection stands, and all that was sent before was taken in (clause H-2)."""
+        now = self.trial.elapsed
+        self._pings_paid_until = max(self._pings_paid_until, now) + PING_INTERVAL_S
+        if (delay := self._pings_paid_until - now - PING_BURST * PING_INTERVAL_S) > 0:
+            await trio.sleep(delay)
         sequence = self.rng.randrange(1 << 32)
         await self.send(Ping(sequence=sequence))
         while True:

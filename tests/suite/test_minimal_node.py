@@ -53,3 +53,9 @@ def test_missing_extensions_are_unsupported(role, tmp_path):
     report = run(role, 1, tmp_path, "--document=quorum", "--document=cluster")
     states = {each.name: each.state for each in report.documents}
     assert (states["quorum"], states["cluster"]) == ("unsupported", "unsupported")
+
+
+@pytest.mark.slow
+def test_suite_stays_within_the_smallest_flood_limit(tmp_path):
+    """This leader never releases the drafter, so the case sends two PINGs in each of its 100 rounds."""
+    assert run("leader", 17, tmp_path, "--case=leader/drafter-released-stays-out").summary == {"SKIP": 1}
