@@ -27,6 +27,7 @@ from dsdpmodels.files.dense import MULTIMODAL
 from dsdpmodels.files.gguf_export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_json, read_weights
 from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.files.tokens import Text
 from reference_nodes.cli.network import LOOPBACK
 from reference_nodes.cli.output import say, table
 from reference_nodes.cli.processes import ChildFailed, tail
@@ -62,6 +63,8 @@ async def bench_images(
         commands = {"llama.cpp": llama, "dsdp": _up(gguf)}
         if with_folder:
             commands["dsdp, folder"] = _up(_with_same_tiles(source, work / "folder"))
+        # A small model may otherwise stop before its speed can be measured.
+        options = {"logit_bias": dict.fromkeys(map(str, Text(source).eos_ids), -100)}
         runners = []
         prompt_tokens = []
         for index, (name, command) in enumerate(commands.items()):
@@ -69,7 +72,7 @@ async def bench_images(
             port = _free_ports()
             started = await stack.enter_async_context(start_machine(work / str(index), cores(), [*command, str(port)]))
             prompt_tokens.append(await _warm_up(*started, port))
-            runners.append(Runner(Server(name, f"http://{LOOPBACK}:{port}", None), max_tokens))
+            runners.append(Runner(Server(name, f"http://{LOOPBACK}:{port}", None), max_tokens, options=options))
         meter = LoadMeter()
         for seed in range(1, pictures + 1):
             first = seed % len(runners)

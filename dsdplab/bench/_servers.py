@@ -75,6 +75,8 @@ class Runner:
     system: str | None = None
     seconds: dict[str, list[float]] = field(default_factory=dict)
     responses: dict[str, list[Heard]] = field(default_factory=dict)
+    options: dict[str, Any] = field(default_factory=dict)
+    """Further fields of each request."""
 
     async def ask(self, *turns: Content, temperature: float = 0.0) -> Heard:
         """Send a chat whose turns alternate between user and assistant. Raises NoAnswer."""
@@ -93,6 +95,7 @@ class Runner:
                     seed=1,
                     stream_options={"include_usage": True},
                     **({"model": self.server.model} if self.server.model else {}),
+                    **self.options,
                 )
             if not response.num_tokens:
                 raise NoAnswer(f"{name} reported no token count; it must support `stream_options.include_usage`.")
