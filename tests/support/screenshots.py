@@ -1,77 +1,93 @@
-"""Makes the manual's pictures of the page: ``python -m tests.support.screenshots [DIRECTORY]`` (default: docs).
+"""Take the manual's screenshots: ``python -m tests.support.screenshots [DIRECTORY]`` (default: docs).
 
-A cluster on this machine, a question to it, and a headless Chromium that looks at the page: wide, and as on a phone in
-the dark. Then a node without a drafter of its own, and a guest's phone that drafts for it.
+Two ``dsdp up`` processes with half the cores each form a cluster on loopback, and headless Chromium chats with it.
+The web UI shows measured speeds, so keep the machine idle. It samples with its defaults, so the text varies.
 """
 
 from __future__ import annotations
 
-import logging
 import sys
 import tempfile
 from pathlib import Path
 
-import httpx
 import trio
 
+from dsdplab.bench._up_cluster import DSDP, _free_ports, cores, start_machine, wait_for_event
 from dsdplab.bench.chromium import Browser, found
-from dsdproto.registry import Role
-from reference_nodes.cli.local import members_for, open_local
-from reference_nodes.http import HttpOptions, HttpSide, serve_http
-from reference_nodes.node import open_node
-from tests.live import Town
 from tests.support.guest_page import DRAFTS, Person
 
-MODEL, DRAFTER = "smollm2-1.7b", "smollm2:q4"
-QUESTION = "Write a Python function that says whether a year is a leap year, then give the rule in three points."
+HOST = "127.0.0.1"
+MODEL = "smollm2-1.7b:q4"
+DRAFT_MODEL = "smollm2:q4"
+QUESTION = "Give three tips for writing a good commit message, in one short sentence each."
+GUEST_QUESTION = "Why is the sky blue? Answer in two sentences."
 
 
-async def main(directory: Path) -> None:
-    path = found()
-    if path is None:
-        raise SystemExit("there is no Chromium: see .ci/install")
-    logs = Path(tempfile.mkdtemp(prefix="dsdp-"))
-    async with open_local(MODEL, members_for(MODEL, [DRAFTER]), print, logs=logs, mdns=False) as cluster:
-        side = await cluster.node.nursery.start(serve_http, cluster.node, HttpOptions(port=0))
-        await trio.to_thread.run_sync(photograph, path, side.page, directory)
-    config = Town.found(logs).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=MODEL, draft=DRAFTER)
-    async with open_node(config) as node:
-        side = await node.nursery.start(serve_http, node, HttpOptions(port=0, public_url=f"http://{node.address}"))
-        await trio.to_thread.run_sync(photograph_guest, path, side, directory)
+def up_command(name: str, port: int, *options: str) -> list[str]:
+    network = ["--interface", HOST, "--port", str(port), "--no-mdns"]
+    return [*DSDP, "up", *options, "--name", name, *network, "--json"]
 
 
-def photograph(path: str, address: str, directory: Path) -> None:
-    """Ask, wait for the answer, take both pictures."""
-    with Browser(path) as browser:
+async def main(directory: Path, homes: Path) -> None:
+    chromium = found()
+    if chromium is None:
+        raise SystemExit("Chromium is not installed; see .ci/install")
+    cpus = cores()
+    half = max(len(cpus) // 2, 1)
+    port = _free_ports()
+    # Without a local drafter, the laptop and the phone are sure to be used.
+    command = up_command("desktop", port, "--model", MODEL, "--roles", "leader,verifier")
+    command += ["--http", str(_free_ports()), "--public-url", f"http://{HOST}:{port}"]
+    async with start_machine(homes / "desktop", cpus[:half], command) as desktop:
+        ready = await wait_for_event(*desktop, "ready")
+        token = (await wait_for_event(*desktop, "token"))["token"]
+        command = up_command("laptop", _free_ports(), token, "--no-http")
+        command += ["--roles", "drafter,voter", "--draft-model", DRAFT_MODEL]
+        async with start_machine(homes / "laptop", cpus[-half:], command) as laptop:
+            await wait_for_event(*laptop, "ready")
+            await trio.to_thread.run_sync(capture_owner, chromium, ready["page"], directory / "page.png")
+        await trio.to_thread.run_sync(capture_guest, chromium, ready["phone"], directory / "phone.png")
+
+
+def capture_owner(chromium: str, url: str, path: Path) -> None:
+    with Browser(chromium) as browser:
         browser.size(1280, 800)
-        browser.visit(address)
-        browser.until("document.querySelectorAll('#nodes li').length > 1")
-        browser.js("document.getElementById('longest').value = 260")
-        browser.js("document.getElementById('colours').click()")
-        browser.type("#question", QUESTION)
-        browser.press("Enter")
-        browser.until("document.querySelector('.answer:not(.open)')", 300)
+        owner = Person(browser)
+        owner.open(url)
+        owner.sees("laptop")
+        ask(owner, QUESTION, max_tokens=160)
         browser.until("!document.getElementById('fast-text').textContent.startsWith('not')")
-        browser.picture(directory / "page.png")
-        browser.dark(True)
-        browser.size(390, 780, mobile=True)
-        browser.picture(directory / "page-phone.png")
+        save(browser, path)
 
 
-def photograph_guest(path: str, side: HttpSide, directory: Path) -> None:
-    key = {"Authorization": f"Bearer {side.page_key}"}
-    with httpx.Client(base_url=side.address, headers=key, trust_env=False) as owner, Browser(path) as browser:
-        phone = Person(browser)
+def capture_guest(chromium: str, url: str, path: Path) -> None:
+    with Browser(chromium) as browser:
         browser.size(390, 780)
-        phone.open(owner.post("/dsdp/guests", json={}).json()["address"])
-        phone.click("Download and draft")
-        phone.sees(DRAFTS)
-        browser.js("document.getElementById('colours').click()")
-        phone.ask("Why is the sky blue? Answer in two sentences.", 120)
-        phone.answer(300)
-        browser.picture(directory / "phone.png")
+        guest = Person(browser)
+        guest.open(url)
+        guest.click("Download and draft")
+        guest.sees(DRAFTS)
+        ask(guest, GUEST_QUESTION, max_tokens=100)
+        save(browser, path)
+
+
+def ask(person: Person, question: str, max_tokens: int) -> None:
+    """Send a message and wait for the response. Unlike ``Person.ask``, keep the default sampling."""
+    browser = person.browser
+    browser.js(f"document.getElementById('longest').value = {max_tokens}")
+    browser.js("document.getElementById('colours').click()")
+    browser.type("#question", question)
+    person.click("Send")
+    person.answer()
+
+
+def save(browser: Browser, path: Path) -> None:
+    """Save a screenshot at the end of the chat, where the scroll button does not cover any text."""
+    browser.js("document.getElementById('to-end').click()")
+    browser.until("document.getElementById('to-end').hidden")
+    browser.picture(path)
 
 
 if __name__ == "__main__":
-    logging.basicConfig(level="WARNING")
-    trio.run(main, Path(sys.argv[1] if len(sys.argv) > 1 else "docs"))
+    with tempfile.TemporaryDirectory(prefix="dsdp-") as temporary:
+        trio.run(main, Path(sys.argv[1] if len(sys.argv) > 1 else "docs"), Path(temporary))
