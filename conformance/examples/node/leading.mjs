@@ -70,7 +70,8 @@ export class Session {
       this.verifier = seat;
       if (seat.open()) return;
       this.verifier = null;
-      this.failed.set(link, refuse('CONTEXT_TOO_LONG', 'L-11', 'ASSIGN is longer than the verifier takes'));
+      if (link.isFull) this.failed.set(link, refuse('OVERLOADED', 'CH-5', 'the verifier has no free channel'));
+      else this.failed.set(link, refuse('CONTEXT_TOO_LONG', 'L-11', 'ASSIGN is longer than the verifier takes'));
     }
     this.#nobody(all);
   }

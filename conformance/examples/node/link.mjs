@@ -74,12 +74,17 @@ export class Link {
     return this.#write(name, number, fields);
   }
 
+  /** Whether this side has as many channels open as the peer allows (CH-5). */
+  get isFull() {
+    const open = [...this.connection.channels.values()].filter((c) => c.by === 'out' && c.state !== 'closed').length;
+    return open >= this.connection.hello.in.fields.limits.max_channels;
+  }
+
   /** Opens a channel that `plane` will handle. */
   openChannel(name, fields, plane) {
     const payload = cbor.encode(toMap(name, fields));
     if (payload.length > this.connection.hello.in.fields.limits.max_payload) return null; // L-11
-    const open = [...this.connection.channels.values()].filter((c) => c.by === 'out' && c.state !== 'closed').length;
-    if (open >= this.connection.hello.in.fields.limits.max_channels) return null; // CH-5
+    if (this.isFull) return null;
     this.pending = plane;
     plane.link = this;
     const channel = this.#write(name, this.connection.nextChannel(), fields, payload);

@@ -63,7 +63,11 @@ func plain(value reflect.Value) any {
 			if kind := field.Kind(); (kind == reflect.Pointer || kind == reflect.Slice || kind == reflect.Map) && field.IsNil() {
 				continue
 			}
-			fields[snake(value.Type().Field(i).Name)] = plain(field)
+			name, tagged := value.Type().Field(i).Tag.Lookup("json")
+			if !tagged {
+				name = snake(value.Type().Field(i).Name)
+			}
+			fields[name] = plain(field)
 		}
 		return fields
 	case reflect.Map:

@@ -86,8 +86,8 @@ func trie(in *struct {
 	}
 	return struct {
 		Results []any
-		Books   map[string]*protocol.Book
-	}{results, t.Books}, nil
+		Counts  map[string]*protocol.TokenCounts `json:"books"`
+	}{results, t.Counts}, nil
 }
 
 // paths returns the tokens from the root to each node of a tree.

@@ -78,7 +78,7 @@ func (s *session) seat(b *neighbour) {
 	}
 	d.port = b.open(m, func(message wire.Message) *wire.Refusal { return s.hearDrafter(d, message) }, func(*wire.Refusal) { s.unseat(d) })
 	if d.port == nil {
-		s.left[b.link] = true // ATTACH exceeds its frame size limit (L-11)
+		s.left[b.link] = !b.full() // a channel may become free (CH-5), but ATTACH never shrinks (L-11)
 		return
 	}
 	s.seats = append(s.seats, d)

@@ -211,11 +211,11 @@ func (s *session) deliver(end uint64) {
 // L-13).
 func (s *session) end(finish uint64) {
 	s.trie.End()
-	book := s.trie.Total()
+	counts := s.trie.Total()
 	digest := s.verified.At(s.delivered)
 	if s.client != nil {
 		s.client.send(&wire.End{Finish: finish, Position: s.delivered, Digest: digest[:], Stats: &wire.Stats{
-			Rounds: s.rounds, Drafted: book.Drafted, Verified: s.asked, Accepted: book.Accepted, Waste: book.Waste[:],
+			Rounds: s.rounds, Drafted: counts.Drafted, Verified: s.asked, Accepted: counts.Accepted, Waste: counts.Waste[:],
 			Cached: s.cached}})
 	}
 	s.release()

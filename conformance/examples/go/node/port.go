@@ -51,6 +51,20 @@ func (b *neighbour) leaves() bool {
 	return b.link != nil && b.link.leaving
 }
 
+// full reports whether this node has as many channels open as the peer allows (CH-5).
+func (b *neighbour) full() bool {
+	if b.link == nil {
+		return false
+	}
+	mine := uint64(0)
+	for _, channel := range b.link.Channels {
+		if channel.Mine {
+			mine++
+		}
+	}
+	return mine >= b.hello.Limits.MaxChannels
+}
+
 // port is one end of a channel. Channels within a node pass messages without framing.
 type port struct {
 	node    *Node
@@ -80,13 +94,7 @@ func (b *neighbour) open(opening wire.Message, take func(wire.Message) *wire.Ref
 		return p
 	}
 	frame := wire.Encode(b.link.NextChannel(), opening)
-	mine := uint64(0)
-	for _, channel := range b.link.Channels {
-		if channel.Mine {
-			mine++
-		}
-	}
-	if uint64(len(frame.Payload)) > b.hello.Limits.MaxPayload || mine >= b.hello.Limits.MaxChannels || b.link.over {
+	if uint64(len(frame.Payload)) > b.hello.Limits.MaxPayload || b.full() || b.link.over {
 		return nil
 	}
 	p.channel = b.link.write(frame, opening)

@@ -139,7 +139,11 @@ func (s *session) assign() {
 	s.judged = &protocol.Rounds{Contract: s.contract, Prefix: s.verified}
 	s.verifier = best.open(m, s.hearVerifier, func(why *wire.Refusal) { s.verifierLost(best.link, why) })
 	if s.verifier == nil {
-		s.verifierLost(best.link, wire.Refuse(wire.ContextTooLong, "L-11", "ASSIGN is longer than the verifier takes"))
+		why := wire.Refuse(wire.ContextTooLong, "L-11", "ASSIGN is longer than the verifier takes")
+		if best.full() {
+			why = busy("CH-5")
+		}
+		s.verifierLost(best.link, why)
 		return
 	}
 	s.expect()

@@ -22,9 +22,9 @@ const (
 // Waste counts discarded draft tokens by cause.
 type Waste [causes]uint64
 
-// Book holds one drafter's token counters: Drafted = Accepted + the sum of Waste + Live + Parked
+// TokenCounts holds one drafter's token counters: Drafted = Accepted + the sum of Waste + Live + Parked
 // (TRIE-9).
-type Book struct {
+type TokenCounts struct {
 	Drafted  uint64
 	Accepted uint64
 	Waste    Waste
@@ -52,7 +52,7 @@ type Trie struct {
 	// MaxNodes, MaxAhead and MaxParked limit the number of nodes, their depth, and the number of
 	// parked proposals (those whose base has not arrived yet).
 	MaxNodes, MaxAhead, MaxParked int
-	Books                         map[string]*Book
+	Counts                        map[string]*TokenCounts
 
 	first    uint64   // position of the first digest in history
 	history  []Digest // digests of the verified prefixes, ending with the root's
@@ -77,7 +77,7 @@ type leaf struct {
 
 // NewTrie creates an empty trie whose root is the verified prefix (TRIE-1).
 func NewTrie(position uint64, root Digest) *Trie {
-	return &Trie{Books: map[string]*Book{}, first: position, history: []Digest{root}, root: &leaf{digest: root, position: position}}
+	return &Trie{Counts: map[string]*TokenCounts{}, first: position, history: []Digest{root}, root: &leaf{digest: root, position: position}}
 }
 
 // Live is the number of nodes.
@@ -101,21 +101,21 @@ func (t *Trie) Recent() Waste {
 	return recent
 }
 
-func (t *Trie) book(source string) *Book {
-	if t.Books[source] == nil {
-		t.Books[source] = &Book{}
+func (t *Trie) counts(source string) *TokenCounts {
+	if t.Counts[source] == nil {
+		t.Counts[source] = &TokenCounts{}
 	}
-	return t.Books[source]
+	return t.Counts[source]
 }
 
 func (t *Trie) waste(source string, cause int, tokens int) {
-	t.book(source).Waste[cause] += uint64(tokens)
+	t.counts(source).Waste[cause] += uint64(tokens)
 	t.recently[cause] += uint64(tokens)
 }
 
 // Graft inserts a proposal (TRIE-2 to TRIE-6), and reports whether it added a node.
 func (t *Trie) Graft(p *Proposal) bool {
-	t.book(p.Source).Drafted += uint64(len(p.Tokens))
+	t.counts(p.Source).Drafted += uint64(len(p.Tokens))
 	before := t.born
 	t.judge(p)
 	t.unpark()
@@ -173,14 +173,14 @@ func (t *Trie) judge(p *Proposal) {
 			t.unparkFirst()
 		}
 		t.parked = append(t.parked, p)
-		t.book(p.Source).Parked += uint64(len(p.Tokens))
+		t.counts(p.Source).Parked += uint64(len(p.Tokens))
 	}
 }
 
 func (t *Trie) unparkFirst() {
 	oldest := t.parked[0]
 	t.parked = t.parked[1:]
-	t.book(oldest.Source).Parked -= uint64(len(oldest.Tokens))
+	t.counts(oldest.Source).Parked -= uint64(len(oldest.Tokens))
 	t.waste(oldest.Source, Orphan, len(oldest.Tokens))
 }
 
@@ -240,7 +240,7 @@ func (t *Trie) place(source string, above spot, token uint32, score int) spot {
 		cost: score, born: t.born, source: source, parent: above.leaf}
 	above.leaf.children = append(above.leaf.children, child)
 	t.live++
-	t.book(source).Live++
+	t.counts(source).Live++
 	return spot{leaf: child}
 }
 
@@ -253,7 +253,7 @@ func (t *Trie) unpark() {
 			continue
 		}
 		t.parked = append(append([]*Proposal(nil), t.parked[:i]...), t.parked[i+1:]...)
-		t.book(p.Source).Parked -= uint64(len(p.Tokens))
+		t.counts(p.Source).Parked -= uint64(len(p.Tokens))
 		t.judge(p)
 		i = -1
 	}
@@ -301,7 +301,7 @@ func (t *Trie) evict() {
 // drop counts a live node as waste.
 func (t *Trie) drop(l *leaf, cause int) {
 	t.live--
-	t.book(l.source).Live--
+	t.counts(l.source).Live--
 	t.waste(l.source, cause, 1)
 }
 
@@ -364,8 +364,8 @@ func (t *Trie) Advance(tokens wire.Tokens, accepted int) []string {
 			next = &leaf{digest: root.digest.Then(token), position: root.position + 1}
 		case i < accepted:
 			t.live--
-			t.book(next.source).Live--
-			t.book(next.source).Accepted++
+			t.counts(next.source).Live--
+			t.counts(next.source).Accepted++
 		default:
 			t.drop(next, Late)
 		}
@@ -392,21 +392,21 @@ func (t *Trie) End() {
 	t.root.each(func(l *leaf) { t.drop(l, Unverified) })
 	t.root.children = nil
 	for _, p := range t.parked {
-		t.book(p.Source).Parked -= uint64(len(p.Tokens))
+		t.counts(p.Source).Parked -= uint64(len(p.Tokens))
 		t.waste(p.Source, Unverified, len(p.Tokens))
 	}
 	t.parked = nil
 }
 
 // Total sums the counters of all drafters.
-func (t *Trie) Total() Book {
-	var total Book
-	for _, book := range t.Books {
-		total.Drafted += book.Drafted
-		total.Accepted += book.Accepted
-		total.Live += book.Live
-		total.Parked += book.Parked
-		for cause, tokens := range book.Waste {
+func (t *Trie) Total() TokenCounts {
+	var total TokenCounts
+	for _, counts := range t.Counts {
+		total.Drafted += counts.Drafted
+		total.Accepted += counts.Accepted
+		total.Live += counts.Live
+		total.Parked += counts.Parked
+		for cause, tokens := range counts.Waste {
 			total.Waste[cause] += tokens
 		}
 	}

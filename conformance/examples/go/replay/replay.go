@@ -31,7 +31,7 @@ type Conclusions struct {
 	Frames      [][5]any
 	Connections []map[string]any
 	Channels    []map[string]any
-	Books       []map[string]any
+	Counts      []map[string]any `json:"books"`
 	Violation   *Violation
 }
 
@@ -154,7 +154,7 @@ func (r *reader) sent(l *line, frame wire.Frame) {
 
 func (r *reader) conclude(violation *Violation) *Conclusions {
 	c := &Conclusions{Frames: r.frames, Violation: violation,
-		Connections: []map[string]any{}, Channels: []map[string]any{}, Books: []map[string]any{}}
+		Connections: []map[string]any{}, Channels: []map[string]any{}, Counts: []map[string]any{}}
 	for _, l := range r.lines {
 		about := map[string]any{"state": "handshake"}
 		if l.Open() {
@@ -173,9 +173,9 @@ func (r *reader) conclude(violation *Violation) *Conclusions {
 		c.Channels = append(c.Channels, f.describe())
 	}
 	for _, s := range r.order {
-		book := s.trie.Total()
-		c.Books = append(c.Books, map[string]any{
-			"session": s.id, "drafted": book.Drafted, "accepted": book.Accepted, "waste": book.Waste, "live": book.Live})
+		counts := s.trie.Total()
+		c.Counts = append(c.Counts, map[string]any{
+			"session": s.id, "drafted": counts.Drafted, "accepted": counts.Accepted, "waste": counts.Waste, "live": counts.Live})
 	}
 	return c
 }
