@@ -230,8 +230,9 @@ class Tm1Draft:
 
     max_context = MAX_CONTEXT
 
-    def __init__(self, model: TestModel) -> None:
+    def __init__(self, model: TestModel, max_context: int | None = None) -> None:
         self._model, self._contexts = model, _Contexts()
+        self.max_context = max_context or self.max_context
         self.name, self.vocab_size = model.name, model.vocabulary
         self.counters = Counters()
 
@@ -270,6 +271,6 @@ def tm1_target(options: str = "", capacity: int | None = None, max_context: int 
     return Tm1Target(parse_options(options), capacity, max_context)
 
 
-def tm1_draft(options: str = "") -> Tm1Draft:
+def tm1_draft(options: str = "", max_context: int | None = None) -> Tm1Draft:
     """From what stands behind "tm-1:", for example "a=52429,d=1". Raises BadRequest for a bad name."""
-    return Tm1Draft(parse_options(options))
+    return Tm1Draft(parse_options(options), max_context)

@@ -195,6 +195,16 @@ def renews_fleets_without_a_secret() -> None:
     _recovery.fleet_of = lambda certificate: None
 
 
+@fault
+def renews_for_any_key() -> None:
+    _recovery._check_renewable = lambda cluster, old, public_key: None
+
+
+@fault
+def renewal_drops_roles() -> None:
+    changed(_recovery, "issue", roles=None)
+
+
 def fleet(home: str, port: str) -> int:
     """What ``--fleet-command`` asks for."""
     main(["init", "--home", home])

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import shlex
+import subprocess
 import sys
 from pathlib import Path
 
@@ -134,6 +136,28 @@ def test_what_is_broken_is_found(fault: str, case_id: str, clause: str, tmp_path
 def test_renewal_without_a_secret_is_checked(fault, verdict, tmp_path):
     (result,) = judged(commands_of(tmp_path, str(SCRIPT), fault), [load()["join-fleet/no-secret"]])
     assert result.outcome.verdict is verdict, result.outcome
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "warned"), [("none", []), ("renews_for_any_key", ["refused"]), ("renewal_drops_roles", ["renewal"])]
+)
+def test_tokenless_renewal_is_checked(fault, warned, tmp_path):
+    """Only a running node renews, so the tokens name its port."""
+    init_cluster(cluster_dir(tmp_path), "ours")
+    program = [sys.executable, str(SCRIPT), fault]
+    home = ["--home", str(tmp_path)]
+    serve = [*program, "serve", *home, "--roles", "leader", "--host", "127.0.0.1", "--port", "0", "--no-mdns", "--json"]
+    with subprocess.Popen(serve, stdout=subprocess.PIPE, text=True) as node:
+        try:
+            port = next(event["port"] for event in map(json.loads, node.stdout) if event["event"] == "ready")
+            token = shlex.join([*program, "token", *home, "--roles", "drafter", "--advertise", f"127.0.0.1:{port}"])
+            results = judged(JoinDoor(token, None), [case for case in joining() if "/tokenless-" in case.id])
+        finally:
+            node.kill()
+    verdicts = {result.case.id.rpartition("-")[2]: result.outcome.verdict for result in results}
+    expected = {name: Verdict.WARN if name in warned else Verdict.PASS for name in ("renewal", "refused")}
+    assert verdicts == expected, wrong(results)
 
 
 @pytest.mark.slow

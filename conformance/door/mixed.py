@@ -37,8 +37,9 @@ class MixedDoor:
         """Return why this adapter cannot run the case, or None if it can. Level 4 (`Rung.CHAOS`) is cluster tests."""
         if case.rung is not Rung.CHAOS:
             return Skipped("several --exec form a mixed cluster, which needs --level 4")
-        if "start" not in self.about().supports:
-            return Unsupported("not all implementations support start")
+        for need in ("start", *case.needs):
+            if not need.isupper() and need not in self.about().supports:
+                return Unsupported(f"not all implementations support {need}")
         return None
 
     def trial(self, trial: Trial) -> AbstractContextManager[Any]:

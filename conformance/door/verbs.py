@@ -35,7 +35,7 @@ LAYERS = {
     "value": "a value that is not a message (a text form, a key, a row of logits, a model name); has no error code",
     "internal": "a bug in the implementation under test; always fails the case",
 }
-VERBS = ("describe", "decode", "encode", "compute", "replay", "start", "stop", "reset", "welcome", "put_out")
+VERBS = ("describe", "decode", "encode", "compute", "replay", "start", "stop", "reset", "welcome", "put_out", "fetch")
 ROLES = ("client", "leader", "drafter", "verifier", "voter", "stage")
 U32 = (1 << 32) - 1
 Fields = dict[str, Shape]
@@ -116,6 +116,11 @@ def request_shapes(messages: list[str]) -> dict[str, Shape]:
         "request.reset": request("reset", about="stop every node and discard all state"),
         "request.welcome": request("welcome", guest, about="authorize a guest's key; an error means the node is full"),
         "request.put_out": request("put_out", guest, about="revoke a guest's key; required if welcome is supported"),
+        "request.fetch": request(
+            "fetch",
+            {"identity": start["properties"]["identity"], "peers": array(text("host:port")), "model": text()},
+            about="download a model from these sources; respond with each file's SHA-256, or with none on failure",
+        ),
     }
 
 
@@ -137,7 +142,7 @@ def ok_shapes(messages: list[str]) -> dict[str, Shape]:
                 "spec": {"const": 1},
                 "roles": array(choice(*ROLES), "the roles that start can run"),
                 "supports": array(
-                    choice("decode", "encode", "replay", "start", "welcome", *FUNCTIONS),
+                    choice("decode", "encode", "replay", "start", "welcome", "member", "fetch", *FUNCTIONS),
                     "verbs and functions of compute that are implemented",
                 ),
             },
@@ -160,6 +165,7 @@ def ok_shapes(messages: list[str]) -> dict[str, Shape]:
         "ok.reset": record({}),
         "ok.welcome": record({}),
         "ok.put_out": record({}),
+        "ok.fetch": record({"files": {"type": "object", "additionalProperties": hexadecimal(32)}}),
     }
 
 
@@ -225,6 +231,7 @@ def definitions(messages: list[str]) -> dict[str, Shape]:
             "heartbeat_ms": uint(50, 600000),
             "group_size": uint(1, 9),
             "store": text("a voter's private directory, preserved across restarts"),
+            "stored": array(text(), "TM-1 targets that a placement member loads on demand; needs `member`"),
             "session": record({}, session, "the session that a client opens on every link to a leader"),
         },
         "everything is optional; what is left out is the implementation's choice",

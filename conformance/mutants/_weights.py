@@ -1,11 +1,12 @@
-"""Mutants for the source of a model's files."""
+"""Mutants for the source and the fetcher of a model's files, and for members that load models on demand."""
 
 from __future__ import annotations
 
-from conformance.mutants.kinds import Mutant
+from conformance.mutants.kinds import CHAOS, Mutant
 from conformance.mutants.patching import Patch
 
 SERVER = "reference_nodes.network._weights.server"
+SOURCES = "dsdpmodels.files._peers._sources"
 
 
 def _mutant(name: str, fault: str, clause: str, case: str, patch: Patch) -> Mutant:
@@ -29,5 +30,25 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "short-range", "truncates a range that ends beyond its file", "WT-4", "ranges",
         Patch(SERVER, "if len(data) != request.length:", "if not data:"),
+    ),
+    Mutant(
+        "weights-unchecked-chunks", "does not verify chunks", "WT-5", CHAOS, ("fetcher/corrupt-last-chunk",),
+        (Patch(SOURCES, " or hashlib.sha256(data).digest() != chunks[index : index + DIGEST_BYTES]", ""),),
+    ),
+    Mutant(
+        "weights-any-name", "accepts any name for a weight file", "WT-6", CHAOS, ("fetcher/name-parent",),
+        (Patch(SOURCES, " and has_valid_names(manifest)", ""),),
+    ),
+    Mutant(
+        "weights-full-rate", "sends at full rate during a response", "WT-7", CHAOS, ("member/weights-priority",),
+        (Patch(SERVER, "self._busy = self.is_busy()", "self._busy = False"),),
+    ),
+    Mutant(
+        "member-drains-silently", "does not report DRAINING", "PL-11", CHAOS, ("member/draining",),
+        (Patch("reference_nodes.control._targets", "state.draining = model.source.name", "state.draining = None"),),
+    ),
+    Mutant(
+        "member-unloads-early", "treats every keep-alive as 0", "PL-12", CHAOS, ("member/keep-alive",),
+        (Patch("reference_nodes.network._keep_alive", "request.name, request.seconds", "request.name, 0"),),
     ),
 )  # fmt: skip

@@ -35,7 +35,8 @@ def load_target(request: LoadRequest) -> TargetBackend:
 
 
 def load_draft(request: LoadRequest) -> DraftBackend:
-    return ngram_draft(request.files.options) if request.files.kind == "ngram" else tm1_draft(request.files.options)
+    options = request.files.options
+    return ngram_draft(options) if request.files.kind == "ngram" else tm1_draft(options, request.compute.max_context)
 
 
 def layers_of(files: ModelFiles) -> int:

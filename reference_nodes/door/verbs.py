@@ -19,6 +19,7 @@ from typing import Any
 
 import trio
 
+from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdproto.identity import guest_id
@@ -28,12 +29,14 @@ from dsdproto.sampling import SamplingParameters
 from dsdproto.wire.messages import Contract
 from reference_nodes.about import version
 from reference_nodes.client import NoLeader, Session, SessionFailed, make_contract, open_session
+from reference_nodes.door._fetch import fetch_digests
+from reference_nodes.door._member import open_member
 from reference_nodes.door._weights import share_sample_files
 from reference_nodes.errors import NodeError
 from reference_nodes.network.link import Link
 from reference_nodes.network.peers import Redial
 from reference_nodes.node import Node, NodeConfig, open_node
-from reference_nodes.trust import NODE_FILES, read_identity
+from reference_nodes.trust import NODE_FILES, NodeIdentity, read_identity
 
 TARGET = "tm-1:v=4096,s=7"
 LAYERS = "4:12"
@@ -84,6 +87,11 @@ class Door:
             case "put_out":
                 self.running[request["node"]].node.guests.put_out(guest_id(request["key"]))
                 return {"ok": {}}
+            case "fetch":
+                self.started += 1
+                identity = _store_identity(request["identity"], self.room / f"fetcher{self.started}")
+                files = await trio.to_thread.run_sync(fetch_digests, identity, request["peers"], request["model"])
+                return {"ok": {"files": files}}
             case verb:
                 return {"unsupported": f"{verb} is a library verb; use python -m conformance.examples.python"}
 
@@ -94,7 +102,7 @@ class Door:
             "version": version(),
             "spec": 1,
             "roles": [role.name.lower() for role in Role],
-            "supports": ["start", "welcome"],
+            "supports": ["start", "welcome", "member", "fetch"],
             "language": "Python",
         }
 
@@ -103,11 +111,9 @@ class Door:
         name = f"node{self.started}"
         directory = self.room / name
         wanted = request["config"]
-        if "max_context" in wanted:
-            return {"unsupported": "max_context is fixed by the model"}
         try:
             config = self.config(request, directory)
-            running: Running = await self.nursery.start(self.run, config)
+            running: Running = await self.nursery.start(self.run, config, wanted.get("stored"))
         except NodeError as error:
             return {"error": {"layer": "internal", "text": str(error)}}
         self.running[name] = running
@@ -117,11 +123,7 @@ class Door:
         return {"ok": {"node": name, "node_id": running.node.node_id.hex(), **address}}
 
     def config(self, request: dict[str, Any], directory: Path) -> NodeConfig:
-        wanted, identity = request["config"], request["identity"]
-        directory.mkdir(mode=0o700)
-        for file, key in zip(NODE_FILES, ("key", "certificate", "authority")):
-            (directory / file).touch(mode=0o600)
-            (directory / file).write_text(identity[key], "utf-8")
+        wanted = request["config"]
         roles = tuple(sorted(Role[role.upper()] for role in request["roles"]))
         target = wanted.get("target", TARGET)
         store = Path(wanted["store"]) if "store" in wanted else None
@@ -130,7 +132,8 @@ class Door:
         leader = LeaderConfig(group_size=wanted.get("group_size", 3))
         return NodeConfig(
             roles=roles,
-            identity=read_identity(directory),
+            identity=_store_identity(request["identity"], directory),
+            compute=Compute(max_context=wanted.get("max_context")),
             **held(roles, target),
             draft=wanted.get("draft", f"{target},a=52429,d=1") if Role.DRAFTER in roles else None,
             draft_for=target if Role.DRAFTER in roles else None,
@@ -143,11 +146,11 @@ class Door:
             max_nodes=wanted.get("max_nodes", 63),
         )
 
-    async def run(self, config: NodeConfig, task_status: trio.TaskStatus[Running]) -> None:
+    async def run(self, config: NodeConfig, stored: list[str] | None, task_status: trio.TaskStatus[Running]) -> None:
         running: Running | None = None
         with trio.CancelScope() as scope:
             try:
-                async with open_node(config) as node:
+                async with open_node(config) if stored is None else open_member(config, stored) as node:
                     share_sample_files(node)
                     running = Running(node, scope)
                     task_status.started(running)
@@ -238,6 +241,14 @@ def contract_of(wish: dict[str, Any], target: str, *, quorum: bool) -> Contract:
         model=target,
         commit_profile=CommitProfile(profile),
     )
+
+
+def _store_identity(identity: dict[str, str], directory: Path) -> NodeIdentity:
+    directory.mkdir(mode=0o700)
+    for file, key in zip(NODE_FILES, ("key", "certificate", "authority")):
+        (directory / file).touch(mode=0o600)
+        (directory / file).write_text(identity[key], "utf-8")
+    return read_identity(directory)
 
 
 def _name(code: int | None) -> str:

@@ -102,7 +102,7 @@ def test_every_case_passes_in_mixed_clusters(tmp_path: Path) -> None:
     pairs: set[tuple[str, str]] = set()
     for number, group in enumerate(dict.fromkeys([*combinations(there, 2), tuple(there)])):
         report = tmp_path / f"{number}.json"
-        found = run_suite(list(group), report, "--rung", "4")["4"]
+        found = run_suite(list(group), report, "--rung", "4", "--case", "chaos", "--case", "lives")["4"]
         assert set(found) == {"PASS"} and found["PASS"] >= 34, (group, found)
         pairs |= met(report)
     names = {name.rpartition(" ")[0] for pair in pairs for name in pair}

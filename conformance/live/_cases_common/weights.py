@@ -23,7 +23,7 @@ from dsdproto.wire.frames import FrameDecoder, encode_frame
 weights_case = partial(link_case, needs=("WEIGHTS",), since="draft-6")
 
 
-async def _exchange(t: LiveTestee, *requests: object, role: str = "", channel: int = 0) -> list[Any]:
+async def exchange(t: LiveTestee, *requests: object, role: str = "", channel: int = 0) -> list[Any]:
     """Send all requests on a new connection, and return the responses. ``role`` limits the suite's certificate."""
     identity = t.site.dial.authority.limited(role) if role else t.identity("fetcher")
     stream = await t.site.dial.tls(identity, seconds=t.trial.seconds(), alpn=ALPN_WEIGHTS)
@@ -56,16 +56,16 @@ def _is_error(response: object, code: ErrorCode) -> bool:
 async def _refused(
     t: LiveTestee, clause: str, request: object, code: ErrorCode = ErrorCode.MODEL_UNAVAILABLE, **how: Any
 ) -> None:
-    (response,) = await _exchange(t, request, **how)
+    (response,) = await exchange(t, request, **how)
     if not _is_error(response, code):
         raise Failed(clause, f"the node does not refuse {request}", code.name, repr(response)[:200])
 
 
-async def _weight_file(t: LiveTestee) -> tuple[m.ManifestEntry, m.RangeRequest]:
+async def weight_file(t: LiveTestee) -> tuple[m.ManifestEntry, m.RangeRequest]:
     """Return a weight file of the node's target, and a request for its first byte."""
     for offer in (await t.hello()).models:
         if offer.role == Role.VERIFIER:
-            (manifest,) = await _exchange(t, m.ManifestRequest(model=offer.name, weights=1))
+            (manifest,) = await exchange(t, m.ManifestRequest(model=offer.name, weights=1))
             for file in getattr(manifest, "files", ()):
                 if is_weight_file(file.name):
                     return file, m.RangeRequest(model=offer.name, digest=file.digest, offset=0, length=1)
@@ -90,9 +90,9 @@ async def unshared(t: LiveTestee) -> None:
 
 @weights_case("weights-roles", "Only verifiers and stages get a target's weights", "WT-3", "WT-4")
 async def roles(t: LiveTestee) -> None:
-    file, first_byte = await _weight_file(t)
+    file, first_byte = await weight_file(t)
     for role, weights in (("verifier", 0), ("client", 1), ("leader", 1), ("drafter", 1), ("voter", 1)):
-        (response,) = await _exchange(t, m.ManifestRequest(model=first_byte.model, weights=weights), role=role)
+        (response,) = await exchange(t, m.ManifestRequest(model=first_byte.model, weights=weights), role=role)
         if file in getattr(response, "files", ()):
             raise Failed("WT-3", f"the manifest for a {role} with `weights` {weights} lists {file.name}")
         if weights:
@@ -101,9 +101,9 @@ async def roles(t: LiveTestee) -> None:
 
 @weights_case("weights-ranges", "Pipelined ranges match the chunk list, and stay within their blob", "WT-4", "WT-1")
 async def ranges(t: LiveTestee) -> None:
-    file, request = await _weight_file(t)
+    file, request = await weight_file(t)
     last = (file.size - 1) // CHUNK_BYTES
-    chunk, digest = await _exchange(
+    chunk, digest = await exchange(
         t,
         replace(request, offset=last * CHUNK_BYTES, length=file.size - last * CHUNK_BYTES),
         replace(request, digest=file.chunks, offset=last * DIGEST_BYTES, length=DIGEST_BYTES),

@@ -1,0 +1,196 @@
+"""Cases for a placement member that loads models on demand (PL-6, PL-11, PL-12) and shares weights (WT-7)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import wraps
+
+import trio
+
+from conformance.case import CheckFunction, Rung, case
+from conformance.chaos._configured import connected_to
+from conformance.chaos.town import Town
+from conformance.live._cases_common.weights import exchange, weight_file
+from conformance.live.peer import Peer
+from conformance.live.sessions import Model, make_session
+from conformance.live.testee import LiveTestee
+from conformance.live.verifying import Assignment, assign
+from conformance.verdict import Failed, Skipped, Unsupported
+from dsdproto.registry import CHUNK_BYTES, Feature, ModelState, Role
+from dsdproto.wire import messages as m
+
+FEATURES = (int(Feature.LAYERS), int(Feature.PLACEMENT))
+"""Without LAYERS, a node closes its links whenever its models change (C-18)."""
+STORED_MODELS = 4
+LOADED = {ModelState.LOADED, ModelState.ACTIVE}
+CHANGE_TIMEOUT_S = 20.0
+REPORT_INTERVAL_S = 0.5
+KEEP_ALIVE_S = 3
+TRANSFER_BYTES = 16 * CHUNK_BYTES
+LIMITED_BYTES_PER_S = 25e6
+"""A source that sends less than this on loopback counts as limited, even if it does so when idle."""
+
+
+class _Member:
+    """The member under test, as a linked leader and client sees it."""
+
+    def __init__(self, t: LiveTestee, peer: Peer, desired: Model, stored: list[Model]) -> None:
+        self.t = t
+        self.peer = peer
+        self.desired = desired
+        self.stored = stored
+
+    def states(self, model: Model) -> set[int]:
+        """Return the states of a model in the latest report."""
+        for arrival in reversed(self.peer.arrivals):
+            if isinstance(arrival.message, m.PeerReport) and arrival.message.node:
+                return {entry.state for entry in arrival.message.node.models if entry.name == model.name}
+        return set()
+
+    def has_loaded(self, model: Model) -> bool:
+        return bool(self.states(model) & LOADED)
+
+    async def until(self, holds: Callable[[], object], clause: str, said: str) -> None:
+        with trio.move_on_after(self.t.trial.seconds(CHANGE_TIMEOUT_S)):
+            while not holds() and await self.peer.next(0):
+                pass
+        if not holds():
+            raise Failed(clause, said, timed=True)
+
+    async def report(self, *keep_alive: m.KeepAlive, wanted: Model | None = None) -> None:
+        names = (m.ModelName(name=wanted.name),) if wanted else ()
+        await self.peer.send(m.PeerReport(wanted=names, keep_alive=keep_alive))
+        await trio.sleep(REPORT_INTERVAL_S)
+
+    async def load(self, model: Model) -> None:
+        await self.report(wanted=model)
+        await self.until(lambda: self.has_loaded(model), "PL-6", "a stored model in `wanted` is not loaded")
+        await self.report()
+
+    async def start_session(self, model: Model) -> Assignment:
+        session = make_session(self.t.rng, model, max_tokens=100, max_context=await self.t.max_context())
+        leader = await self.t.connect(features=(int(Feature.LAYERS),))
+        assignment = await assign(leader, session)
+        await assignment.ask()
+        return assignment
+
+    async def require(self, feature: Feature) -> None:
+        if feature not in (await self.t.hello()).features:
+            raise Unsupported(f"HELLO does not announce the feature {feature.name}")
+
+
+MemberCheck = Callable[[_Member], Awaitable[None]]
+
+
+def member_case(name: str, title: str, *clauses: str) -> Callable[[MemberCheck], CheckFunction]:
+    def register(check: MemberCheck) -> CheckFunction:
+        @wraps(check)
+        async def run(t: Town) -> None:
+            stored = [replace(t.model, s=t.model.s + 1 + index) for index in range(STORED_MODELS)]
+            node = await t.node("m", Role.VERIFIER, stored=[model.name for model in stored])
+            async with connected_to(node) as live:
+                peer = await live.connect(Role.CLIENT, Role.LEADER, features=FEATURES)
+                member = _Member(live, peer, t.model, stored)
+                for feature in FEATURES:
+                    await member.require(Feature(feature))
+                await member.report()
+                await check(member)
+
+        add = case(f"member/{name}", title, clauses=clauses, rung=Rung.CHAOS, role=Role.VERIFIER, needs=("member",))
+        return add(run)
+
+    return register
+
+
+def _keep(model: Model, seconds: int, request: int = 1) -> m.KeepAlive:
+    return m.KeepAlive(name=model.name, request=request, seconds=seconds)
+
+
+@member_case("keep-alive", "An idle model is unloaded on time, although the entry was removed", "PL-12", "PL-6")
+async def keep_alive(member: _Member) -> None:
+    model = member.stored[0]
+    await member.load(model)
+    session = await member.start_session(model)
+    began = trio.current_time()
+    await session.release()
+    await member.report(_keep(model, KEEP_ALIVE_S))
+    await member.report()
+    await member.until(lambda: not member.has_loaded(model), "PL-12", "the model outlives its keep-alive")
+    if (idle_s := trio.current_time() - began) < KEEP_ALIVE_S - REPORT_INTERVAL_S:
+        raise Failed("PL-12", "the model is unloaded too early", f"{KEEP_ALIVE_S} s", f"{idle_s:.1f} s")
+
+
+@member_case("keep-alive-repeated", "An entry that stays in the reports does not override a newer one", "PL-12")
+async def keep_alive_repeated(member: _Member) -> None:
+    model = member.stored[0]
+    await member.load(model)
+    old = _keep(model, 3600)
+    await member.report(old)
+    await member.report(old, _keep(model, KEEP_ALIVE_S, request=2))
+    await member.report(old)
+    await member.until(lambda: not member.has_loaded(model), "PL-12", "a repeated entry is treated as new")
+
+
+@member_case("keep-alive-ignored", "Entries for the desired model, or from a drafter, are ignored", "PL-12")
+async def keep_alive_ignored(member: _Member) -> None:
+    await member.require(Feature.ROLES)
+    t = member.t
+    model = member.stored[0]
+    await member.load(model)
+    await member.report(_keep(model, 3600), _keep(member.desired, 0))
+    drafter = await t.connect(Role.DRAFTER, identity=t.site.dial.authority.limited("drafter"), features=FEATURES)
+    await drafter.send(m.PeerReport(keep_alive=(_keep(model, 0),)))
+    await trio.sleep(KEEP_ALIVE_S)
+    t.trial.expect("PL-12", "an entry unloaded the desired model", True, member.has_loaded(member.desired))
+    t.trial.expect("PL-12", "a restricted sender's entry unloaded a model", True, member.has_loaded(model))
+
+
+@member_case("draining", "A model in use is reported as DRAINING, and its session finishes", "PL-11")
+async def draining(member: _Member) -> None:
+    """Keep every loaded model in use, and request more until the member has to unload one."""
+    sessions = {member.desired: await member.start_session(member.desired)}
+
+    def drained() -> list[Model]:
+        return [model for model in sessions if ModelState.DRAINING in member.states(model)]
+
+    def has_responded() -> bool:
+        return member.has_loaded(wanted) or bool(drained())
+
+    for wanted in member.stored:
+        await member.report(wanted=wanted)
+        await member.until(has_responded, "PL-11", "the member neither loads a wanted model nor drains another")
+        if not all(map(member.has_loaded, sessions)):
+            raise Failed("PL-11", "a model in use is no longer reported as loaded")
+        if drained():
+            break
+        sessions[wanted] = await member.start_session(wanted)
+    else:
+        raise Skipped(f"the member holds {len(sessions)} models at once, and need not drain any")
+    session = sessions[drained()[0]]
+    await trio.sleep(KEEP_ALIVE_S)
+    await session.ask()
+    await session.release()
+    await member.until(lambda: member.has_loaded(wanted), "PL-11", "the drained model is not replaced")
+
+
+@member_case("weights-priority", "A source limits its sending rate while it generates a response", "WT-7")
+async def weights_priority(member: _Member) -> None:
+    await member.require(Feature.WEIGHTS)
+    file, request = await weight_file(member.t)
+    if file.size < CHUNK_BYTES:
+        raise Skipped("the shared file is too small to measure a rate")
+    requests = [replace(request, length=CHUNK_BYTES)] * (TRANSFER_BYTES // CHUNK_BYTES)
+
+    async def rate() -> float:
+        began = trio.current_time()
+        with trio.move_on_after(2 * TRANSFER_BYTES / LIMITED_BYTES_PER_S):
+            await exchange(member.t, *requests)
+        return TRANSFER_BYTES / (trio.current_time() - began)
+
+    idle = max(await rate(), await rate())
+    await member.start_session(member.desired)
+    busy = await rate()
+    if busy > max(LIMITED_BYTES_PER_S, idle / 2):
+        said = "the source does not slow down during a response"
+        raise Failed("WT-7", said, f"well below {idle / 1e6:.0f} MB/s", f"{busy / 1e6:.0f} MB/s", timed=True)
