@@ -49,6 +49,8 @@ def running(role: Role, directory: Path, *, listen: tuple[tuple[str, int], ...] 
 def cases_of(role: Role, *names: str) -> list[Case]:
     """Cases of rung 3 for a role under test, all of them unless some are named (without their family)."""
     found = [case for case in load() if case.rung is Rung.LIVE and case.role is role]
+    # These are too slow for a sample, and test_counters_and_transitions.py runs them.
+    found = [case for case in found if case.family not in ("counters", "transitions")]
     return [case for case in found if not names or case.id.partition("/")[2] in names]
 
 

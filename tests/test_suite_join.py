@@ -144,13 +144,13 @@ def test_renewal_without_a_secret_is_checked(fault, verdict, tmp_path):
 )
 def test_tokenless_renewal_is_checked(fault, warned, tmp_path):
     """Only a running node renews, so the tokens name its port."""
-    init_cluster(cluster_dir(tmp_path), "ours")
     program = [sys.executable, str(SCRIPT), fault]
     home = ["--home", str(tmp_path)]
+    subprocess.run([*program, "init", *home], check=True)
     serve = [*program, "serve", *home, "--roles", "leader", "--host", "127.0.0.1", "--port", "0", "--no-mdns", "--json"]
     with subprocess.Popen(serve, stdout=subprocess.PIPE, text=True) as node:
         try:
-            port = next(event["port"] for event in map(json.loads, node.stdout) if event["event"] == "ready")
+            port = next(event["port"] for event in map(json.loads, node.stdout) if "port" in event)
             token = shlex.join([*program, "token", *home, "--roles", "drafter", "--advertise", f"127.0.0.1:{port}"])
             results = judged(JoinDoor(token, None), [case for case in joining() if "/tokenless-" in case.id])
         finally:

@@ -130,7 +130,6 @@ async def _rejects(t: Town, clause: str, said: str, source: _Source) -> None:
 fetcher_case = partial(case, clauses=("WT-5",), rung=Rung.CHAOS, role=Role.VERIFIER, needs=("fetch",))
 
 
-@fetcher_case("fetcher/intact", "A model of several chunks is downloaded")
 async def intact(t: Town) -> None:
     files = _files(t)
     await _expect(t, "WT-5", "the node does not obtain an intact model", files, _Source(files))
@@ -173,6 +172,7 @@ async def bad_name(t: Town, *, name: str) -> None:
     await _rejects(t, "WT-6", f"the node accepts a manifest with {name!r}", _Source({**_files(t), name: b"x"}))
 
 
+fetcher_case("fetcher/intact", "A model of several chunks is downloaded")(intact)
 for _name, _offset, _with_list in (("first-chunk", 0, False), ("last-chunk", -1, False), ("chunk-list", 0, True)):
     _register = fetcher_case(f"fetcher/corrupt-{_name}", f"A corrupt {_name.replace('-', ' ')} is rejected")
     _register(partial(corrupt, offset=_offset, with_list=_with_list))

@@ -89,6 +89,11 @@ class ScriptedDrafter:
         while self.peer.waiting(self.seat.channel):
             await self._next()
 
+    async def receive_until(self, position: int) -> None:
+        """Wait until the leader has announced ``position`` or closed the channel. Sends no PING (clause C-11)."""
+        while self.error is None and self.seat.detached is None and self.seat.session.position < position:
+            await self._next()
+
     async def over(self) -> None:
         """Wait until the leader has closed the channel."""
         while self.error is None and self.seat.detached is None:
@@ -183,16 +188,20 @@ class SteppedSession:
 
     async def step(self, count: int = 1) -> None:
         """Release a VERDICT and wait for the next VERIFY, ``count`` times. The stream must not end meanwhile."""
-        requests = self.verifier.requests
         for _ in range(count):
-            asked = requests[-1]
-            walked = self.verified.walk(asked.tokens, None if asked.parents is None else tuple(asked.parents))
-            self.verified.extend(walked.tokens)
-            self.accepted += len(walked.tokens) - (walked.own is not None)
-            self._go.release()
-            await self.verifier.until(lambda: requests[-1].position == len(self.root), "L-6", "no further VERIFY")
+            await self.release()
             for puppet in self.puppets:
                 await puppet.hear()
+
+    async def release(self) -> None:
+        """Like one :meth:`step`, without waiting for the drafters."""
+        requests = self.verifier.requests
+        asked = requests[-1]
+        walked = self.verified.walk(asked.tokens, None if asked.parents is None else tuple(asked.parents))
+        self.verified.extend(walked.tokens)
+        self.accepted += len(walked.tokens) - (walked.own is not None)
+        self._go.release()
+        await self.verifier.until(lambda: requests[-1].position == len(self.root), "L-6", "no further VERIFY")
 
     async def close(self, clause: str = "D-9") -> End:
         """End the session. Fail with ``clause`` if a drafter that was still attached got an ERROR."""

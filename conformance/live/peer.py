@@ -288,6 +288,10 @@ class Peer:
         self._next = number + 2
         return number
 
+    def skip_channels(self, lowest: int) -> None:
+        """Open later channels from ``lowest`` upwards, which must have this side's parity."""
+        self._next = max(self._next, lowest)
+
     async def open(self, message: Any, **how: Any) -> int:
         """Open a channel with this message; gives its number."""
         number = self.channel()

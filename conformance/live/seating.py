@@ -59,6 +59,10 @@ class Seating:
 
     async def ask(self, places: Sequence[Place], **more: Any) -> None:
         """Send positions to be computed."""
+        await self.peer.send(self.rows_of(places, **more), self.channel)
+
+    def rows_of(self, places: Sequence[Place], **more: Any) -> Rows:
+        """Return the next ROWS, and record the response that it needs."""
         entering, leaving = [], []
         for slot, parent, token in places:
             context = START if slot == parent else self.contexts[parent]
@@ -70,7 +74,7 @@ class Seating:
         slots, parents = tuple([place[0] for place in places]), tuple([place[1] for place in places])
         rows = b"".join([row.to_bytes(8, "big") for row in entering])
         message = {"job": self.job, "slots": slots, "parents": parents, "rows": rows, **more}
-        await self.peer.send(Rows(**message), self.channel)
+        return Rows(**message)
 
     async def answered(self) -> None:
         """Check that the next PASSED has exactly the expected rows."""

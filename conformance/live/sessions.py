@@ -21,6 +21,7 @@ from dsdproto.wire.parameters import decode_parameters
 
 NO_PROFILE = bytes(32)
 MAX_CONTEXT = 4096
+CHECKPOINT_TOKENS = 250
 WARM = 52429
 """Temperature 0.8."""
 DRAWN = 4092
@@ -125,6 +126,12 @@ def context_of(prefix: tuple[int, ...]) -> int:
     return reference.context_of(list(prefix)) if c is None else c ^ (c >> 32)
 
 
+@functools.lru_cache(maxsize=256)
+def _checkpoint(contract: bytes, tokens: tuple[int, ...]) -> bytes:
+    """Hashing a long prefix for every message would stall the event loop, and with it all concurrent cases."""
+    return reference.chain(contract, list(tokens))[-1]
+
+
 @dataclass(frozen=True)
 class Walked:
     """A verdict as it has to be (clauses S-SAMP-12, V-10)."""
@@ -183,7 +190,11 @@ class Session:
 
     def digest_of(self, tokens: tuple[int, ...]) -> bytes:
         """Full digest of any prefix of this contract (clause S-PFX-1)."""
-        return reference.chain(self.contract_bytes, list(tokens))[-1]
+        cached = len(tokens) - len(tokens) % CHECKPOINT_TOKENS
+        digest = _checkpoint(self.contract_bytes, tuple(tokens[:cached]))
+        for token in tokens[cached:]:
+            digest = sha256(digest + pack(">I", token)).digest()
+        return digest
 
     def digests(self, tokens: tuple[int, ...]) -> list[bytes]:
         """d(0) up to that of all ``tokens``."""

@@ -342,6 +342,10 @@ class LiveTestee:
             self._own = Model(self.site.vocabulary())
         return self._own
 
+    def forget_own_model(self) -> None:
+        """Switch to a new vocabulary, so that the case's earlier sessions cannot move to its later peers."""
+        self._own = None
+
     async def session(self, **changes: Any) -> Session:
         """A session for the testee's model: see :func:`conformance.live.sessions.make_session`."""
         await self.site.limit.take_turn(self.trial)

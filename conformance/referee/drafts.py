@@ -35,7 +35,9 @@ class DraftSeat(Seat):
 
     def __init__(self, told: Told, lead: Lead) -> None:
         self.announced = prompt_of(told.message.contract)
-        self.nodes: list[Node | None] = []
+        self.drafted = 0
+        self.nodes: dict[int, Node] = {}
+        """The nodes that descend from the announced prefix, by number."""
         self.named: dict[bytes, Node] = {}
         """Draft tree nodes by short digest."""
         self.credits = [(told.at, told.message.credit)]
@@ -94,7 +96,9 @@ class DraftSeat(Seat):
             node = Node(above.position + 1, extend_digest(above.digest, token), token, above)
             self.named.setdefault(node.digest[:16], node)
             made.append(node)
-        self.nodes += made[1:]
+        self.nodes.update(enumerate(made[1:], self.drafted + 1))
+        self.drafted += len(propose.tokens)
+        self._prune()
         outstanding, credit = self.outstanding, self._credit(told.at)
         if outstanding > credit:
             said = f"a drafter has {outstanding} unverified draft tokens, more than the leader's limit (credit)"
@@ -121,7 +125,17 @@ class DraftSeat(Seat):
     @property
     def outstanding(self) -> int:
         """The number of nodes that descend from the announced prefix (clause D-6)."""
-        return sum(node is not None and self._path(node) is not None for node in self.nodes)
+        return len(self.nodes)
+
+    def _prune(self) -> None:
+        """Drop the nodes that do not descend from the announced prefix. Parents have lower numbers than children."""
+        reachable = {self.announced.digest}
+        kept = {}
+        for number, node in self.nodes.items():
+            if node.parent is not None and node.parent.digest in reachable:
+                reachable.add(node.digest)
+                kept[number] = node
+        self.nodes = kept
 
     def _path(self, node: Node) -> Tokens | None:
         """Return the tokens from the announced prefix to a node, or None if the node does not descend from it."""
@@ -139,11 +153,11 @@ class DraftSeat(Seat):
     def _advance(self, advance: Advance, told: Told) -> None:
         path: Tokens = ()
         if advance.ref:
-            node = self.nodes[advance.ref - 1] if advance.ref <= len(self.nodes) else None
+            node = self.nodes.get(advance.ref)
             found = self._path(node) if node is not None else None
             if found is None:
                 said = "ADVANCE's `ref` names none of this drafter's draft tokens that extend the last announced prefix"
-                raise Broken("D-7", told.by, said, f"1 to {len(self.nodes)}", advance.ref)
+                raise Broken("D-7", told.by, said, f"1 to {self.drafted}", advance.ref)
             path = found
         path = (*path, *advance.tokens)
         if self.announced.position + len(path) != advance.position:
@@ -152,7 +166,7 @@ class DraftSeat(Seat):
         assert self.lead is not None
         self.lead.say(self.announced.position, path, told, "D-18", "ADVANCE")
         self.announced.extend(path)
-        self.nodes = [node if node is not None and node.position > advance.position else None for node in self.nodes]
+        self._prune()
         if advance.credit is not None:
             self.credits.append((told.at, advance.credit))
 

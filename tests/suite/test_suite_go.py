@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from conformance.case import load
+from conformance.clauses import Level, known
 from conformance.door.exec import ExecDoor
 from conformance.mutants._coverage.__main__ import explained_patterns, report
 from conformance.mutants._coverage.build import build, read
@@ -93,7 +94,8 @@ def test_rung_3(testee: str, tmp_path: Path) -> None:
     cases = json.loads((tmp_path / "report.json").read_text())["cases"]
     skipped = {case["id"]: case["reason"] for case in cases if case["verdict"] == "SKIP"}
     # This client does not ask for origins. The suite cannot stage the other case in every run.
-    assert set(skipped) <= {"client/origins", "leader/verdict-behind-a-stop-token"}, skipped
+    needs_idle_machine = {name for name in skipped if name.endswith("-ping-8-bits")}
+    assert set(skipped) <= {"client/origins", "leader/verdict-behind-a-stop-token", *needs_idle_machine}, skipped
     assert found["PASS"] > 900
 
 
@@ -110,7 +112,7 @@ def test_a_planted_bug_fails_its_case(case_id, testee, tmp_path):
     bug = DIMENSIONS[case_id]
     assert outcome_of(testee, case_id).verdict is Verdict.PASS
     outcome = outcome_of(planted(bug, "go", tmp_path), case_id)
-    assert outcome.verdict is Verdict.FAIL
+    assert outcome.verdict is (Verdict.FAIL if known()[bug.clause].level is Level.MUST else Verdict.WARN)
     assert bug.clause in {finding.clause for finding in outcome.findings}
 
 

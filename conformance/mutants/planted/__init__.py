@@ -5,8 +5,8 @@ typical of otherwise working nodes: wrong behavior after a restart, a takeover, 
 failed session, and leaked state or channels. The list predates the referee. Half of it (:func:`kept_aside`) is a
 held-out set, which is only measured and never inspected while rules are written.
 
-:data:`DRAWN` has thirty more bugs, for randomly sampled requirements. :data:`DIMENSIONS` has four that the suite
-missed at first.
+:data:`DRAWN` has thirty more bugs, for randomly sampled requirements. :data:`DIMENSIONS` has those that show
+only in one dimension of the suite, such as wide counters or changes of state.
 
 ``python -m conformance.mutants.planted`` reports which of them the suite detects.
 """

@@ -1,7 +1,8 @@
-"""Bugs that show only in one dimension of the suite: shared limits, slow frames, recoveries or restarts."""
+"""Bugs that show only in one dimension of the suite, such as shared limits, slow frames, recoveries or restarts."""
 
 from __future__ import annotations
 
+from conformance.mutants.planted._counters_and_states import HELD_OUT, WRITTEN_WITH_CASES
 from conformance.mutants.planted.errors import Edit, Planted
 
 DIMENSIONS = {
@@ -10,7 +11,11 @@ DIMENSIONS = {
         "applies max_channels to each plane separately",
         "CH-5",
         "leader",
-        (Edit("node/port.go", "channel.Mine {", "channel.Mine && channel.Plane == wire.InfoOf(opening).Plane {"),),
+        (
+            Edit("node/port.go", "full() bool {", "full(plane ...string) bool {"),
+            Edit("node/port.go", "channel.Mine {", "channel.Mine && (plane == nil || channel.Plane == plane[0]) {"),
+            Edit("node/port.go", "b.full()", "b.full(wire.InfoOf(opening).Plane)"),
+        ),
     ),
     "verifier-link/slow-payload": Planted(
         "go-heartbeat-ignores-payload",
@@ -39,5 +44,7 @@ DIMENSIONS = {
         "drafter",
         (Edit("node/node.go", "Instance: random(8)", "Instance: n.Identity.NodeID[8:16]"),),
     ),
+    **WRITTEN_WITH_CASES,
+    **HELD_OUT,
 }
 """Each bug, by the id of a case that detects it."""

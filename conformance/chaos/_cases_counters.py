@@ -1,0 +1,123 @@
+"""The cases `counters/*` that need a long context, a client with a long stream, or a restart."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+
+from conformance.case import Rung
+from conformance.chaos._configured import connected_to
+from conformance.chaos.cases_client import asked_by
+from conformance.chaos.cases_voter import lone
+from conformance.chaos.town import Town
+from conformance.live._cases_counters.quorum import LEDGER_COUNTERS, PROMPT, Start, cross, expect_stale
+from conformance.live._cases_counters.sessions import PREFIXES, WORKER_CLAUSES, worker_prefix
+from conformance.live._dimensions import BOUNDARIES, COUNTERS, counter, filler, register
+from conformance.live.cases_client import content
+from conformance.live.serving import Serving, model_of, serve
+from conformance.live.sessions import Session
+from conformance.live.testee import LiveTestee
+from conformance.reach._answers import outcomes_of
+from conformance.verdict import Skipped
+from dsdproto.registry import CommitProfile, ErrorCode, Finish, Role
+from dsdproto.wire import messages as m
+
+BLOCKS = 256
+_counter = partial(counter, rung=Rung.CHAOS, timeout=90.0)
+
+
+async def long_prefix(t: Town, *, boundary: int, role: Role, kind: str) -> None:
+    async with connected_to(await t.node("w", role, max_context=2 * boundary)) as live:
+        await worker_prefix(live, boundary=boundary, kind=kind)
+
+
+async def _serve(t: LiveTestee, count: int, *, quorum: bool = False) -> Serving:
+    """Accept the client's session, and send ``count`` tokens in more than 256 blocks."""
+    voter = await t.connect(Role.VOTER) if quorum else None
+    peer = await t.connect(Role.LEADER, *((Role.VOTER,) if quorum else ()))
+    channel, message = await peer.opening(m.Open, "S-1")
+    contract = message.contract
+    stream = filler(count + 1)
+    if contract.max_tokens < count or set(stream) & set(contract.stop_tokens):
+        raise Skipped(f"the client's OPEN does not allow a stream of {count} tokens")
+    if quorum != (contract.commit_profile == CommitProfile.QUORUM):
+        raise Skipped("the client's OPEN has another commit profile than the case needs")
+    session = Session(message.session, contract, model_of(contract))
+    finish = Finish.LENGTH if contract.max_tokens == count else Finish.CONTEXT_FULL
+    serving = Serving(t, peer, channel, message, session, stream, int(finish), voter=voter)
+    if voter is not None:
+        serving.group = peer.identity.node_id + voter.identity.node_id + t.rng.randbytes(32)
+    await serving.start()
+    while remaining := count - len(session.committed):
+        await serving.send(min(count // BLOCKS, remaining))
+    await content(serving)
+    return serving
+
+
+async def client_stream(t: Town, *, boundary: int, quorum: bool) -> None:
+    """For 32 bits, the stream is short, but the prompt's length plus `max_tokens` overflows."""
+    overflows = boundary > 1 << 16
+    count = BLOCKS if overflows else boundary + 2
+    request = t.session(max_tokens=m.U32 if overflows else count)
+    client = await t.node("k", Role.CLIENT, session=asked_by(request))
+    async with connected_to(client) as live:
+        serving = await _serve(live, count, quorum=quorum)
+        if quorum:
+            await serving.interrupt()
+            resume = next(each.message for each in serving.peer.arrivals if isinstance(each.message, m.Resume))
+            wanted = replace(resume, position=serving.session.position, digest=serving.session.digest)
+            t.trial.expect("Q-50", "RESUME does not name the prefix that the client received", wanted, resume)
+            await serving.start()
+        await serving.say(serving.end_of())
+        await content(serving)
+        if serving.finish == Finish.LENGTH and not quorum:
+            overlong = await _serve(live, count)
+            await overlong.say(overlong.block_of(1), remark="beyond max_tokens", wild=True)
+            await overlong.peer.refused(overlong.channel, "S-8", ErrorCode.ADVANCE_INVALID)
+    outcomes = {outcome.get("session"): outcome for outcome in outcomes_of(await client.stop(wait=5.0))}
+    outcome = outcomes.get(serving.session.id.hex(), {})
+    t.trial.expect("S-10", "the client does not report the stream as complete", serving.finish, outcome.get("finish"))
+    if outcome.get("tokens") != serving.session.committed:
+        t.trial.failed("S-8", "the client reports other tokens than it received")
+
+
+async def client_end_alias(t: Town) -> None:
+    """END closes the channel, so only the adapter can report that the client refused it."""
+    client = await t.node("k", Role.CLIENT, session=asked_by(t.session(max_tokens=1)))
+    async with connected_to(client) as live:
+        for bit in BOUNDARIES.values():
+            serving = await serve(live)
+            await serving.start()
+            while len(serving.session.committed) < len(serving.stream):
+                await serving.send(BLOCKS)
+            await serving.say(serving.end_of(position=serving.session.position ^ bit), wild=True)
+            await content(serving)
+    complete = sum("finish" in outcome for outcome in outcomes_of(await client.stop(wait=5.0)))
+    t.trial.expect("S-10", "streams are reported as complete after an END with a wrong position", 0, complete)
+
+
+async def stored_ledger(t: Town, *, boundary: int, field: str) -> None:
+    start = Start.below(boundary, field)
+    voter, group = await lone(t)
+    group.session = t.session(quorum=True, prompt=PROMPT, max_tokens=m.U32)
+    leading, log = await cross(group, start)
+    await voter.crash()
+    await leading.peer.over("E-6")
+    await voter.start()
+    await expect_stale(group, start.view)
+    report = (await group.lead(leading.view, len(log))).answer
+    # The last COMMIT need not have been stored (Q-60).
+    committed = max(report.committed, len(log) - 1)
+    group.check_report(report, leading.view, leading.height, log, committed, len(log))
+
+
+for _role, _clauses in WORKER_CLAUSES.items():
+    for _kind, (_subject, _) in PREFIXES.items():
+        _counter(_role, _kind, _subject, _clauses, partial(long_prefix, role=_role, kind=_kind), (16,))
+_counter(Role.CLIENT, "length", "`max_tokens`", "S-8 S-10", partial(client_stream, quorum=False), (8, 16, 32))
+_counter(Role.CLIENT, "resume", "The position in RESUME", "Q-50", partial(client_stream, quorum=True), (8, 16))
+for _field, _widths in LEDGER_COUNTERS.items():
+    _check = partial(stored_ledger, field=_field)
+    _counter(Role.VOTER, f"stored-{_field}", f"A restart with a {_field}", "Q-60 Q-61 Q-17", _check, _widths[-1:])
+_title = "`position` in END is refused if only its low bits are correct"
+register(COUNTERS, Role.CLIENT, "end-position-alias", _title, "S-10", client_end_alias, rung=Rung.CHAOS)

@@ -1,0 +1,157 @@
+"""A counter that is correct only in its low 8, 16, 31 or 32 bits is refused."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+
+from conformance.live import hands
+from conformance.live._dimensions import BOUNDARIES, COUNTERS, WITH_VOTERS, register
+from conformance.live._quorum_stepping import SteppedVerifier, founded, part, voters_only_here
+from conformance.live.cases_leader import solo
+from conformance.live.cases_liveness import quiet
+from conformance.live.cases_quorum import quorum_session
+from conformance.live.drafting import attach
+from conformance.live.every_role import EVERY
+from conformance.live.peer import Peer
+from conformance.live.seating import seat
+from conformance.live.serving import serve
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee
+from conformance.live.verifying import assign
+from conformance.live.voting import make_group
+from dsdproto.registry import ErrorCode, Role
+from dsdproto.wire import cbor
+from dsdproto.wire import messages as m
+from dsdproto.wire.codec import encode_payload, type_of
+from dsdproto.wire.schema import SPECS
+
+Pending = tuple[Peer, int, Any]
+"""A link, a channel, and a message that would be valid on it now."""
+Setup = Callable[[LiveTestee], Awaitable[Pending]]
+BITS = (*BOUNDARIES.values(), 1 << 32)
+
+
+async def _pong(t: LiveTestee) -> Pending:
+    peer, _ = await quiet(t)
+    ping = await peer.expect(m.Ping, 0, "H-1")
+    return peer, 0, m.Pong(sequence=ping.sequence)
+
+
+async def _opened(t: LiveTestee) -> Pending:
+    serving = await serve(t)
+    return serving.peer, serving.channel, serving.opened_of()
+
+
+async def _block(t: LiveTestee) -> Pending:
+    serving = await serve(t)
+    await serving.start()
+    return serving.peer, serving.channel, serving.block_of()
+
+
+async def _advance(t: LiveTestee) -> Pending:
+    session = await t.session()
+    work = await attach(await t.connect(), session, await t.model(), credit=0)
+    return work.peer, work.channel, m.Advance(position=session.position + 1, ref=0, tokens=(5,))
+
+
+async def _advance_by(t: LiveTestee) -> Pending:
+    session = await t.session(max_tokens=60)
+    work = await attach(await t.connect(), session, await t.model(), credit=1)
+    await work.gather(1)
+    return work.peer, work.channel, m.Advance(position=session.position + 1, ref=len(work.nodes), tokens=())
+
+
+async def _verify(t: LiveTestee) -> Pending:
+    work = await assign(await t.connect(), await t.session())
+    return work.peer, work.channel, work.request()
+
+
+async def _verdict(t: LiveTestee) -> Pending:
+    session = solo(t)
+    peer = await t.connect(Role.VERIFIER, models=(session.model.offer(),))
+    await open_stream(t, session)
+    channel, _ = await peer.opening(m.Assign, "L-1", lambda message: message.session == session.id)
+    await peer.send(hands.VerifierHand(t, peer, session.model).assigned(), channel)
+    await peer.expect(m.Verify, channel, "L-6")
+    walk = session.walk(())
+    return peer, channel, m.Verdict(round=1, accepted=0, token=walk.own, digest=walk.digest[:16], margin=walk.margin)
+
+
+async def _vote(t: LiveTestee) -> Pending:
+    verifier = await SteppedVerifier.connect(t)
+    _, voter, _ = await founded(t, quorum_session(t))
+    verifier.allow(1)
+    prepare = await voter.hears(m.Prepare, "Q-33")
+    return voter.peer, voter.channel, m.Vote(view=prepare.view, height=prepare.height, digest=prepare.digest)
+
+
+async def _prepare(t: LiveTestee) -> Pending:
+    group = await make_group(t)
+    leading = await group.lead()
+    return leading.peer, leading.channel, leading.prepare_of(group.session.prompt, (5,))
+
+
+async def _commit(t: LiveTestee) -> Pending:
+    group = await make_group(t)
+    leading = await group.lead()
+    await leading.prepare(group.session.prompt, (5,))
+    return leading.peer, leading.channel, leading.commit_of()
+
+
+async def _rows(t: LiveTestee) -> Pending:
+    seating = await seat(t)
+    return seating.peer, seating.channel, seating.rows_of([(0, 0, 5)])
+
+
+async def refuses_aliases(t: LiveTestee, *, setup: Setup, field: str, clause: str, code: ErrorCode) -> None:
+    if setup is _vote:
+        await voters_only_here(t)
+    await t.hello()
+    for bit in BITS:
+        earlier = len(t.peers)
+        t.forget_own_model()
+        peer, channel, message = await setup(t)
+        key = next(each.key for each in SPECS[type(message)].fields if each.name == field)
+        item: Any = cbor.decode(encode_payload(message))
+        item[key] ^= bit
+        await peer.frame(type_of(message), channel, cbor.encode(item), f"`{field}` is off by {bit}")
+        codes = (code, ErrorCode.MESSAGE_INVALID) if bit > m.U32 else (code,)  # E-9
+        await peer.refused(channel, clause, *codes)
+        for used in t.peers[earlier:]:
+            if not used.ended:
+                await part(used)
+
+
+FIELDS: tuple[tuple[Role, Setup, str, str, ErrorCode], ...] = (
+    *((role, _pong, "PONG.sequence", "H-2", ErrorCode.MESSAGE_UNEXPECTED) for role in EVERY),
+    (Role.CLIENT, _opened, "OPENED.position", "S-7", ErrorCode.PREFIX_UNKNOWN),
+    (Role.CLIENT, _block, "BLOCK.position", "S-8", ErrorCode.ADVANCE_INVALID),
+    (Role.DRAFTER, _advance, "ADVANCE.position", "D-7", ErrorCode.ADVANCE_INVALID),
+    (Role.DRAFTER, _advance_by, "ADVANCE.ref", "D-7", ErrorCode.ADVANCE_INVALID),
+    (Role.VERIFIER, _verify, "VERIFY.round", "V-2", ErrorCode.MESSAGE_INVALID),
+    (Role.VERIFIER, _verify, "VERIFY.position", "V-4", ErrorCode.PREFIX_UNKNOWN),
+    (Role.LEADER, _verdict, "VERDICT.round", "V-2", ErrorCode.VERDICT_INVALID),
+    (Role.LEADER, _vote, "VOTE.view", "Q-24", ErrorCode.LEDGER_MISMATCH),
+    (Role.LEADER, _vote, "VOTE.height", "Q-24", ErrorCode.LEDGER_MISMATCH),
+    (Role.VOTER, _prepare, "PREPARE.view", "Q-21", ErrorCode.LEDGER_MISMATCH),
+    (Role.VOTER, _prepare, "PREPARE.position", "Q-22", ErrorCode.LEDGER_MISMATCH),
+    (Role.VOTER, _commit, "COMMIT.view", "Q-21", ErrorCode.LEDGER_MISMATCH),
+    (Role.VOTER, _commit, "COMMIT.height", "Q-39", ErrorCode.LEDGER_MISMATCH),
+    (Role.VOTER, _commit, "COMMIT.position", "Q-39", ErrorCode.LEDGER_MISMATCH),
+    (Role.STAGE, _rows, "ROWS.job", "LY-4", ErrorCode.MESSAGE_INVALID),
+)
+
+for _role, _setup, _path, _clause, _code in FIELDS:
+    _message, _field = _path.split(".")
+    register(
+        COUNTERS,
+        _role,
+        f"{_message.lower()}-{_field}-alias",
+        f"`{_field}` in {_message} is refused if only its low bits are correct",
+        f"{_clause} R-5",
+        partial(refuses_aliases, setup=_setup, field=_field, clause=_clause, code=_code),
+        bracket=True,
+        **(WITH_VOTERS if _setup is _vote else {}),
+    )

@@ -1,0 +1,150 @@
+"""Counters of a connection: channel numbers, the number of sessions, PING sequences and the limits in HELLO."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import trio
+
+from conformance.live import hands, seating
+from conformance.live._dimensions import counter
+from conformance.live.cases_leader import solo, whole
+from conformance.live.drafting import attach
+from conformance.live.every_role import EVERY
+from conformance.live.peer import Peer
+from conformance.live.serving import serve
+from conformance.live.testee import LiveTestee
+from conformance.live.verifying import assign
+from conformance.live.voting import make_group, resume_at
+from conformance.verdict import Inconclusive, Skipped
+from dsdproto.registry import ErrorCode, Finish, Role
+from dsdproto.wire import messages as m
+
+PING_INTERVAL_MS = 125
+"""The shortest interval at which PINGs stay within the allowance of C-11."""
+LAST_PING_ATTEMPT_S = 40.0
+MIN_INTERVAL_MS = 50
+QUIET_S = 0.3
+RESPONDERS: tuple[Role, ...] = tuple(role for role in Role if role is not Role.CLIENT)
+
+
+class _Sessions:
+    """Runs short sessions on one link, one after another."""
+
+    def __init__(self, t: LiveTestee) -> None:
+        self._t = t
+
+    async def connect(self) -> Peer:
+        t = self._t
+        if t.role is Role.LEADER:
+            await hands.verifier(t, t.own_model())
+        if t.role is Role.STAGE:
+            return await t.connect(features=seating.FEATURES)
+        if t.role is Role.VOTER:
+            self._group = await make_group(t, max_tokens=1)
+            leading = await self._group.lead()
+            await leading.prepare(self._group.session.prompt, (5,), int(Finish.LENGTH))
+            await leading.commit()
+            return await t.connect(Role.CLIENT)
+        return await t.connect()
+
+    async def run(self, peer: Peer) -> None:
+        t = self._t
+        match t.role:
+            case Role.VERIFIER:
+                assignment = await assign(peer, await t.session())
+                await assignment.ask()
+                await assignment.release()
+            case Role.DRAFTER:
+                attachment = await attach(peer, await t.session(), await t.model(), credit=0)
+                await attachment.detach()
+            case Role.LEADER:
+                await whole(t, solo(t, max_tokens=1), peer=peer)
+            case Role.VOTER:
+                prompt = self._group.session.prompt
+                reader = await resume_at(peer, self._group, prompt)
+                await reader.started()
+                await reader.read_to((*prompt, 5))
+                await reader.ends(int(Finish.LENGTH))
+            case Role.STAGE:
+                seat = await seating.seat(t, peer)
+                await seat.compute(seating.chain([5]))
+                await peer.send(m.Vacate(), seat.channel)
+
+
+async def channel_numbers(t: LiveTestee, *, boundary: int) -> None:
+    sessions = _Sessions(t)
+    peer = await sessions.connect()
+    for lowest in (1, boundary - 15, boundary + 1):
+        peer.skip_channels(lowest)
+        await sessions.run(peer)
+    error = m.Error(code=int(ErrorCode.COMPUTE_FAILED), clause="E-7", text="simulated by the suite")
+    await peer.send(error, boundary - 1, "on a closed channel", wild=True)
+    await peer.alive("CH-4")
+    await peer.send(error, 2 * boundary - 1, "on a channel that was never opened", wild=True)
+    await peer.refused(0, "CH-4", ErrorCode.MESSAGE_UNEXPECTED)
+
+
+async def session_count(t: LiveTestee, *, boundary: int) -> None:
+    """A leader also opens this many channels to its verifier."""
+    sessions = _Sessions(t)
+    peer = await sessions.connect()
+    for _ in range(boundary + 2):
+        await sessions.run(peer)
+
+
+async def _connect_manually(t: LiveTestee, **hello: Any) -> Peer:
+    peer = await t.connect(Role.DRAFTER, greet=False, **hello)
+    peer.manual = True
+    await peer.greet()
+    return peer
+
+
+async def ping_sequence(t: LiveTestee, *, boundary: int) -> None:
+    """If the suite stalls for four intervals, the node rightly closes the link, and the count starts over."""
+    while t.trial.elapsed < LAST_PING_ATTEMPT_S:
+        with suppress(Inconclusive):
+            return await _count_pings(t, boundary)
+    raise Skipped(f"this machine is too busy to keep a link with heartbeats of {PING_INTERVAL_MS} ms alive")
+
+
+async def _count_pings(t: LiveTestee, boundary: int) -> None:
+    peer = await _connect_manually(t, heartbeat_ms=PING_INTERVAL_MS)
+    ping = await peer.expect(m.Ping, 0, "H-1")
+    for _ in range(boundary):
+        await peer.send(m.Pong(sequence=ping.sequence))
+        wanted = (ping.sequence + 1) % (1 << 32)
+        ping = await peer.expect(m.Ping, 0, "H-1")
+        t.trial.expect("H-1", "`sequence` in PING does not increase by one", wanted, ping.sequence)
+
+
+async def heartbeat_interval(t: LiveTestee, *, boundary: int) -> None:
+    own_s = (await t.hello()).limits.heartbeat_ms / 1000
+    if own_s <= QUIET_S:
+        raise Skipped("the node's own heartbeat interval is too short to tell it from a truncated one (C-8)")
+    began = trio.current_time()
+    peer = await _connect_manually(t, heartbeat_ms=boundary + MIN_INTERVAL_MS)
+    await trio.sleep(2 * QUIET_S)
+    # H-1 does not forbid an early PING, so only a timeout counts.
+    for arrival in peer.arrivals:
+        if isinstance(arrival.message, m.Error) and arrival.at - began < 3 * own_s:
+            t.trial.failed("H-3", "the node closes the link within four intervals", "no ERROR", arrival.message)
+
+
+async def channel_limit(t: LiveTestee, *, boundary: int) -> None:
+    if t.role is Role.CLIENT:
+        await serve(t, max_channels=boundary)
+    else:
+        await hands.verifier(t, t.own_model(), connect={"max_channels": boundary})
+        await whole(t, solo(t, max_tokens=1))
+
+
+for _role in RESPONDERS:
+    counter(_role, "channel", "Channel numbers", "CH-2 CH-4", channel_numbers, (8, 16, 32))
+    counter(_role, "sessions", "Sessions on one link", "CH-2 CH-5 CH-8", session_count, (8,), timeout=180.0)
+for _role in EVERY:
+    counter(_role, "ping", "PING sequences", "H-1", ping_sequence, (8,), waits=40.0, timeout=180.0)
+    counter(_role, "heartbeat", "A peer's `heartbeat_ms`", "C-8 H-3", heartbeat_interval, (16,))
+for _role in (Role.CLIENT, Role.LEADER):
+    counter(_role, "max-channels", "A peer's `max_channels`", "CH-5 R-5", channel_limit, (8,))

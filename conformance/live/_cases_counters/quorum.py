@@ -1,0 +1,141 @@
+"""Counters of a ledger: views, heights and positions, at a voter, in a takeover and at a client."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+
+from conformance.live import hands
+from conformance.live._dimensions import BOUNDARIES, WITH_VOTERS, counter, filler
+from conformance.live._quorum_stepping import Log, asked, part, voters_only_here
+from conformance.live.cases_client_quorum import circle
+from conformance.live.cases_takeover import TURN
+from conformance.live.testee import LiveTestee
+from conformance.live.voting import Group, Leading, make_group, resume
+from dsdproto.registry import ErrorCode, Finish, Role
+from dsdproto.wire import messages as m
+
+GROUP_SIZE = 3
+MAX_BLOCK_TOKENS = 20_000
+"""Fits in the smallest `max_payload`."""
+LEDGER_COUNTERS = {"view": (8, 16, 32), "height": (8, 16, 32), "position": (8, 16)}
+PROMPT = (5,)
+
+
+@dataclass(frozen=True)
+class Start:
+    """The view of a mock leader, and the height and end position of the log that it writes."""
+
+    view: int = GROUP_SIZE
+    height: int = 8
+    position: int = 9
+
+    @classmethod
+    def below(cls, boundary: int, field: str) -> Start:
+        """Return a start with ``field`` just below the boundary. The view belongs to the group's first member."""
+        value = boundary - 1
+        if field == "view":
+            value -= value % GROUP_SIZE
+        return cls(**{field: value})
+
+
+async def write_log(group: Group, start: Start) -> tuple[Leading, tuple[int, ...]]:
+    """Enlist the voter and commit a log, as if the other members had run the earlier views and blocks."""
+    leading = await group.lead(start.view)
+    log = group.session.prompt
+    tokens = filler(start.position - len(log))
+    offsets = range(0, len(tokens), MAX_BLOCK_TOKENS)
+    leading.height = start.height - len(offsets)
+    for offset in offsets:
+        block = tokens[offset : offset + MAX_BLOCK_TOKENS]
+        await leading.prepare(log, block)
+        log += block
+    await leading.commit()
+    return leading, log
+
+
+async def cross(group: Group, start: Start) -> tuple[Leading, tuple[int, ...]]:
+    """Take every counter beyond its start: a later view commits two more blocks."""
+    first, log = await write_log(group, start)
+    await part(first.peer)
+    second = await group.lead(start.view + GROUP_SIZE, len(log))
+    group.check_report(second.answer, start.view, start.height, log, len(log), len(log))
+    for token in (6, 7):
+        await second.prepare(log, (token,))
+        await second.commit()
+        log += (token,)
+    return second, log
+
+
+async def expect_stale(group: Group, view: int) -> None:
+    peer = await group.link(view)
+    await peer.refused(await peer.open(group.enlist_of(view)), "Q-13", ErrorCode.VIEW_STALE)
+    await part(peer)
+
+
+async def voter_ledger(t: LiveTestee, *, boundary: int, field: str) -> None:
+    start = Start.below(boundary, field)
+    group = await make_group(t, prompt=PROMPT, max_tokens=start.position + 2)
+    second, log = await cross(group, start)
+    await part(second.peer)
+    await expect_stale(group, start.view)
+    last = await group.lead(m.U32, len(log) - 1)
+    group.check_report(last.answer, second.view, second.height, log, len(log), len(log) - 1)
+    await last.prepare(log, (5,), int(Finish.LENGTH))
+    await last.commit()
+    for held in (PROMPT, log):
+        reader = await resume(t, group, held)
+        await reader.started(m.U32)
+        await reader.read_to((*log, 5))
+        await reader.ends(int(Finish.LENGTH))
+
+
+async def takeover(t: LiveTestee, *, boundary: int, field: str) -> None:
+    """The node's own log ends below the boundary, and another voter reports a better one beyond it."""
+    await voters_only_here(t)
+    start = Start.below(boundary, field)
+    context = start.position + 16
+    group = await make_group(t, prompt=PROMPT, max_tokens=start.position + 2, max_context=context)
+    first, log = await write_log(group, start)
+    await part(first.peer)
+    second = await group.lead(start.view + GROUP_SIZE, len(log))
+    await hands.verifier(t, t.own_model(), max_context=context)
+    peer = await t.connect(Role.VOTER, identity=group.last)
+    await part(second.peer)
+    voter = await asked(peer, group.session, "Q-41", within=TURN)
+    view = voter.enlist.view
+    if view < second.view or view % GROUP_SIZE != 1:
+        t.trial.failed("Q-2", "the node requests a view that is stale or not its own", second.view + 1, view)
+    best = Log(second.view if field == "view" else start.view, start.height + 1, (*log[1:], 6))
+    await voter.report(best)
+    prepare = await voter.hears(m.Prepare, "Q-32")
+    if prepare.height <= best.height or prepare.tokens[: len(best.tokens)] != best.tokens:
+        said = "the first PREPARE does not continue the best log"
+        t.trial.failed("Q-31", said, f"its tokens, at height {best.height + 1}", f"height {prepare.height}")
+    await voter.vote(prepare)
+    while prepare.finish is None:
+        prepare = await voter.hears(m.Prepare, "Q-33")
+        await voter.vote(prepare)
+    await voter.told(prepare.height, "Q-39")
+
+
+async def client_view(t: LiveTestee, *, boundary: int) -> None:
+    group = await circle(t, blocks=0)
+    serving = group.serving
+    await serving.peer.hang_up()
+    for view in (boundary - 1, boundary):
+        resumed = await group.anywhere()
+        serving.peer = resumed.peer
+        serving.channel = resumed.channel
+        await serving.say(serving.opened_of(view=view))
+        await serving.say(m.Error(code=int(ErrorCode.VIEW_STALE), clause="Q-54", text="simulated by the suite"))
+    await group.go_on(await group.anywhere(), m.U32)
+
+
+for _field, _widths in LEDGER_COUNTERS.items():
+    _check = partial(voter_ledger, field=_field)
+    counter(Role.VOTER, _field, f"A ledger's {_field}", "Q-13 Q-17 Q-23 Q-39 Q-50", _check, _widths)
+    _check = partial(takeover, field=_field)
+    _subject = f"A takeover with a {_field}"
+    counter(Role.LEADER, f"takeover-{_field}", _subject, "Q-31 Q-32 Q-34 Q-2", _check, _widths, **WITH_VOTERS)
+counter(Role.CLIENT, "view", "The view in OPENED", "Q-53 R-5", client_view, BOUNDARIES)

@@ -1,0 +1,252 @@
+"""Counters of a session: positions, lengths, rounds, draft token numbers, credit, jobs and slots."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from conformance.live import hands
+from conformance.live._dimensions import BOUNDARIES, counter, filler, require_payload
+from conformance.live._session_helpers import VerdictGate, asked, under_way
+from conformance.live._stepping import SteppedSession
+from conformance.live.cases_client import content
+from conformance.live.cases_leader import solo, whole
+from conformance.live.drafting import attach
+from conformance.live.seating import chain, offer_of, seat
+from conformance.live.serving import serve
+from conformance.live.sessions import Session
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee
+from conformance.live.verifying import assign
+from conformance.verdict import Skipped
+from dsdproto.registry import MAX_NODES, Role
+from dsdproto.wire import messages as m
+
+MARGIN = 16
+"""Positions that a case needs beyond its boundary."""
+MAX_DRAFT_ROUNDS = 600
+MAX_PROPOSALS = 5000
+SAMPLE_ROUNDS = 16
+"""Rounds after which a drafter that proposes too little to reach the boundary is skipped."""
+PREFIXES: dict[str, tuple[str, Callable[[int], tuple[int, int]]]] = {
+    "position": ("Positions and stream lengths", lambda boundary: (1, boundary - 2)),
+    "prompt": ("A prompt's length", lambda boundary: (boundary + 1, 0)),
+    "committed": ("The length of `committed`", lambda boundary: (1, boundary + 1)),
+}
+"""For each way to start near a boundary: its title, and the lengths of the prompt and of `committed`."""
+
+
+def wide_limits(boundary: int) -> tuple[int, ...]:
+    """Return limits that become small or negative when truncated, or when a prompt's length is added."""
+    return boundary + 1, 2 * boundary - 1
+
+
+async def _require_context(t: LiveTestee, positions: int) -> None:
+    if await t.max_context() < positions + MARGIN:
+        raise Skipped(f"the case needs a max_context of {positions + MARGIN} (S-7, D-2)")
+
+
+async def _work(t: LiveTestee, session: Session) -> None:
+    """Take a verifier or drafter four tokens further."""
+    peer = await t.connect()
+    require_payload(peer, session.position)
+    if t.role is Role.VERIFIER:
+        assignment = await assign(peer, session)
+        end = session.position + 4
+        while session.position < end:
+            await assignment.ask(session.drafts(1))
+        return
+    attachment = await attach(peer, session, await t.model(), credit=2, window=2)
+    for _ in range(2):
+        await attachment.works()
+        await attachment.advance(session.other(session.tokens))
+    await attachment.follows()
+
+
+async def worker_prefix(t: LiveTestee, *, boundary: int, kind: str) -> None:
+    await _require_context(t, boundary)
+    prompt, committed = PREFIXES[kind][1](boundary)
+    size = (await t.model()).v
+    tokens = tuple(token % size for token in filler(prompt + committed))
+    remaining = 4 if t.role is Role.VERIFIER else 8
+    session = await t.session(prompt=tokens[:prompt], max_tokens=committed + remaining)
+    session.extend(tokens[prompt:])
+    await _work(t, session)
+
+
+async def worker_max_tokens(t: LiveTestee, *, boundary: int) -> None:
+    for limit in wide_limits(boundary):
+        await _work(t, await t.session(max_tokens=limit))
+        await t.peers[-1].leave()
+
+
+async def verifier_rounds(t: LiveTestee, *, boundary: int) -> None:
+    await _require_context(t, boundary)
+    assignment = await assign(await t.connect(), await t.session(max_tokens=boundary + 2))
+    for _ in range(boundary + 2):
+        await assignment.ask()
+
+
+async def drafter_credit(t: LiveTestee, *, boundary: int) -> None:
+    peer = await t.connect()
+    for initial in (boundary, 0):
+        attachment = await attach(peer, await t.session(), await t.model(), credit=initial)
+        if not initial:
+            await attachment.advance((), credit=boundary)
+        await attachment.gather(1)
+        await attachment.detach()
+
+
+async def drafter_numbers(t: LiveTestee, *, boundary: int) -> None:
+    """Accept one draft token per round and reject the rest. The referee checks the base of each proposal."""
+    if not (await t.model()).known:
+        raise Skipped("only a TM-1 drafter is sure to propose in every round (D-11)")
+    await _require_context(t, 2 * min(boundary, MAX_DRAFT_ROUNDS))
+    peer = await t.connect()
+    session = await t.session(max_tokens=4 * MAX_DRAFT_ROUNDS)
+    credit = min(boundary // 16, MAX_NODES)
+    attachment = await attach(peer, session, await t.model(), credit=credit, window=credit)
+    proposal = await attachment.propose()
+    number = 1  # Of the proposal's first token.
+    ref = 0
+    rounds = 0
+    while ref <= boundary:
+        budget_used = max(rounds / MAX_DRAFT_ROUNDS, peer.received / MAX_PROPOSALS)
+        if rounds >= SAMPLE_ROUNDS and number / boundary < budget_used:
+            raise Skipped(f"the drafter proposes too few tokens at a time to reach number {boundary} (D-17)")
+        rounds += 1
+        ref = number
+        session.extend((proposal.tokens[0], 1))  # TM-1 never drafts token 1.
+        await peer.send(m.Advance(position=session.position, ref=ref, tokens=(1,)), attachment.channel)
+        base = session.short
+        while proposal.base != base:
+            number += len(proposal.tokens)
+            peer.put_back(await peer.anything(attachment.channel, "D-16", "PROPOSE"))  # Silence is only a SHOULD.
+            proposal = await peer.expect(m.Propose, attachment.channel, "D-7")
+
+
+async def leader_prefix(t: LiveTestee, *, boundary: int, offset: int) -> None:
+    """Pass the boundary with a drafter attached, and then fail over."""
+    require_payload(await t.connect(), boundary)
+    context = boundary + MARGIN
+    model = t.own_model()
+    session = solo(t, prompt=filler(boundary + offset), max_tokens=4, max_context=context)
+    drafter = await t.connect(Role.DRAFTER, models=(model.drafter().offer(context),))
+    t.nursery.start_soon(hands.DrafterHand(t, drafter, model.drafter()).serve)
+    first, stream = await under_way(t, session, VerdictGate(1), max_context=context, max_nodes=1)
+    await hands.verifier(t, model, max_context=context)
+    await first.peer.hang_up()
+    await stream.finish()
+
+
+async def leader_rounds(t: LiveTestee, *, boundary: int) -> None:
+    gate = VerdictGate(boundary + 1)
+    first = await hands.verifier(t, t.own_model(), twist=gate)
+    stream = await open_stream(t, solo(t, max_tokens=boundary + 3))
+    await stream.start()
+    for count in range(boundary + 2):
+        await asked(first, count + 1, "V-2")
+    await hands.verifier(t, t.own_model())
+    await first.peer.hang_up()
+    if stats := (await stream.finish()).stats:
+        t.trial.expect("S-19", "`rounds` in END is not the number of verdicts", boundary + 3, stats.rounds)
+
+
+async def leader_limits(t: LiveTestee, *, boundary: int) -> None:
+    """A stop token ends each stream, long before `max_tokens` or `max_context`."""
+    for limit in wide_limits(boundary):
+        verifier = await hands.verifier(t, t.own_model(), max_context=limit)
+        session = solo(t, max_tokens=limit, max_context=limit)
+        contract = replace(session.contract, stop_tokens=session.ahead(4)[-1:])
+        await whole(t, replace(session, contract=contract))
+        await verifier.peer.leave()
+
+
+async def leader_draft_numbers(t: LiveTestee, *, boundary: int) -> None:
+    """Use up numbers with proposals that are off the verified path, and so take no credit (D-6).
+
+    Each round also has a correct draft token, so that the drafter stays useful and `ref` names recent numbers.
+    """
+    stepped = SteppedSession(t, solo(t, max_tokens=3 * MAX_DRAFT_ROUNDS))
+    await stepped.begin(origins=False)
+    drafter = await stepped.drafter()
+    drafts = drafter.seat
+    session = stepped.verified
+    per_round = min(boundary // 16, MAX_NODES)
+    while len(drafts.nodes) < boundary + 3 * per_round:
+        outdated = m.Propose(position=session.position, base=session.short, tokens=(1,) * per_round)
+        if drafts.credit >= 3:  # One token of the previous round may still be outstanding.
+            await drafts.propose(session.ahead(2))
+        await stepped.release()
+        await drafter.receive_until(session.position)
+        if drafter.error is not None or drafts.detached is not None:
+            await stepped.close()
+            raise Skipped("the leader released the drafter, most of whose tokens are waste (D-19)")
+        drafts.nodes += [()] * per_round
+        await drafter.peer.send(outdated, drafts.channel)
+    await drafter.hear()
+    attached = drafts.detached is None
+    if (stats := (await stepped.close()).stats) and attached:
+        counts = (stats.drafted, stats.accepted + sum(stats.waste))
+        t.trial.expect("TRIE-9", "`stats` does not count each draft token once", (len(drafts.nodes),) * 2, counts)
+
+
+async def client_stats(t: LiveTestee, *, boundary: int) -> None:
+    serving = await serve(t)
+    await serving.start()
+    while len(serving.session.committed) < len(serving.stream):
+        await serving.send(MAX_NODES)
+    count = 2 * boundary
+    stats = m.Stats(rounds=len(serving.stream), drafted=count, verified=count, accepted=0, waste=(0, count))
+    await serving.say(serving.end_of(stats=stats))
+    await content(serving)
+
+
+async def stage_jobs(t: LiveTestee, *, boundary: int) -> None:
+    seating = await seat(t)
+    for token in filler(boundary + 2):
+        await seating.compute(chain([token]))
+
+
+async def _require_slots(t: LiveTestee, slots: int, context: int) -> None:
+    offer = await offer_of(t)
+    if (offer.slots or slots) < slots or offer.max_context < context:
+        raise Skipped(f"the case needs {slots} slots and a max_context of {context} (LY-2)")
+
+
+async def stage_slots(t: LiveTestee, *, boundary: int) -> None:
+    """Two sequences use slots that differ only in the boundary's bit."""
+    await _require_slots(t, boundary + 3, 3)
+    seating = await seat(t, slots=boundary + 3, max_context=3)
+    await seating.compute(chain([5, 6]))
+    await seating.compute(chain([7, 4], boundary))
+    await seating.compute([(2, 1, 5), (boundary + 2, boundary + 1, 5)])
+
+
+async def stage_positions(t: LiveTestee, *, boundary: int) -> None:
+    count = boundary + 2
+    await _require_slots(t, count, count)
+    seating = await seat(t, slots=count, max_context=count)
+    await seating.compute(chain(filler(count)))
+
+
+WORKER_CLAUSES = {Role.VERIFIER: "V-4 V-10 S-9", Role.DRAFTER: "D-7 D-10"}
+_NUMBERS = "Draft token numbers"
+
+for _role, _clauses in WORKER_CLAUSES.items():
+    counter(_role, "max-tokens", "`max_tokens`", _clauses, worker_max_tokens, BOUNDARIES)
+    for _kind, (_subject, _) in PREFIXES.items():
+        counter(_role, _kind, _subject, _clauses, partial(worker_prefix, kind=_kind), (8,))
+counter(Role.VERIFIER, "round", "Round numbers", "V-2", verifier_rounds, (8,))
+counter(Role.DRAFTER, "credit", "Credit", "D-6 D-16", drafter_credit, (8,))
+counter(Role.DRAFTER, "ref", _NUMBERS, "D-4 D-7", drafter_numbers, (8, 16))
+counter(Role.LEADER, "position", "Positions", "S-8 V-4 D-7 L-4", partial(leader_prefix, offset=-1), (8, 16))
+counter(Role.LEADER, "prompt", "A prompt's length", "S-7 S-9 L-4", partial(leader_prefix, offset=1), (8, 16))
+counter(Role.LEADER, "round", "Round numbers and stream lengths", "V-2 L-4 S-9", leader_rounds, (8,), timeout=180.0)
+counter(Role.LEADER, "limits", "`max_tokens` and `max_context`", "S-9 V-6", leader_limits, BOUNDARIES)
+counter(Role.LEADER, "ref", _NUMBERS, "D-4 D-7 TRIE-9", leader_draft_numbers, (8, 16), timeout=180.0)
+counter(Role.CLIENT, "stats", "The counters in END", "R-5", client_stats, (32,))
+counter(Role.STAGE, "job", "Job numbers", "LY-4 LY-5", stage_jobs, (8,))
+counter(Role.STAGE, "slot", "Slot numbers", "LY-4", stage_slots, (8, 16))
+counter(Role.STAGE, "position", "Positions, and rows in one message", "LY-4", stage_positions, (8,))

@@ -1,0 +1,209 @@
+"""A leader's limits hold in each state of a session, and a closed channel frees its place in `max_channels`."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import trio
+
+from conformance.live import _quorum_stepping as quorum
+from conformance.live import hands
+from conformance.live._dimensions import TRANSITIONS, WITH_VOTERS, filler, register, require_payload
+from conformance.live._quorum_stepping import error_of, part
+from conformance.live._recovery import Recovery
+from conformance.live._session_helpers import WATCH_S, VerdictGate, asked, engaged, under_way
+from conformance.live._stepping import ScriptedDrafter
+from conformance.live.cases_leader import solo, whole
+from conformance.live.cases_quorum import MOST_AHEAD, quorum_session
+from conformance.live.cases_takeover import TURN, scene
+from conformance.live.peer import described
+from conformance.live.sessions import of_contract
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee
+from conformance.verdict import Failed, Skipped
+from dsdproto.registry import MAX_NODES, DetachReason, ErrorCode, Role
+from dsdproto.wire import messages as m
+
+STATES = ("assigning", "running", "failing-over", "reassigning", "reassigned")
+MIN_PAYLOAD = 1 << 16
+
+
+class _Walk:
+    """Takes a session through STATES. No verdict is sent, so the verified prefix stays the prompt."""
+
+    def __init__(self, t: LiveTestee) -> None:
+        self._t = t
+        self._entered = 0
+        self.session = solo(t, max_tokens=400)
+
+    async def to(self, state: str) -> None:
+        t = self._t
+        model = self.session.model
+        for step in STATES[self._entered : STATES.index(state) + 1]:
+            self._entered += 1
+            if step in ("assigning", "reassigning"):
+                self._verifier = await t.connect(Role.VERIFIER, models=(model.offer(),))
+                if step == "assigning":
+                    await open_stream(t, self.session, max_drafters=1)
+                self._channel, _ = await self._verifier.opening(m.Assign, "L-4")
+            elif step == "failing-over":
+                await part(self._verifier)
+            else:
+                await self._verifier.send(hands.VerifierHand(t, self._verifier, model).assigned(), self._channel)
+                await self._verifier.expect(m.Verify, self._channel, "L-6")
+
+
+async def max_drafters(t: LiveTestee, *, state: str) -> None:
+    add_drafter = partial(hands.drafter, t, t.own_model().drafter(), hands.silent)
+    drafters = [await add_drafter(), await add_drafter()]
+    await _Walk(t).to(state)
+    drafters.append(await add_drafter())
+    await trio.sleep(WATCH_S)
+    if (count := sum(engaged(drafter.peer) for drafter in drafters)) > 1:
+        raise Failed("ROLE-1", "more drafters are attached than the client allows", 1, count, timed=True)
+
+
+async def unique_id(t: LiveTestee, *, state: str) -> None:
+    walk = _Walk(t)
+    await walk.to(state)
+    duplicate = await open_stream(t, walk.session)
+    # Without a verifier, the OPEN also violates L-3 or S-3 (E-9).
+    others = (ErrorCode.MODEL_UNAVAILABLE, ErrorCode.VOCABULARY_MISMATCH) if state == "failing-over" else ()
+    await duplicate.peer.refused(duplicate.channel, "S-1", ErrorCode.SESSION_EXISTS, *others)
+
+
+async def credit(t: LiveTestee, *, state: str) -> None:
+    """One draft token is outstanding before the change of state, and still counts after it."""
+    walk = _Walk(t)
+    model = t.own_model()
+    peer = await t.connect(Role.DRAFTER, models=(model.drafter().offer(),))
+    await walk.to("running")
+    channel, attach = await peer.opening(m.Attach, "L-12")
+    session = of_contract(attach.session, attach.contract, model)
+    drafter = ScriptedDrafter(hands.DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
+    await drafter.answer()
+    drafter.need(1)
+    await drafter.propose(session.prompt, (1,))
+    await walk.to(state)
+    await drafter.hear()
+    if drafter.seat.detached is not None or drafter.room >= MAX_NODES:
+        raise Skipped("the leader released the drafter, or gave more credit than one PROPOSE can use (D-6, D-19)")
+    await drafter.say(drafter.proposal(session.prompt, filler(drafter.room + 1)), wild=True)
+    await drafter.refused("D-6", ErrorCode.CREDIT_EXCEEDED)
+
+
+async def detached_drafter(t: LiveTestee, *, state: str) -> None:
+    """The referee reports a second ATTACH. A new peer makes the leader look for drafters."""
+    walk = _Walk(t)
+    model = t.own_model().drafter()
+    peer = await t.connect(Role.DRAFTER, models=(model.offer(),))
+    await walk.to("running")
+    channel, _ = await peer.opening(m.Attach, "L-12")
+    await peer.send(m.Attached(model=model.name), channel)
+    await peer.send(m.Detach(reason=int(DetachReason.LEAVING)), channel)
+    await peer.alive("H-2")
+    await walk.to(state)
+    await t.connect(Role.DRAFTER)
+    await trio.sleep(WATCH_S)
+
+
+async def full_channels(t: LiveTestee) -> None:
+    """A leader may queue the second session. If it refuses, the reason is capacity, so that the client can retry."""
+    gate = VerdictGate(0)
+    _, first = await under_way(t, solo(t, max_tokens=2), gate, connect={"max_channels": 1})
+    second = await open_stream(t, solo(t, max_tokens=2))
+    await second.peer.alive("H-2")
+    await trio.sleep(WATCH_S)
+    gate.let()
+    await first.finish()
+    response = (await second.peer.anything(second.channel, "L-2", "OPENED or ERROR")).message
+    if isinstance(response, m.Error) and response.code != ErrorCode.OVERLOADED:
+        raise Failed("L-2", "wrong error for a verifier without a free channel", "OVERLOADED", described(response))
+
+
+async def channel_freed(t: LiveTestee, *, how: str) -> None:
+    model = t.own_model()
+    peer = await t.connect(Role.VERIFIER, models=(model.offer(),), max_channels=1)
+    verifier = hands.VerifierHand(t, peer, model)
+    stream = await open_stream(t, solo(t))
+    channel, _ = await peer.opening(m.Assign, "L-1")
+    if how == "refusal":
+        await peer.send(error_of(ErrorCode.CONTEXT_TOO_LONG), channel)
+        await stream.peer.refused(stream.channel, "L-3", ErrorCode.CONTEXT_TOO_LONG)
+    else:
+        if how != "early-close":
+            await peer.send(verifier.assigned(), channel)
+            await peer.expect(m.Verify, channel, "L-6")
+        await stream.peer.send(error_of(ErrorCode.COMPUTE_FAILED) if how == "error" else m.Close(), stream.channel)
+        await peer.expect(m.Release, channel, "L-13")
+    t.nursery.start_soon(verifier.serve)
+    await whole(t, solo(t, max_tokens=2))
+
+
+async def successor_channels(t: LiveTestee) -> None:
+    """Two sessions fail over to a verifier with one channel. The referee reports a second ASSIGN."""
+    first, _ = await under_way(t, solo(t), VerdictGate(0))
+    await (await open_stream(t, solo(t))).start()
+    successor = await hands.verifier(t, t.own_model(), twist=VerdictGate(0), connect={"max_channels": 1})
+    await first.peer.hang_up()
+    await asked(successor, 1, "L-4")
+    await trio.sleep(WATCH_S)
+
+
+async def successor_payload(t: LiveTestee) -> None:
+    """The verifier returns with a `max_payload` that ASSIGN would exceed."""
+    length = MIN_PAYLOAD // 3
+    require_payload(await t.connect(), length)
+    session = solo(t, prompt=filler(length), max_tokens=1, max_context=MIN_PAYLOAD)
+    first, _ = await under_way(t, session, VerdictGate(0), max_context=MIN_PAYLOAD)
+    await part(first.peer)
+    hello = {"identity": first.peer.identity, "max_payload": MIN_PAYLOAD}
+    successor = await hands.verifier(t, session.model, max_context=MIN_PAYLOAD, connect=hello)
+    await trio.sleep(WATCH_S)
+    t.trial.expect("L-11", "ASSIGN exceeds the max_payload of the new connection", 0, len(successor.assigns))
+
+
+async def pipeline(t: LiveTestee, *, after: Recovery) -> None:
+    """Verdicts arrive at once and votes never, until the leader pauses or gives up on its voter."""
+    await t.need_role(Role.VOTER)
+    max_tokens = 4 * MOST_AHEAD
+    if after is Recovery.TAKEOVER:
+        before = await scene(t, max_tokens=max_tokens)
+        await hands.verifier(t, t.own_model())
+        peer = await t.connect(Role.VOTER, identity=before.group.last)
+        await part(before.leading.peer)
+        voter = await quorum.asked(peer, before.group.session, "Q-41", within=TURN)
+        await voter.report()
+    else:
+        await t.keep("voters")
+        first = await hands.verifier(t, t.own_model(), twist=VerdictGate(0))
+        _, voter, _ = await quorum.founded(t, quorum_session(t, max_tokens=max_tokens))
+        await hands.verifier(t, t.own_model())
+        await first.peer.hang_up()
+    lowest = (await voter.hears(m.Prepare, "Q-33")).height
+    with trio.move_on_after(quorum.VOTER_TIMEOUT_S):
+        while (arrival := await voter.peer.next(voter.channel)) and isinstance(arrival.message, m.Prepare):
+            if arrival.message.height - lowest > MOST_AHEAD:
+                raise Failed("Q-36", f"the leader proposes more than {MOST_AHEAD} blocks without a vote")
+
+
+CHECKS = (
+    ("max-drafters", "`max_drafters` applies", "ROLE-1", max_drafters, STATES),
+    ("unique-id", "The session's id stays in use", "S-1", unique_id, STATES),
+    ("credit", "Outstanding draft tokens still count", "D-6", credit, STATES[1:]),
+    ("detached", "A drafter that left is not attached again", "D-13", detached_drafter, STATES[2:]),
+)
+_register = partial(register, TRANSITIONS, Role.LEADER)
+
+for _name, _title, _clauses, _check, _states in CHECKS:
+    for _state in _states:
+        _register(f"{_name}-when-{_state}", f"{_title} (state: {_state})", _clauses, partial(_check, state=_state))
+for _how in ("refusal", "early-close", "close", "error"):
+    _title = f"A closed channel no longer counts against `max_channels` (after: {_how})"
+    _register(f"channel-freed-after-{_how}", _title, "CH-5 CH-8", partial(channel_freed, how=_how))
+for _after in (Recovery.REASSIGNMENT, Recovery.TAKEOVER):
+    _title = f"Uncommitted blocks are limited (after: {_after})"
+    _register(f"pipeline-after-{_after}", _title, "Q-36", partial(pipeline, after=_after), **WITH_VOTERS)
+_register("channels-full", "A session that finds no free channel waits or gets OVERLOADED", "L-2 CH-5", full_channels)
+_register("max-channels-after-failover", "The next verifier's `max_channels` applies", "CH-5", successor_channels)
+_register("max-payload-after-failover", "The next verifier's `max_payload` applies", "L-11 F-2", successor_payload)

@@ -1,0 +1,255 @@
+"""The limits and timers of a connection hold in every state of the sessions that it carries."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
+from typing import Any
+
+import trio
+
+from conformance.live import hands, seating
+from conformance.live._dimensions import TRANSITIONS, max_payload, register
+from conformance.live._quorum_stepping import error_of, part
+from conformance.live.cases_leader import solo
+from conformance.live.cases_liveness import BEAT_MS, MOST_SLOW
+from conformance.live.drafting import attach
+from conformance.live.every_role import EVERY
+from conformance.live.peer import Peer
+from conformance.live.serving import serve, serve_resumable
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee
+from conformance.live.verifying import assign
+from conformance.live.voting import make_group, resume_at
+from conformance.verdict import Failed
+from dsdproto.registry import GREASE_TYPES, DismissReason, ErrorCode, Finish, Role
+from dsdproto.wire import cbor
+from dsdproto.wire import messages as m
+from dsdproto.wire.frames import MAX_LENGTH, encode_frame
+
+States = AsyncGenerator[tuple[str, Peer], None]
+"""A walk through a role's states, which yields each one's name and the link to test in it."""
+GREASE_TYPE = GREASE_TYPES[0]
+GREASE_FRAME = encode_frame(GREASE_TYPE, 0, cbor.encode({}))
+BURST = 56
+"""The 64 frames of C-11, less those that a walk may have sent."""
+FLOOD = 1000
+REFILL_S = 8.0
+HANDSHAKE_TIMEOUT_S = 10.0
+HANDSHAKE_PAYLOAD = 1 << 16
+LATE_HELLO_S = 7.0
+
+
+async def _client(t: LiveTestee, **hello: Any) -> States:
+    serving = await serve(t, **hello)
+    yield "opening", serving.peer
+    await serving.start()
+    await serving.send(1)
+    yield "streaming", serving.peer
+    await serving.send_all()
+    yield "ended", serving.peer
+
+
+async def _resuming_client(t: LiveTestee, **hello: Any) -> States:
+    serving = await serve_resumable(t, **hello)
+    await serving.start()
+    await serving.interrupt()
+    yield "resuming", serving.peer
+    await serving.start()
+    yield "resumed", serving.peer
+
+
+async def _leader(t: LiveTestee, **hello: Any) -> States:
+    model = t.own_model()
+    verifier = await t.connect(Role.VERIFIER, models=(model.offer(),), **hello)
+    stream = await open_stream(t, solo(t), **hello)
+    channel, _ = await verifier.opening(m.Assign, "L-1")
+    yield "assigning", verifier
+    yield "opening", stream.peer
+    await verifier.send(hands.VerifierHand(t, verifier, model).assigned(), channel)
+    await stream.start()
+    await verifier.expect(m.Verify, channel, "L-6")
+    yield "verifying", verifier
+    yield "streaming", stream.peer
+    drafter = await hands.drafter(t, model.drafter(), hands.silent, connect=hello)
+    yield "attached", drafter.peer
+    await part(verifier)
+    yield "failing-over", stream.peer
+    successor = await hands.verifier(t, model, connect=hello)
+    await stream.finish()
+    yield "ended", stream.peer
+    yield "released", successor.peer
+
+
+async def _drafter(t: LiveTestee, **hello: Any) -> States:
+    session = await t.session()
+    work = await attach(await t.connect(**hello), session, await t.model(), credit=0)
+    yield "paused", work.peer
+    await work.advance(session.ahead(1), credit=2)
+    yield "drafting", work.peer
+    await work.detach()
+    yield "detached", work.peer
+    work = await attach(work.peer, await t.session(), await t.model(), credit=0)
+    await work.follows()
+    yield "refused", work.peer
+
+
+async def _verifier(t: LiveTestee, **hello: Any) -> States:
+    session = await t.session(max_tokens=2)
+    work = await assign(await t.connect(**hello), session)
+    yield "assigned", work.peer
+    await work.ask()
+    yield "idle", work.peer
+    await work.ask()
+    yield "ended", work.peer
+    await work.release()
+    yield "released", work.peer
+    work = await assign(work.peer, await t.session())
+    await work.peer.send(error_of(ErrorCode.COMPUTE_FAILED), work.channel)
+    yield "failed", work.peer
+
+
+async def _voter(t: LiveTestee, **hello: Any) -> States:
+    group = await make_group(t, max_tokens=1)
+    prompt = group.session.prompt
+    peer = await group.link(0, **hello)
+    leading = await group.lead(peer=peer)
+    yield "following", peer
+    reader = await resume_at(await t.connect(Role.CLIENT, **hello), group, prompt)
+    await reader.started()
+    yield "serving", reader.peer
+    await leading.dismiss(int(DismissReason.RESIGNED))
+    yield "suspecting", peer
+    leading = await group.lead(3, peer=peer)
+    await leading.prepare(prompt, (5,), int(Finish.LENGTH))
+    await leading.commit()
+    yield "ended", peer
+
+
+async def _stage(t: LiveTestee, **hello: Any) -> States:
+    peer = await t.connect(features=seating.FEATURES, **hello)
+    seat = await seating.seat(t, peer)
+    await seat.compute(seating.chain([5]))
+    yield "seated", peer
+    await peer.send(m.Vacate(), seat.channel)
+    yield "vacated", peer
+
+
+async def _reconnect(t: LiveTestee, **hello: Any) -> States:
+    """The first link has other limits, and uses up its allowance."""
+    first = await t.connect(max_payload=HANDSHAKE_PAYLOAD)
+    await first.raw(GREASE_FRAME * BURST, "a burst")
+    await part(first)
+    yield "reconnected", await t.connect(identity=first.identity, instance=first.hello.instance, **hello)
+
+
+Enter = Callable[..., Awaitable[Peer]]
+"""Takes fields of HELLO, and returns a link in the state under test."""
+
+
+async def _enter(t: LiveTestee, walk: Callable[..., States], state: str, **hello: Any) -> Peer:
+    async with aclosing(walk(t, **hello)) as states:
+        async for name, peer in states:
+            if name == state:
+                await peer.alive("H-2")
+                return peer
+    raise LookupError(f"{walk.__name__} has no state {state}")
+
+
+async def heartbeat(t: LiveTestee, enter: Enter) -> None:
+    """Respond late to one PING, which restarts the timeout, and not at all to the next."""
+    offered_ms = round(BEAT_MS * min(t.trial.slowness, MOST_SLOW))
+    interval_s = min(offered_ms, (await t.hello()).limits.heartbeat_ms) / 1000
+    peer = await enter(heartbeat_ms=offered_ms)
+    peer.manual = True
+    ping = await peer.expect(m.Ping, 0, "H-1", within=8 * interval_s)
+    await trio.sleep(interval_s)
+    began = trio.current_time()
+    await peer.send(m.Pong(sequence=ping.sequence))
+    await peer.expect(m.Ping, 0, "H-1", within=8 * interval_s)
+    # The interval already allows for a slow machine, and `within` would do so again.
+    await peer.refused(0, "H-3", ErrorCode.HEARTBEAT_TIMEOUT, within=8 * interval_s / t.trial.slowness)
+    silence_s = peer.arrivals[-1].at - began
+    if silence_s < 3.5 * interval_s:
+        said = "the heartbeat timeout did not restart after a late PONG"
+        raise Failed("H-3", said, f"{4 * interval_s:g} s", f"{silence_s:.2f} s", timed=True)
+
+
+async def frame_limit(t: LiveTestee, enter: Enter) -> None:
+    peer = await enter()
+    limit = max_payload(peer)
+    padding = min(limit - 8, HANDSHAKE_PAYLOAD)
+    await peer.raw(encode_frame(GREASE_TYPE, 0, cbor.encode({1: bytes(padding)})), "within the limit")
+    await peer.alive("F-2")
+    if limit < MAX_LENGTH:
+        await peer.raw((limit + 1).to_bytes(3, "big") + GREASE_FRAME[3:8], "a header, one byte beyond the limit")
+        await peer.refused(0, "F-2", ErrorCode.FRAME_TOO_LONG)
+
+
+async def flood_limit(t: LiveTestee, enter: Enter) -> None:
+    peer = await enter()
+    await peer.raw(GREASE_FRAME * BURST, "a burst")
+    await peer.alive("C-11")
+    await peer.raw(GREASE_FRAME * FLOOD, "a flood")
+    await peer.refused(0, "C-11", ErrorCode.FLOODED)
+
+
+async def _in_state(t: LiveTestee, *, check: Callable[..., Any], walk: Callable[..., States], state: str) -> None:
+    await check(t, partial(_enter, t, walk, state))
+
+
+async def allowance_refills(t: LiveTestee) -> None:
+    peer = await t.connect(Role.DRAFTER)
+    for pause_s in (0, REFILL_S, REFILL_S):
+        await trio.sleep(pause_s)
+        await peer.raw(GREASE_FRAME * BURST, "a burst")
+        await peer.alive("C-11")
+
+
+async def handshake_timer(t: LiveTestee) -> None:
+    peer = await t.connect(greet=False)
+    await peer.meet()
+    await trio.sleep(LATE_HELLO_S)
+    began = trio.current_time()
+    await peer.say_hello()
+    await peer.refused(0, "C-5", ErrorCode.HANDSHAKE_TIMEOUT, within=HANDSHAKE_TIMEOUT_S + 2)
+    waited_s = peer.arrivals[-1].at - began
+    if waited_s > HANDSHAKE_TIMEOUT_S - 1:
+        wanted = f"{HANDSHAKE_TIMEOUT_S - LATE_HELLO_S:g} s after HELLO"
+        raise Failed("C-5", "HELLO restarted the handshake timeout", wanted, f"{waited_s:.1f} s", timed=True)
+
+
+WALKS = (
+    (Role.CLIENT, _client, "opening streaming ended"),
+    (Role.CLIENT, _resuming_client, "resuming resumed"),
+    (Role.LEADER, _leader, "assigning opening verifying streaming attached failing-over ended released"),
+    (Role.DRAFTER, _drafter, "paused drafting detached refused"),
+    (Role.VERIFIER, _verifier, "assigned idle ended released failed"),
+    (Role.VOTER, _voter, "following serving suspecting ended"),
+    (Role.STAGE, _stage, "seated vacated"),
+    *((role, _reconnect, "reconnected") for role in Role),
+)
+CHECKS = (
+    ("heartbeat", "The heartbeat timeout restarts and expires", "H-3 H-1", heartbeat),
+    ("frame-limit", "`max_payload` applies", "F-2 F-3", frame_limit),
+    ("flood-limit", "A burst is accepted and a flood is refused", "C-11", flood_limit),
+)
+
+for _role, _walk, _states in WALKS:
+    for _state in _states.split():
+        for _name, _title, _clauses, _check in CHECKS:
+            register(
+                TRANSITIONS,
+                _role,
+                f"{_name}-when-{_state}",
+                f"{_title} (state: {_state})",
+                _clauses,
+                partial(_in_state, check=_check, walk=_walk, state=_state),
+                extension="quorum" if _walk is _resuming_client else "",
+            )
+for _role in EVERY:
+    _title = "The flood allowance refills, and the handshake timeout ends with the handshake"
+    register(TRANSITIONS, _role, "allowance-refills", _title, "C-11 C-5", allowance_refills, waits=2 * REFILL_S)
+    _title = "HELLO does not restart the handshake timeout"
+    register(TRANSITIONS, _role, "handshake-timer", _title, "C-5", handshake_timer, waits=HANDSHAKE_TIMEOUT_S)

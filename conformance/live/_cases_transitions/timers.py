@@ -1,0 +1,227 @@
+"""Timeouts of a session stop at a recovery, and start from zero at the next failure.
+
+Their lengths are the node's choice, so a case first measures one in a session without a recovery.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import trio
+
+from conformance.case import Level
+from conformance.live import hands
+from conformance.live._dimensions import TRANSITIONS, WITH_VOTERS, Check, register
+from conformance.live._quorum_stepping import (
+    SteppedVerifier,
+    asked,
+    error_of,
+    founded,
+    founding,
+    part,
+    voters_only_here,
+)
+from conformance.live._session_helpers import VerdictGate, expect_session_error, under_way
+from conformance.live.cases_leader import solo
+from conformance.live.cases_quorum import quorum_session
+from conformance.live.cases_takeover import TURN, scene
+from conformance.live.members import member
+from conformance.live.serving import serve_resumable
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee
+from conformance.live.voting import resume_at
+from conformance.verdict import Failed, Skipped
+from dsdproto.registry import DismissReason, ErrorCode, Role
+from dsdproto.wire import messages as m
+
+MAX_TIMEOUT_S = 30.0
+OUTAGE = 0.5
+"""The length of the first outage, as a fraction of the timeout."""
+MIN_RATIO = 0.7
+"""A timeout that does not restart has at most 1 - OUTAGE of its length left."""
+Outage = Callable[[LiveTestee, float | None], Awaitable[float]]
+"""Recovers from an outage of so many seconds, if any, and returns how long the node then tolerates the next one."""
+
+
+async def _seconds(expiry: Awaitable[object]) -> float:
+    began = trio.current_time()
+    await expiry
+    return trio.current_time() - began
+
+
+async def _without_verifier(t: LiveTestee, outage_s: float | None) -> float:
+    verifier, stream = await under_way(t, solo(t), VerdictGate(0))
+    if outage_s is not None:
+        await verifier.peer.hang_up()
+        await trio.sleep(outage_s)
+        verifier = await hands.verifier(t, t.own_model(), twist=VerdictGate(1))
+        await stream.step()
+    await verifier.peer.hang_up()
+    return await _seconds(expect_session_error(stream, "L-4", ErrorCode.VERIFIER_LOST, MAX_TIMEOUT_S))
+
+
+async def _without_majority(t: LiveTestee, outage_s: float | None) -> float:
+    if outage_s is None:
+        await voters_only_here(t)
+    verifier = await SteppedVerifier.connect(t)
+    session = quorum_session(t)
+    stream, voter, other = await founded(t, session)
+    await other.peer.hang_up()
+    if outage_s is not None:
+        await voter.peer.hang_up()
+        await trio.sleep(outage_s)
+        voter = await asked(await t.connect(Role.VOTER, identity=voter.peer.identity), session, "Q-44")
+        await voter.report()
+        verifier.allow(1)
+        await voter.vote(await voter.hears(m.Prepare, "Q-33"))
+        await stream.step()
+        await trio.sleep(outage_s / 2)  # A leader may check for a majority only periodically.
+    await voter.peer.hang_up()
+    return await _seconds(expect_session_error(stream, "Q-43", ErrorCode.QUORUM_LOST, MAX_TIMEOUT_S))
+
+
+async def _without_vote(t: LiveTestee, outage_s: float | None) -> float:
+    """The other voter keeps the majority."""
+    if outage_s is None:
+        await voters_only_here(t)
+    verifier = await SteppedVerifier.connect(t)
+    other = await member(t, t.own_model())
+    peer = await t.connect(Role.VOTER)
+    session = quorum_session(t)
+    await open_stream(t, session)
+    voter = await asked(peer, session, "Q-30")
+    await voter.report()
+    verifier.allow(1)
+    prepare = await voter.hears(m.Prepare, "Q-33")
+    if outage_s is not None:
+        await trio.sleep(outage_s)
+        await voter.vote(prepare)
+        verifier.allow(2)
+        await voter.hears(m.Prepare, "Q-33")
+    seconds = await _seconds(voter.hears(m.Error, "Q-44"))
+    await peer.hang_up()
+    await other.peer.hang_up()
+    return seconds
+
+
+async def _silent_voter(t: LiveTestee, outage_s: float | None) -> float:
+    if Role.LEADER in (await t.hello()).roles:
+        raise Skipped("the node is also a leader, and would enlist this case's voters")
+    serving = await serve_resumable(t)
+    await serving.start()
+    await serving.interrupt()
+    await serving.start()
+    if outage_s is not None:
+        await trio.sleep(outage_s)
+        await serving.send(1)
+    return await _seconds(serving.peer.refused(serving.channel, "Q-53", ErrorCode.COMPUTE_FAILED, within=MAX_TIMEOUT_S))
+
+
+async def restarts(t: LiveTestee, *, outage: Outage, clause: str) -> None:
+    first_s = await outage(t, None)
+    t.forget_own_model()
+    second_s = await outage(t, OUTAGE * first_s)
+    if second_s < MIN_RATIO * first_s:
+        said = "the timeout does not restart after a recovery"
+        raise Failed(clause, said, f"about {first_s:.1f} s, as without one", f"{second_s:.1f} s", timed=True)
+
+
+async def enlist_timeout(t: LiveTestee) -> None:
+    await voters_only_here(t)
+    await SteppedVerifier.connect(t)
+    session = quorum_session(t)
+    _, silent, other = await founding(t, session)
+    await other.report()
+    await silent.hears(m.Error, "Q-44")
+    again = await asked(silent.peer, session, "Q-44")
+    await again.hears(m.Error, "Q-44")
+
+
+async def resigns_after_takeover(t: LiveTestee, *, lost: Role) -> None:
+    await t.need_role(Role.VOTER)
+    before = await scene(t)
+    verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))
+    peer = await t.connect(Role.VOTER, identity=before.group.last)
+    await part(before.leading.peer)
+    voter = await asked(peer, before.group.session, "Q-41", within=TURN)
+    await voter.report()
+    channel, _ = await verifier.opening(m.Assign, "Q-30")
+    await verifier.send(hands.VerifierHand(t, verifier, t.own_model()).assigned(), channel)
+    await verifier.expect(m.Verify, channel, "L-6")
+    prepare = await voter.hears(m.Prepare, "Q-32")
+    await voter.vote(prepare)
+    await voter.told(prepare.height, "Q-39")
+    if lost is Role.VOTER:
+        await peer.hang_up()
+        await verifier.expect(m.Release, channel, "Q-43", within=MAX_TIMEOUT_S)
+    else:
+        await verifier.hang_up()
+        await peer.expect(m.Dismiss, voter.channel, "Q-43", within=MAX_TIMEOUT_S)
+
+
+async def suspects_again(t: LiveTestee, *, how: str) -> None:
+    """After a failed takeover, a later leader stores a block and is lost too."""
+    before = await scene(t)
+    group = before.group
+    await hands.verifier(t, t.own_model())
+    peer = await t.connect(Role.VOTER, identity=group.last)
+    await part(before.leading.peer)
+    attempt = await asked(peer, group.session, "Q-41", within=TURN)
+    await attempt.say(error_of(ErrorCode.VIEW_STALE))
+    view = 30
+    leading = await group.lead(view)
+    await leading.prepare(before.log, (group.session.say(before.log),))
+    if how == "resignation":
+        await leading.dismiss(int(DismissReason.RESIGNED))
+    elif how == "error":
+        await leading.peer.send(error_of(ErrorCode.COMPUTE_FAILED), leading.channel)
+    else:
+        await leading.peer.hang_up()
+    # Any later view will do: the node skips one if its leader is still busy with the failed attempt.
+    await asked(peer, group.session, "Q-41", within=TURN, skip=range(view))
+
+
+async def keeps_suspecting(t: LiveTestee, *, message: str) -> None:
+    """Only an accepted ENLIST ends the suspicion (Q-40). The verifier comes last, so no takeover precedes it."""
+    before = await scene(t)
+    group = before.group
+    peer = await t.connect(Role.CLIENT, Role.LEADER, Role.VOTER, identity=group.last)
+    await part(before.leading.peer)
+    if message == "resume":
+        await (await resume_at(peer, group, before.prompt)).started()
+    else:
+        channel = await peer.open(group.enlist_of(0), remark="for another member's view")
+        await peer.refused(channel, "Q-11", ErrorCode.LEDGER_MISMATCH)
+    await hands.verifier(t, t.own_model())
+    await asked(peer, group.session, "Q-41", within=TURN)
+
+
+TIMERS = (
+    (Role.LEADER, "verifier", "L-4", _without_verifier, {"waits": 25.0, "timeout": 120.0}),
+    (Role.LEADER, "resignation", "Q-43", _without_majority, WITH_VOTERS),
+    (Role.LEADER, "vote", "Q-44", _without_vote, WITH_VOTERS),
+    (Role.CLIENT, "silence", "Q-53", _silent_voter, {"waits": 13.0, "timeout": 120.0, "level": Level.SHOULD}),
+)
+
+
+def _with_voters(role: Role, name: str, title: str, clauses: str, check: Check) -> None:
+    register(TRANSITIONS, role, name, title, clauses, check, **WITH_VOTERS)
+
+
+for _role, _name, _clause, _outage, _options in TIMERS:
+    _title = f"The {_name} timeout restarts after a recovery, and expires again"
+    _check = partial(restarts, outage=_outage, clause=_clause)
+    register(TRANSITIONS, _role, f"{_name}-timer-restarts", _title, _clause, _check, **_options)
+_with_voters(Role.LEADER, "enlist-timer-restarts", "A repeated ENLIST also times out", "Q-44", enlist_timeout)
+for _lost, _name in ((Role.VOTER, "resignation"), (Role.VERIFIER, "verifier")):
+    _title = f"The {_name} timeout also applies in a later view"
+    _check = partial(resigns_after_takeover, lost=_lost)
+    _with_voters(Role.LEADER, f"{_name}-timer-after-takeover", _title, "Q-43", _check)
+for _how in ("resignation", "error", "disconnect"):
+    _title = f"Suspicion restarts with a new leader (after: {_how})"
+    _with_voters(Role.VOTER, f"suspicion-after-{_how}", _title, "Q-41 Q-42", partial(suspects_again, how=_how))
+for _name in ("refused-enlist", "resume"):
+    _title = f"A voter keeps suspecting (after: {_name})"
+    _check = partial(keeps_suspecting, message=_name)
+    _with_voters(Role.VOTER, f"suspicion-after-{_name}", _title, "Q-41 Q-42", _check)

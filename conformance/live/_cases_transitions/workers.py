@@ -1,0 +1,127 @@
+"""Drafters, verifiers and stages: a session's limits hold on its next channel, and the channel's counters restart."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import trio
+
+from conformance.live._dimensions import TRANSITIONS, register, require_payload
+from conformance.live._quorum_stepping import error_of, part
+from conformance.live._session_helpers import WATCH_S
+from conformance.live.drafting import attach
+from conformance.live.peer import Peer
+from conformance.live.seating import chain, seat
+from conformance.live.testee import LiveTestee
+from conformance.live.verifying import assign
+from conformance.verdict import Skipped
+from dsdproto.registry import DetachReason, ErrorCode, Role
+from dsdproto.wire import messages as m
+
+Interrupt = Callable[[LiveTestee, Peer, int], Awaitable[Peer]]
+"""Closes a channel, and returns the link on which to continue."""
+MAX_FILLED_CONTEXT = 1 << 17
+CLOSING = {
+    Role.DRAFTER: m.Detach(reason=int(DetachReason.LEAVING)),
+    Role.VERIFIER: m.Release(),
+    Role.STAGE: m.Vacate(),
+}
+
+
+async def _close(t: LiveTestee, peer: Peer, channel: int) -> Peer:
+    await peer.send(CLOSING[t.role], channel)
+    return peer
+
+
+async def _error(t: LiveTestee, peer: Peer, channel: int) -> Peer:
+    await peer.send(error_of(ErrorCode.COMPUTE_FAILED), channel)
+    return peer
+
+
+async def _reconnect(t: LiveTestee, peer: Peer, channel: int) -> Peer:
+    await part(peer)
+    return await t.connect(identity=peer.identity, instance=peer.hello.instance, features=peer.hello.features)
+
+
+async def verifier_length(t: LiveTestee, *, interrupt: Interrupt, fills_context: bool = False) -> None:
+    peer = await t.connect()
+    if fills_context:
+        context = await t.max_context()
+        if context > MAX_FILLED_CONTEXT:
+            raise Skipped(f"a max_context of {context} takes too long to fill (S-9)")
+        require_payload(peer, context)
+        session = await t.session(prompt=(5,) * (context - 4))
+    else:
+        session = await t.session(max_tokens=4)
+    work = await assign(peer, session)
+    for _ in range(2):
+        await work.ask()
+        work = await assign(await interrupt(t, work.peer, work.channel), session)
+    while session.finish_at(session.tokens) is None:
+        await work.ask(session.drafts(min(4, session.max_context - session.position)))
+    await work.peer.send(work.request(), work.channel, "after the end of the stream", wild=True)
+    await work.peer.refused(work.channel, "V-3", ErrorCode.MESSAGE_UNEXPECTED)
+
+
+async def drafter_credit(t: LiveTestee, *, interrupt: Interrupt) -> None:
+    """The first channel ends with its credit in use, and the second has less."""
+    session = await t.session(max_tokens=60)
+    model = await t.model()
+    first = await attach(await t.connect(), session, model, credit=8)
+    await first.chance()
+    peer = await interrupt(t, first.peer, first.channel)
+    if peer is first.peer:  # D-13 forbids attaching the same session again on this link.
+        session = replace(session, id=t.rng.randbytes(16))
+    second = await attach(peer, session, model, credit=2)
+    await second.works()
+    await trio.sleep(WATCH_S)
+    await second.take_waiting()
+    await second.follows()
+
+
+async def stage_limit(t: LiveTestee, *, interrupt: Interrupt, limit: str) -> None:
+    first = await seat(t)
+    await first.compute(chain([5, 6, 7, 4]))
+    smaller: dict[str, Any] = {limit: 2}
+    second = await seat(t, await interrupt(t, first.peer, first.channel), **smaller)
+    await second.compute(chain([6, 5]))
+    rows = second.rows_of([(2, 1, 5), (3, 2, 5)])
+    await second.peer.send(rows, second.channel, f"beyond `{limit}`", wild=True)
+    await second.peer.refused(second.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
+
+
+async def pause_holds(t: LiveTestee, *, tokens: int, window: int | None) -> None:
+    """The credit is lowered to 0, and a later ADVANCE omits it."""
+    session = await t.session(max_tokens=60)
+    work = await attach(await t.connect(), session, await t.model(), credit=1)
+    await work.gather(1)
+    await work.advance((), credit=0)
+    await work.advance(session.other(session.tokens))
+    await work.advance(session.ahead(tokens), window=window)
+    await work.peer.alive("H-2")
+    await work.peer.silent(work.channel, "D-6", WATCH_S)
+    await work.advance((), credit=1)
+    await work.gather(1)
+
+
+INTERRUPTIONS = {"close": _close, "error": _error, "reconnect": _reconnect}
+CHECKS: tuple[tuple[Role, str, str, str, Callable[..., Awaitable[None]]], ...] = (
+    (Role.VERIFIER, "length", "Rounds restart, but `max_tokens` does not", "S-9 V-2 V-3", verifier_length),
+    (Role.VERIFIER, "context", "`max_context` still applies", "S-9", partial(verifier_length, fills_context=True)),
+    (Role.DRAFTER, "credit", "Credit and draft token numbers restart", "D-6 D-4", drafter_credit),
+    (Role.STAGE, "slots", "The new seat's `slots` applies", "LY-3 LY-4", partial(stage_limit, limit="slots")),
+    (Role.STAGE, "context", "The new seat's context applies", "LY-3 LY-4", partial(stage_limit, limit="max_context")),
+)
+ADVANCES = {"tokens": (2, None), "window": (0, 8), "tokens-and-window": (2, 8)}
+
+for _role, _name, _title, _clauses, _check in CHECKS:
+    for _how, _interrupt in INTERRUPTIONS.items():
+        _bound = partial(_check, interrupt=_interrupt)
+        register(TRANSITIONS, _role, f"{_name}-after-{_how}", f"{_title} (after: {_how})", _clauses, _bound)
+for _name, (_tokens, _window) in ADVANCES.items():
+    _title = f"A credit of 0 holds after an ADVANCE with only {_name.replace('-', ' ')}"
+    _check = partial(pause_holds, tokens=_tokens, window=_window)
+    register(TRANSITIONS, Role.DRAFTER, f"pause-after-{_name}", _title, "D-6", _check)
