@@ -54,6 +54,8 @@ class _Download:
 class ImageTransfer(Speaker):
     """One node's uploads and downloads. After each call, run :meth:`advance` and take the effects."""
 
+    max_retention_s: float = DEFAULT_RETENTION_S
+    """the operator's limit for cached prefixes, which also applies to rows"""
     downloads: dict[Key, _Download] = field(default_factory=dict)
     _uploads: dict[Key, tuple[Image, ...]] = field(default_factory=dict)
     _allowance: dict[Key, int] = field(default_factory=dict)
@@ -184,10 +186,11 @@ class ImageTransfer(Speaker):
 
     def _finish(self, key: Key, download: _Download, now: float) -> list[Received]:
         del self.downloads[key]
-        if download.domain is not None:
+        retention_s = min(DEFAULT_RETENTION_S, self.max_retention_s)
+        if download.domain is not None and retention_s:
             for image, rows in download.complete.items():
                 self._cache.pop((key[0], download.domain, image), None)
-                self._cache[key[0], download.domain, image] = (rows, now + DEFAULT_RETENTION_S)
+                self._cache[key[0], download.domain, image] = (rows, now + retention_s)
         size = sum([len(rows) for rows, _ in self._cache.values()])
         while size > MAX_CACHE_BYTES or len(self._cache) > MAX_CACHE_ENTRIES:
             size -= len(self._cache.pop(next(iter(self._cache)))[0])

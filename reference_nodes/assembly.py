@@ -28,6 +28,7 @@ from dsdpmodels.files.models_store import locate, locate_some
 from dsdpmodels.files.served import remember
 from dsdpmodels.loading import layers_of
 from dsdpmodels.room import NoRoom, check_room, wanted
+from dsdproto._image_transfer import ImageTransfer
 from dsdproto.effects import Effect
 from dsdproto.node import NodeMachine, RoleMachine
 from dsdproto.registry import MAX_PAYLOAD, VERSION, Feature, Role
@@ -183,7 +184,7 @@ def machine_of(
     config: NodeConfig, hello: Hello, loaded: Mapping[Role, Any], notary: Notary | None = None
 ) -> NodeMachine:
     """All its role machines. ``notary``: signs what its verifier verifies."""
-    machine = NodeMachine(hello)
+    machine = NodeMachine(hello, _images=ImageTransfer(max_retention_s=config.max_retention_s))
     for role in (Role.CLIENT, Role.LEADER, Role.VOTER):
         if role in config.roles:
             machine.roles[role] = role_machine(config, machine, role)

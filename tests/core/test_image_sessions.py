@@ -170,12 +170,13 @@ def test_each_distinct_image_is_sent_once(shapes):
     assert sent == sum(128 * hidden for _, hidden in set(shapes))
 
 
-def test_cached_rows_expire():
-    receiver = ImageTransfer()
+@pytest.mark.parametrize(("limit_s", "expiry_s"), [(0, 0), (60, 60), (86_400, DEFAULT_RETENTION_S)])
+def test_cached_rows_expire(limit_s, expiry_s):
+    receiver = ImageTransfer(max_retention_s=limit_s)
     terms = with_pictures(image(1))
-    assert [transfer(receiver, terms, channel)[1] for channel in (1, 3)] == [800, 0]
-    receiver.timer_fired(DEFAULT_RETENTION_S)
-    assert transfer(receiver, terms, 5, DEFAULT_RETENTION_S)[1] == 800
+    assert [transfer(receiver, terms, channel)[1] for channel in (1, 3)] == [800, 0 if limit_s else 800]
+    receiver.timer_fired(expiry_s)
+    assert transfer(receiver, terms, 5, expiry_s)[1] == 800
 
 
 def test_cached_digest_does_not_match_another_shape():
