@@ -17,7 +17,7 @@ def awaited(coordinates: bytes | None) -> int:
 
 
 def continues(before: Rows, rows: Rows) -> bool:
-    """Return whether ``rows`` goes on with the run that ``before`` left incomplete."""
+    """Return whether ``rows`` continues the run that ``before`` left incomplete."""
     if rows.coordinates is None or rows.parents[0] != before.slots[-1]:
         return False
     return awaited(rows.coordinates[:ENTRY_BYTES]) == awaited(before.coordinates) - 1

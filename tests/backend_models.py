@@ -98,7 +98,7 @@ def write_model(
 
 
 def free_memory(monkeypatch: pytest.MonkeyPatch, room: float) -> None:
-    """Let this machine have so many bytes for layers of a model, and choose them without a cache in mind."""
+    """Mock ``room`` bytes of free memory for model layers, with nothing reserved for a KV cache."""
     monkeypatch.setattr(opening, "USEFUL", -memory.ROOM)
     monkeypatch.setattr(memory, "taken_bytes", lambda: 0)
     monkeypatch.setattr(memory, "free_bytes", lambda: int(room / portion.FILLED))

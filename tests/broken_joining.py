@@ -1,4 +1,4 @@
-"""``python tests/broken_joining.py FAULT token|join|fleet ...``: the reference's commands with one fault in them."""
+"""``python tests/broken_joining.py FAULT token|join|fleet ...``: the reference commands with one injected fault."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def none() -> None:
 
 
 def changed(module: Any, name: str, **arguments: Any) -> None:
-    """The function gets these arguments, whatever its caller says."""
+    """Patch a function so that these arguments override the caller's."""
     function = getattr(module, name)
     setattr(module, name, lambda *given, **named: function(*given, **named | arguments))
 
@@ -206,14 +206,14 @@ def renewal_drops_roles() -> None:
 
 
 def fleet(home: str, port: str) -> int:
-    """What ``--fleet-command`` asks for."""
+    """Implement the ``--fleet-command`` interface."""
     main(["init", "--home", home])
     main(["token", "--home", home, "--fleet", "2", "--roles", "drafter", "--advertise", f"127.0.0.1:{port}"])
     sys.stdout.flush()
     return main(["serve", "--home", home, "--roles", "leader", "--host", "127.0.0.1", "--port", port, "--no-mdns"])
 
 
-# ---------------------------------------------------------------- newcomers
+# ---------------------------------------------------------------- joining nodes
 
 
 @fault

@@ -1,4 +1,4 @@
-"""A small cluster of TM-1 nodes in a simulated world, for tests of whole sessions."""
+"""A small simulated cluster for end-to-end session tests. Its nodes run TM-1, the deterministic test model."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def offer(
 
 
 def holds(first: int, last: int, slots: int | None = None, digest: bytes = bytes(32), text: str = "tm-1") -> ModelOffer:
-    """The offer of a stage; ``text``: under what it computes."""
+    """Return a pipeline stage's offer. ``text`` identifies its numerics."""
     model = offer(Role.STAGE, f"tm-1:{TARGET}")
     held = {"layers": (first, last), "digests": digest * (last - first), "slots": slots}
     return replace(model, max_context=8192, profile_text=text, **held)
@@ -113,7 +113,7 @@ def contract(
 
 
 def alone(contract: Contract, options: str = TARGET) -> tuple[int, ...]:
-    """The target alone, one token at a time: what every stream must equal."""
+    """Decode with the target only, one token at a time. Every stream must equal this output."""
     sampling, asked = contract.sampling, parameters_of(contract) or Parameters()
     chosen = SamplingParameters(sampling.temperature, sampling.top_k, sampling.top_p, asked.min_p or 0)
     sampler = CoupledSampler(chosen, sampling.seed)
@@ -137,7 +137,7 @@ def alone(contract: Contract, options: str = TARGET) -> tuple[int, ...]:
 
 
 class Cluster:
-    """World plus shorthand: target nodes, drafter nodes, a client, and the streams that the client saw."""
+    """A simulated world with helpers to add targets and drafters, and a client that records its streams."""
 
     def __init__(self, *, delay: float = 0.001, leader: LeaderConfig | None = None) -> None:
         self.world = World()
@@ -164,7 +164,7 @@ class Cluster:
         profile: bytes = b"\x01" * 32,
         **config: Any,
     ) -> Leader | None:
-        """A verifier node, by default with the leader role on board."""
+        """Add a verifier node, which by default also has the leader role."""
         models = [offer(Role.VERIFIER, f"tm-1:{options}", profile=profile)]
         roles = [Role.VERIFIER] + [Role.LEADER] * leads + [Role.VOTER] * votes
         machine = NodeMachine(hello(name, roles, models))
@@ -198,10 +198,10 @@ class Cluster:
         step: Callable[[Any], float] = lambda work: FORWARD / 4 if isinstance(work, VerifyWork) else 0.0,
         **config: Any,
     ) -> Head:
-        """A verifier node with the first layers of the target; its leader, if it has one, as well.
+        """Add a pipeline head: a verifier node with the target's first layers, and optionally a leader.
 
-        :param forwards: under way at one time; more than one: computed by the engine that real models have.
-        :param step: seconds that a piece of the model's work takes.
+        :param forwards: concurrent forward passes. More than one selects the executor that real models use.
+        :param step: seconds per unit of model work.
         """
         model = offer(Role.VERIFIER, f"tm-1:{TARGET}", profile=profile)
         table = HeadTable(TestModel.parse(model.name), own, slots)
@@ -266,7 +266,7 @@ class Cluster:
         context: int | None = None,
         **config: Any,
     ) -> Drafter:
-        """A TM-1 drafter that agrees with the target as often as ``agreement`` says, connected to the leader."""
+        """Add a TM-1 drafter that matches the target at the rate ``agreement``, and connect it to the leader."""
         options = f"{TARGET},a={round(agreement * 65536)},d={number}"
         model = offer(Role.DRAFTER, f"tm-1:{options}", digest or VOCABULARY_DIGEST)
         model = replace(model, max_context=context or model.max_context)
@@ -309,7 +309,7 @@ class Cluster:
         return session
 
     def resume(self, session: bytes, name: str) -> None:
-        """Take an interrupted session to the voter on node ``name``."""
+        """Resume an interrupted session at the voter on node ``name``."""
         node = self.world.nodes["client"]
         links = [link for link, up in node.machine.links.items() if up.peer.node_id.rstrip(b"\0") == name.encode()]
         if not links:
@@ -324,7 +324,7 @@ class Cluster:
         assert ended, f"nothing left to happen, but sessions are open: {[s for s in sessions if s not in self.ends]}"
 
     def check(self, session: bytes, contract: Contract) -> Completed:
-        """The finished stream is the target's own, to the client and in the leader's store."""
+        """Assert that the client's stream and the leader's stored stream equal the target-only output."""
         end = self.ends[session]
         assert isinstance(end, Completed), end
         check_stream(self.streams[session], alone(contract), complete=True)

@@ -22,7 +22,7 @@ NAMES = ("ada", "bob", "cid")
 HELLOS = {name: hello(name, [Role.LEADER, Role.VOTER], []) for name in (*NAMES, "eve")}
 GROUP = tuple(HELLOS[name].node_id for name in NAMES)
 ADA, BOB, CID, EVE = 1, 2, 3, 4
-"""links of a voter to others, by their leader"""
+"""the voter's link ids, named after the leader at the other end"""
 
 
 def enlist(view: int = 0, committed: int = PROMPT, **more: Any) -> Enlist:
@@ -72,7 +72,7 @@ def ledger(promised: int = 0) -> Ledger:
 
 
 class Bench:
-    """One voter, ``bob``'s by default, with links to the others; performs what is stored when told to."""
+    """A harness for one voter (``bob`` by default), linked to its group. Writes complete only on ``sync``."""
 
     def __init__(self, name: str = "bob", config: VoterConfig | None = None, voter: Voter | None = None) -> None:
         self.voter = voter or Voter(config or VoterConfig(), HELLOS[name].node_id)
@@ -85,7 +85,7 @@ class Bench:
         self.do(LinkUp(LOCAL_FAR, HELLOS[name], frozenset(), False))
 
     def do(self, event: Any) -> list[Effect]:
-        """Give the voter an event; what is to be stored waits in ``pending``."""
+        """Pass an event to the voter, and queue its writes in ``pending``."""
         effects = self.voter.handle(event, self.now)
         self.pending += [effect for effect in effects if isinstance(effect, Persist)]
         return effects
@@ -94,21 +94,21 @@ class Bench:
         return self.do(Received(link, channel, message))
 
     def sync(self) -> list[Effect]:
-        """Everything pending is durable: what waited for it."""
+        """Complete all pending writes, and return the effects that waited for them."""
         then = [effect for persist in self.pending for effect in persist.then]
         self.disk += [persist.record for persist in self.pending]
         self.pending.clear()
         return then
 
     def say(self, link: int, channel: int, message: Any) -> list[Any]:
-        """Give the voter a message, let it store, and return the messages that it sends, refusals as they are."""
+        """Deliver a message, complete the writes, and return the voter's replies and errors."""
         effects = self.get(link, channel, message)
         found: list[Any] = [effect for effect in effects if isinstance(effect, (Send, Refuse))]
         return [effect.error if isinstance(effect, Refuse) else effect.message for effect in found + self.sync()]
 
 
 def refusal(answers: list[Any]) -> tuple[ErrorCode, str]:
-    """Code and clause of the one refusal among answers."""
+    """Return the code and clause of the only error in ``answers``."""
     errors = [answer for answer in answers if hasattr(answer, "clause")]
     assert len(errors) == 1, answers
     return errors[0].code, errors[0].clause

@@ -20,18 +20,18 @@ from hypothesis import HealthCheck, settings
 # Before torch is imported anywhere: several threads on two shared cores wait for each other most of the time.
 for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ.setdefault(_name, "1")
-os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # where a test asks for more, they don't wait by running
+os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # no busy-waiting in tests that use more threads
 
-# llama.cpp reads it once in a process. Its own server, which benchmarks compare with, would choose products with other
-# bits for all.
+# llama.cpp reads this once per process. Otherwise its server, the benchmarks' baseline, would select matrix kernels
+# with different rounding for every test.
 os.environ["GGML_CPU_TILED_MM"] = "0"
 
-# Whatever reads models by name finds what is on this machine, or says so. Tests of fetching bring a hub of their own.
-# Workers of pytest-xdist inherit this environment, so the user's own setting is passed on under another name.
+# Model names resolve to local files or fail. Download tests run their own mock hub.
+# pytest-xdist workers inherit this environment, so the user's setting is passed on under another name.
 _USER_OFFLINE = os.environ.setdefault("DSDP_TESTS_USER_OFFLINE", os.environ.get("HF_HUB_OFFLINE", "0"))
 _OUTSIDE = os.environ | {"HF_HUB_OFFLINE": _USER_OFFLINE}
 os.environ["HF_HUB_OFFLINE"] = "1"
-os.environ["DSDP_NO_GPU"] = "1"  # tests expect the CPU's engines and bits, on a machine with a GPU too
+os.environ["DSDP_NO_GPU"] = "1"  # tests expect CPU engines and numerics, even on a machine with a GPU
 
 # Nodes register the models that they serve, so each run has its own data directory. Its workers inherit it.
 if "DSDP_TESTS_USER_HOME" not in os.environ:
@@ -42,7 +42,7 @@ if "DSDP_TESTS_USER_HOME" not in os.environ:
 # All processes and runs in a checkout share compiled kernels. `--cache-clear` and `make clean` remove them.
 os.environ.setdefault("DSDP_CACHE", str(Path(__file__).parents[1] / ".pytest_cache" / "d" / "dsdp"))
 
-# No test fails by the clock: on a fresh machine the first draw of a text builds Hypothesis's tables of Unicode.
+# Disable time limits: on a fresh machine, Hypothesis builds its Unicode tables during the first text draw.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
 
@@ -66,7 +66,7 @@ LONG = (
 )
 """The longest files. They begin first, so that no process is left alone with one at the end."""
 TIMEOUTS_S = {"campaign": 0, "vllm": 7200, "programs": 7200, "platforms": 7200, "slow": 3600}
-"""By mark, in place of ``timeout`` in pyproject.toml; 0: none."""
+"""Timeouts by marker, overriding ``timeout`` in pyproject.toml. 0 means no timeout."""
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
@@ -85,7 +85,7 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-@pytest.hookimpl(tryfirst=True)  # before `-m` chooses
+@pytest.hookimpl(tryfirst=True)  # before `-m` deselects tests
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     def place(item: pytest.Item) -> int:
         path = item.path.as_posix()
@@ -103,7 +103,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _mark_unusual_cases(items: list[pytest.Item]) -> set[str]:
-    """Of a test that is marked ``usual(*ids)``, all other cases become slow tests. Gives the ids that name no case."""
+    """Mark as slow every case not listed in its test's ``usual(*ids)`` marker. Return the ids that match no case."""
     named, found = set(), set()
     for item in items:
         if usual := item.get_closest_marker("usual"):
@@ -121,8 +121,9 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 
 def _leave_alone_what_is_there() -> None:
-    """Modules and collected tests stay until the end. Each full collection, and the simulator begins every run with
-    one, would look through a million such objects.
+    """Exclude modules and collected tests from garbage collection.
+
+    The simulator starts each run with a full collection, which would scan a million such long-lived objects.
     """
     gc.collect()
     gc.freeze()

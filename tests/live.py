@@ -1,4 +1,8 @@
-"""Real nodes on loopback for tests: identities, configurations, the target alone, and a brake on the verifier."""
+"""Helpers for tests with real nodes on loopback.
+
+`Town` creates a cluster's identities and configurations, `Stranger` is a scripted peer, `Brake` pauses a verifier, and
+`alone` computes the expected output. Nodes run TM-1, the deterministic test model.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ from reference_nodes.trust import Cluster, NodeIdentity, create_identity, init_c
 TARGET = "tm-1:v=512,s=7"
 PROMPT = (3, 1, 4, 1, 5)
 HANG = 60.0
-"""Seconds after which a test counts as hung; nothing is timed against it."""
+"""Timeout in seconds for detecting hangs. It is not a performance bound."""
 GRACE = 0.5
 """Seconds that a verdict waits for drafts."""
 
@@ -56,7 +60,7 @@ def contract(
 
 
 def alone(contract: Contract, name: str = TARGET) -> tuple[int, ...]:
-    """The target alone, one token at a time: what every stream must equal."""
+    """Decode with the target only, one token at a time. Every stream must equal this output."""
     sampling = contract.sampling
     sampler = CoupledSampler(SamplingParameters(sampling.temperature, sampling.top_k, sampling.top_p), sampling.seed)
     model = TestModel.parse(name).target
@@ -70,7 +74,7 @@ def alone(contract: Contract, name: str = TARGET) -> tuple[int, ...]:
 
 
 def in_trio(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Run an asynchronous test, and end it where it hangs."""
+    """Run an async test in Trio, with a timeout."""
 
     @functools.wraps(test)
     def run(**values: Any) -> None:
@@ -85,7 +89,7 @@ def in_trio(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
 @dataclass
 class Town:
-    """A cluster of its own in a temporary directory."""
+    """An isolated cluster in a temporary directory."""
 
     home: Path
     cluster: Cluster
@@ -113,7 +117,7 @@ class Town:
 
 
 class Guest:
-    """A node that a test can end out of turn: it lives in a task of its own."""
+    """A node that runs in its own task, so that a test can stop it at any time."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -133,15 +137,15 @@ class Guest:
         guest._left.set()
 
     async def leave(self) -> None:
-        """End the node in good order."""
+        """Shut down the node gracefully."""
         self._leave.set()
         await self._left.wait()
 
 
 class Stranger:
-    """A peer that speaks the wire by hand: proper TLS and HELLO, and after that whatever a test wants.
+    """A scripted peer that completes TLS and HELLO, and then sends whatever the test wants.
 
-    A connection checks what *it* sends, so nonsense goes out through :meth:`frame` or :meth:`raw`.
+    A connection validates outgoing messages, so send invalid ones with :meth:`frame` or :meth:`raw`.
     """
 
     def __init__(self, identity: NodeIdentity, opened: Opened, hello: Hello) -> None:
@@ -183,7 +187,7 @@ class Stranger:
         return event
 
     async def end(self) -> str:
-        """Wait for the end of the link; why it came."""
+        """Wait for the link to close, and return the reason."""
         while not isinstance(event := await self.event(), LinkDown):
             continue
         return event.reason
@@ -193,7 +197,7 @@ class Stranger:
         await self.flush()
 
     async def frame(self, channel: int, message: Any) -> None:
-        """A well-formed message, legal or not."""
+        """Send a well-formed message, even if the protocol forbids it here."""
         await self.raw(encode_message(channel, message))
 
     async def raw(self, data: bytes) -> None:
@@ -205,11 +209,11 @@ class Stranger:
 
 
 class Brake:
-    """Between the verifier's executor and its host: gives a verdict back only when the test's conditions hold.
+    """Wraps a verifier's executor, and holds each verdict until the test's conditions are met.
 
-    With ``wait_for_drafts`` some attached drafter gets to have its say about each prefix, whoever is faster: a forward
-    of TM-1 takes microseconds, and no drafter across a network would ever be of use otherwise. :meth:`stop` holds all
-    verdicts at or beyond a position, so that a test can act in the middle of a stream.
+    With ``wait_for_drafts``, an attached drafter gets to propose for each prefix. TM-1 takes microseconds per pass, so
+    remote drafts would otherwise always be late. :meth:`stop` holds all verdicts from a position on, so that a test can
+    act mid-stream.
     """
 
     inline = False
@@ -247,11 +251,11 @@ class Brake:
         self._stop, self._stopped, self._resume = position, trio.Event(), trio.Event()
 
     async def stopped(self) -> None:
-        """Until a verdict is held at the position of :meth:`stop`."""
+        """Wait until a verdict is held at the position given to :meth:`stop`."""
         await self._stopped.wait()
 
     def go(self, stop: int | None = None) -> None:
-        """Let go of what is held; hold again at position ``stop``."""
+        """Release held verdicts, and pause again at position ``stop``."""
         resume = self._resume
         if stop is None:
             self._stop = None
@@ -260,7 +264,7 @@ class Brake:
         resume.set()
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Until ``condition`` holds; looked at after each event of the leader's node."""
+        """Wait until ``condition`` holds. It is checked after each event on the leader's node."""
         while not condition():
             await self._changed.wait()
 
@@ -269,7 +273,7 @@ class Brake:
             self._stopped.set()
             await self._resume.wait()
         if self._wait_for_drafts:
-            # A drafter may have nothing to say for good: its drafts crossed a verdict, say, and were dropped.
+            # A proposal may never come, for example if the drafts crossed a verdict and were dropped.
             with trio.move_on_after(GRACE):
                 await self.until(self._drafts_at_hand)
 

@@ -1,4 +1,7 @@
-"""Reference nodes in processes of their own, and the suite run against them through ``--dial``."""
+"""Run the conformance suite against reference nodes in subprocesses, through ``--dial``.
+
+A "testee" is an implementation under test, and a "rung" is a conformance level.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ ROLES = {Role.LEADER: "leader,voter", Role.VOTER: "leader,voter"}
 
 @contextmanager
 def running(role: Role, directory: Path, *, listen: tuple[tuple[str, int], ...] = ()) -> Iterator[Dial]:
-    """A reference node for the suite to dial, and that dials ``listen``. It ends with the block, however that ends."""
+    """Run a reference node that accepts the suite's connections and dials ``listen``. It is always stopped on exit."""
     authority, identity = issue(directory)
     more = [part for host, port in listen for part in ("--peer", f"{host}:{port}")]
     roles = ROLES.get(role, role.name.lower())
@@ -36,7 +39,7 @@ def running(role: Role, directory: Path, *, listen: tuple[tuple[str, int], ...] 
         assert process.stdin is not None and process.stdout is not None
         try:
             port = json.loads(process.stdout.readline())["port"]
-            # A pipe that nobody reads would hold the node up.
+            # A full pipe would block the node.
             reader = threading.Thread(target=process.stdout.read, daemon=True)
             reader.start()
             yield Dial("127.0.0.1", port, authority)
@@ -47,7 +50,7 @@ def running(role: Role, directory: Path, *, listen: tuple[tuple[str, int], ...] 
 
 
 def cases_of(role: Role, *names: str) -> list[Case]:
-    """Cases of rung 3 for a role under test, all of them unless some are named (without their family)."""
+    """Return a role's level 3 cases: all, or those in ``names`` (given without their family)."""
     found = [case for case in load() if case.rung is Rung.LIVE and case.role is role]
     # These are too slow for a sample, and test_counters_and_transitions.py runs them.
     found = [case for case in found if case.family not in ("counters", "transitions")]
@@ -68,26 +71,26 @@ def judged(
 
 
 def some_cases(first: int, step: int = 8) -> pytest.MarkDecorator:
-    """For a testee that takes minutes: ``part`` is one case of ``step`` in `make test`, and each in `make slow`."""
+    """Parametrize ``part`` for a slow implementation: one case in ``step`` for `make test`, and all for `make slow`."""
     few = pytest.param(slice(first, None, step), id="some")
     return pytest.mark.parametrize("part", [few, pytest.param(slice(None), id="all", marks=pytest.mark.slow)])
 
 
 def all_cases(stages: bool = False) -> list[Case]:
-    """Those of rung 3, for every role; ``stages``: for stages too, which few testees have."""
+    """Return the level 3 cases of every role. ``stages`` adds the stage role, which few implementations have."""
     return [case for role in Role if stages or role is not Role.STAGE for case in cases_of(role)]
 
 
 def judged_exec(
     command: list[str], *, part: slice = slice(None), seed: int = 1, patience: float = 3.0, stages: bool = False
 ) -> list[Result]:
-    """Rung 3, every role, against one testee that starts its nodes itself."""
+    """Run level 3 for every role against an implementation that starts its own nodes."""
     with ExecDoor(command) as door:
         return Runner(door, Options(seed=seed, jobs=8, patience=patience)).run(all_cases(stages)[part])
 
 
 def faults(results: Iterable[Result]) -> list[str]:
-    """Whatever is neither passed nor, for a named reason, not to be asked here."""
+    """Return the results that neither passed nor were skipped for a stated reason."""
     fine = (Verdict.PASS, Verdict.SKIP, Verdict.INFO)
     return [
         f"{r.outcome.verdict} {r.case.id}: {r.outcome.reason} {r.outcome.findings} {r.outcome.trace}"

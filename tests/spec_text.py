@@ -18,7 +18,7 @@ def spec() -> str:
 
 
 def section(text: str, title: str) -> str:
-    """What stands under a heading of any level, up to the next one of that level or above."""
+    """Return the text under a heading, up to the next heading of the same or a higher level."""
     match = re.search(rf"^(#+) {re.escape(title)}\s*$", text, re.M)
     assert match, f"SPEC.md has no heading {title!r}"
     rest = text[match.end() :]
@@ -27,7 +27,7 @@ def section(text: str, title: str) -> str:
 
 
 def prose(text: str, title: str) -> str:
-    """A section as one line: where lines break is of no account."""
+    """Return a section as one line, so that line breaks do not matter."""
     return " ".join(re.sub(r"^> ?", "", section(text, title), flags=re.M).split())
 
 
@@ -45,7 +45,7 @@ def rows(text: str, title: str) -> list[list[str]]:
 
 
 def between(text: str, name: str) -> str:
-    """What stands between the two markers of a generated part."""
+    """Return the text between the two markers of a generated section."""
     match = re.search(rf"<!-- begin: {name} -->\n(.*?)\n<!-- end: {name} -->", text, re.S)
     assert match, f"SPEC.md has no part marked {name!r}"
     return match[1]

@@ -1,7 +1,7 @@
-"""A made-up run with every verdict in it, for the tests of the runner and of the reports.
+"""A synthetic conformance run with every verdict, for tests of the runner and the reports.
 
-The door hands out testees that do what the case function says; what crosses the "wire" is the worked example of
-SPEC.md, with some bytes broken.
+A fake adapter ("door") provides implementations that the case functions script. The logged traffic is the worked
+example of SPEC.md, with some bytes corrupted.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from dsdproto.registry import Role
 from dsdproto.wire.frames import encode_frame
 
 EVIL = "<script>alert(1)</script>\x1b[31m"
-"""A name that a report must not obey."""
+"""A name that reports must escape."""
 
 
 class Clock:
-    """Seconds that go on by a millisecond with each look."""
+    """A clock, in seconds, that advances by a millisecond on each read."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -92,7 +92,7 @@ class FakeDoor:
 
 
 def talk(trial: Trial) -> None:
-    """The handshake and the first round of the worked example, as if the suite were everybody but the leader."""
+    """Log the worked example's handshake and first round, with the suite in every role but the leader."""
     trial.wire.event("client", "connected as client, node 92c081dc")
     for step in handshake() + session()[:12]:
         other = step.receiver if step.sender == "leader" else step.sender
@@ -202,7 +202,7 @@ async def chaos(t: Any) -> None:
 
 
 def sample(keep: Keep = Keep.TROUBLE, name: str = "rusty-dsdp") -> Report:
-    """The report of a run over all of them, always the same."""
+    """Return the deterministic report of a run over all sample cases."""
     door = FakeDoor(name=name)
     options = Options(seed=4711, expectations=EXPECTED)
     clock = Clock()

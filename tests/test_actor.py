@@ -1,4 +1,4 @@
-"""The actor: who handles what when, and that nobody is overtaken."""
+"""The actor's mailbox: which task handles an item and when, and FIFO ordering."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from reference_nodes.runtime.actor import BURST, Actor
 
 
 def acting(test: Callable[[Actor[Any], list[Any]], Awaitable[None]], capacity: int = 8) -> None:
-    """Run the test beside an actor that notes what it handles; a callable item is called."""
+    """Run the test with an actor that records its items, and calls those that are callable."""
     done: list[Any] = []
 
     def handle(item: Any) -> None:
@@ -43,7 +43,7 @@ def test_an_idle_actor_handles_an_item_on_the_spot() -> None:
 
 
 def test_nobody_is_overtaken() -> None:
-    """Items that wait in the mailbox, more of them than one burst, go before any that come while it is emptied."""
+    """Queued items, even more than one burst of them, are handled before items that arrive during the drain."""
     count = 3 * BURST
 
     async def test(actor: Actor[Any], done: list[Any]) -> None:
@@ -53,7 +53,7 @@ def test_nobody_is_overtaken() -> None:
                 if number % 7 == 0:
                     await trio.lowlevel.checkpoint()
 
-        # From now until its next turn the actor takes nothing on the spot.
+        # Until its next turn, the actor handles nothing inline.
         actor.put_own("own")
         assert not actor.take("refused")
         async with trio.open_nursery() as nursery:

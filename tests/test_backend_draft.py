@@ -110,7 +110,7 @@ def test_only_the_nodes_asked_for_are_computed(pair: tuple[ModelFiles, ModelFile
 
 
 def test_what_the_text_suggests_is_computed_ahead(pair: tuple[ModelFiles, ModelFiles]) -> None:
-    """A forward has room for two nodes that followed the last tokens before; whoever wants them waits for no other."""
+    """A pass also computes two nodes predicted by prompt lookup, so requesting them needs no further pass."""
     draft, other = load_draft(pair[1], pair[0]), load_draft(pair[1], pair[0])
     prefix = [1, 2, 3, 4, 5, 1, 2]
     draft.expand([ExpandRequest("s", prefix)])

@@ -65,7 +65,7 @@ def test_met_holds_the_newest_distinct_ids() -> None:
     met = Met()
     assert sorted(met.follow([5, 9, 5])) == [5, 9]
     assert sorted(met.follow([5, 9, 5, 11])) == [5, 9, 11]
-    assert sorted(met.follow([5, 9])) == [5, 9, 11]  # rolled back: nothing is lost, nothing breaks
+    assert sorted(met.follow([5, 9])) == [5, 9, 11]  # a rollback keeps the ids seen so far
     assert sorted(met.follow([5, 9, 2])) == [2, 5, 9, 11]
     long = [5, 9, 2, *range(100, 100 + Met.MOST)]
     assert sorted(met.follow(long)) == list(range(100, 100 + Met.MOST))

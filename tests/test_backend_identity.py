@@ -1,8 +1,7 @@
-"""The promise of a target: a node's logits are a function of its path alone, bit for bit.
+"""Batch invariance: a tree node's logits depend only on its path, bit for bit.
 
-A campaign drives several sessions at once through random trees, prefill chunks, batch mates, commits,
-rollbacks and releases, on a cache small enough to evict, and compares every row with
-one-token-at-a-time decoding alone.
+A campaign drives concurrent sessions through random trees, prefill chunks, batches, commits, rollbacks and releases, on
+a cache small enough to evict. Every row is compared with single-token decoding.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ def campaign(
         requests = [TreeRequest(key, sessions[key], *trees[key]) for key in keys]
         try:
             scored = target.score(requests)
-        except CacheFull:  # the batch is too much for a small cache: then one by one
+        except CacheFull:  # the batch exceeds the small cache, so score one by one
             scored = [target.score([request])[0] for request in requests]
         for key, rows in zip(keys, scored):
             tokens, parents = trees[key]
@@ -96,7 +95,7 @@ def campaign(
     target.release("never seen")
     for key in range(4):
         target.release(key)
-    assert target.free_slots == slots  # no slot was lost or given back twice
+    assert target.free_slots == slots  # no slot was leaked or freed twice
     return compared
 
 

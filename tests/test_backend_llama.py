@@ -1,4 +1,4 @@
-"""The Llama forward against transformers, and the kernels against other code generations of themselves."""
+"""The Llama forward pass against transformers, and its kernels across compilation targets."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_logits_agree_with_transformers(tmp_path: Path, shape: dict[str, int], c
     path = write_model(tmp_path, shape, seed=5, **changes)
     tokens = [int(t) for t in np.random.default_rng(0).integers(0, shape["vocab"], 150)]
     ours, theirs = our_logits(path, tokens), their_logits(path, tokens)
-    assert np.abs(theirs).max() > 5  # the comparison below means something
+    assert np.abs(theirs).max() > 5  # otherwise the comparison below is vacuous
     np.testing.assert_allclose(ours, theirs, atol=5e-3 * np.abs(theirs).max())
     assert (ours.argmax(1) == theirs.argmax(1)).mean() > 0.98
 
@@ -127,7 +127,7 @@ def test_a_product_of_numbers_that_integers_can_hold_is_exact(rows: int) -> None
 
 
 def test_the_heaviest_columns_and_rows_do_not_overflow() -> None:
-    """All weights of a column alike, and all values at their largest: sums as large as they get."""
+    """Equal weights in a column and maximal inputs give the largest possible sums."""
     weight = np.array([[1.9921875] * 576, [-1.9921875] * 576, [1.0] * 576, [2.0**-125] * 576], np.float32)
     x = np.array([[1.0] * 576, [-3.0] * 576, [1e-3] * 576], np.float32)
     expected = x.astype(np.float64) @ weight.T.astype(np.float64)
@@ -149,7 +149,7 @@ def test_weights_that_are_no_numbers_are_refused(value: float) -> None:
 
 
 def test_bits_do_not_depend_on_the_code_generation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The same kernels compiled for a CPU without vector FMA give the same bits: the order is ours."""
+    """Kernels fix their order of operations, so a CPU without vector FMA gives the same bits."""
     from dsdpmodels.own import llama
 
     path = write_model(tmp_path, ODD, seed=7)
@@ -160,7 +160,7 @@ def test_bits_do_not_depend_on_the_code_generation(tmp_path: Path, monkeypatch: 
 
 
 def test_eight_sums_at_once_have_the_bits_of_one() -> None:
-    """Attention takes positions by eights, and what is left one by one."""
+    """Attention processes positions in groups of eight, and the remainder one by one."""
     module = ir.Module("sums")
     e = Emitter(module, "sums", [f32p, f32p], public=True)
     source, out = e.fn.args
@@ -214,7 +214,7 @@ def test_what_was_read_is_scored_without_a_forward(tmp_path: Path) -> None:
     files = ModelFiles("llama", "model", write_model(tmp_path, SMALL))
     target, other = load_target(files, cache_tokens=200), load_target(files, cache_tokens=200)
     assert target.remembers and target.prefill("s", [1, 2, 3, 4, 5], 5) == 5
-    for length in (3, 5):  # the first request, and the one behind text that was read ahead
+    for length in (3, 5):  # the first request, and one after precomputed tokens
         (rows,) = target.score([TreeRequest("s", [1, 2, 3, 4, 5][:length])])
         (wanted,) = other.score([TreeRequest(length, [1, 2, 3, 4, 5][:length])])
         assert rows.row(0).tobytes() == wanted.row(0).tobytes()

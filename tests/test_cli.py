@@ -1,4 +1,4 @@
-"""The command line: what it accepts, what it refuses and in which words, and what its helpers print."""
+"""The CLI: argument parsing, error messages and output formatting."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def usage(*argv: str) -> int:
-    """The exit code with which argparse leaves."""
+    """Return argparse's exit code."""
     with pytest.raises(SystemExit) as left:
         main(argv)
     return int(left.value.code or 0)
@@ -162,7 +162,7 @@ HIDE = "import sys; sys.modules.update(dict.fromkeys({!r})); from reference_node
 
 
 def without(packages: list[str], *words: str) -> subprocess.CompletedProcess[str]:
-    """A command where these packages are not installed."""
+    """Run a command as if these packages were not installed."""
     code = HIDE.format(packages) + f"sys.exit(main({list(words)!r}))"
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
 
@@ -179,7 +179,7 @@ def test_a_missing_package_is_one_line_with_what_to_install() -> None:
 
 
 def test_the_version_needs_no_packages() -> None:
-    """And so no time: what is imported is what takes it."""
+    """This keeps it fast, because imports dominate startup time."""
     code = "import sys; sys.argv = ['dsdp', '--version']; from reference_nodes.cli.main import main\ntry: main()\n"
     code += "except SystemExit: print({'trio', 'numpy', 'cryptography', 'platformdirs'} & {*sys.modules})"
     said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
@@ -224,7 +224,7 @@ def test_ctrl_c_ends_quietly(monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
     monkeypatch.setattr("dsdpmodels.files.models_store.pull", interrupted)
     assert main(["pull", "smollm2"]) == 130
     assert capsys.readouterr().err.strip() == "interrupted"
-    monkeypatch.setattr("reference_nodes.cli.main.indented", interrupted)  # while it tells that there is no cluster
+    monkeypatch.setattr("reference_nodes.cli.main.indented", interrupted)  # while reporting that there is no cluster
     assert main(["token"]) == 130
     assert capsys.readouterr().err.strip() == "interrupted"
 
@@ -328,7 +328,7 @@ def test_tm1_drafters_draft_for_their_target() -> None:
     assert usual_drafters("tm-1:v=512,s=7,a=5")[0] == "tm-1:v=512,s=7,a=52429,d=1"
     assert usual_drafters("tm-1")[0] == "tm-1:a=52429,d=1"
     assert "smollm2:q4" in usual_drafters("smollm2")
-    assert usual_drafters("smollm2:q4")[0] == "ngram"  # its own copy would cost what it costs
+    assert usual_drafters("smollm2:q4")[0] == "ngram"  # its four-bit copy would be no cheaper
 
 
 def test_models_on_one_machine_share_its_cores(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -362,7 +362,7 @@ def test_the_target_may_use_every_core(
     assert [env.get("OMP_NUM_THREADS") for env in found] == [threads]
 
 
-# ---------------------------------------------------------------- what is shown
+# ---------------------------------------------------------------- output
 
 
 @pytest.mark.parametrize(
@@ -447,7 +447,7 @@ def test_the_tail_of_a_log_is_short(tmp_path: Path) -> None:
     assert "cannot be read" in tail(tmp_path / "none.log")
 
 
-# ---------------------------------------------------------------- figures
+# ---------------------------------------------------------------- statistics
 
 
 def generation(tokens: int, rounds: int, drafted: int, accepted: int) -> Generation:

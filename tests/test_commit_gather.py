@@ -1,4 +1,4 @@
-"""What is verified may wait for more to be voted on with it (clause Q-36): when it does, and when not."""
+"""When a leader delays verified tokens to batch them into one PREPARE (clause Q-36)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TOKENS = 30
 
 
 def outcome(**changed: object) -> Outcome:
-    """A run of three members where a round gives one token, as nobody drafts."""
+    """Run three members without drafters, so that each round yields one token."""
     calm = Conditions(heartbeat=4.0)
     found = run(Scenario(**{"seed": 1, "tokens": TOKENS, "forward": FORWARD, "conditions": calm} | changed))
     assert found.violation is None, found.violation
@@ -52,7 +52,7 @@ def test_q36_no_token_waits_longer_than_that():
 
 
 def test_q36_nothing_waits_for_a_round_that_will_be_too_late():
-    """Rounds of 60 ms: the second one after a PREPARE is expected after 100 ms, so the first one waits in vain."""
+    """With 60 ms rounds, the second round after a PREPARE ends past 100 ms, so delaying the first gains nothing."""
     found = outcome(gather=0.1, forward=0.06, tokens=10)
     verdicts = [at for at, _ in sent(found, Verdict, "a")]
     prepares = [at for at, _ in sent(found, Prepare, "b")]

@@ -32,7 +32,7 @@ Start = Callable[..., subprocess.Popen[str]]
 
 
 def quiet(text: str) -> None:
-    """Takes what open_local says."""
+    """Discard the messages of open_local."""
 
 
 @pytest.fixture
@@ -174,7 +174,7 @@ def test_a_cluster_from_init_to_run(dsdp: Start, tmp_path: Path) -> None:
     text, said = finished(dsdp(*run))
     assert text == found["text"] + "\n"
     assert "30, ended by length" in said
-    # This machine's own identity asks as well as another: joining gave it one for that.
+    # The joined machine can send requests too, because joining gave it a client identity.
     assert json.loads(finished(dsdp(*run, "--json", "--home", other))[0])["token_ids"] == found["token_ids"]
 
     status = json.loads(finished(dsdp("status", "--peer", address, "--json"))[0])
@@ -184,7 +184,7 @@ def test_a_cluster_from_init_to_run(dsdp: Start, tmp_path: Path) -> None:
     assert drafter(1) in [model for link in node["links"] for model in link["models"]]
     assert "drafts" in finished(dsdp("status", "--peer", address))[0]
 
-    # A helper whose stdin ends leaves, as it does when whoever started it is killed.
+    # A helper exits when its stdin closes, as happens when its parent is killed.
     assert helper.stdin is not None
     helper.stdin.close()
     assert helper.wait(HANG) == 0

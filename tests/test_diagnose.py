@@ -1,4 +1,4 @@
-"""What the doctor finds: each way of not seeing a peer, made for real where that is possible."""
+"""`dsdp doctor` diagnoses each cause of an unreachable peer. Causes are reproduced for real where possible."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PATIENCE = 60
 
 
 BYSTANDERS = ("other-cluster", "other-version", "malformed", "interface-skipped")
-"""findings about tests that run beside this one, and about this machine"""
+"""findings caused by concurrent tests or by this machine's setup"""
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +61,7 @@ def hello(identity, **changes) -> Hello:
 
 @asynccontextmanager
 async def node(identity, first: bytes):
-    """A node that says ``first`` to everyone who gets in; yields its port."""
+    """Run a node that sends ``first`` to every accepted peer, and yield its port."""
 
     async def handler(transport):
         try:
@@ -147,7 +147,7 @@ async def test_a_peer_of_another_cluster(bob, home):
 
 @pytest.mark.trio
 async def test_a_peer_that_does_not_accept_us(alice, cluster, home, monkeypatch):
-    """Our certificate has expired, and only the peer's clock knows."""
+    """Our certificate has expired by the peer's clock, but not by ours."""
     old = trust.create_identity(cluster, home, "old", now=datetime.now(UTC) - NODE_LIFETIME - timedelta(days=1))
     monkeypatch.setattr(trust.NodeIdentity, "check_validity", lambda self, now=None: None)
     async with node(alice, encode_message(0, hello(alice))) as port:
@@ -211,7 +211,7 @@ def test_the_hint_names_the_firewall_that_is_there(tmp_path, monkeypatch):
     assert "ufw allow 5353/udp" in firewall_hint(tmp_path)
 
 
-# ---------------------------------------------------------------- all of it
+# ---------------------------------------------------------------- end to end
 
 
 @pytest.mark.slow

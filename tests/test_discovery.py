@@ -1,7 +1,4 @@
-"""Discovery on 127.0.0.1 with real sockets.
-
-Each test has a cluster id of its own, so tests side by side do not meet.
-"""
+"""mDNS discovery on 127.0.0.1 with real sockets. Each test has its own cluster id, to isolate concurrent tests."""
 
 from __future__ import annotations
 
@@ -202,7 +199,7 @@ async def test_an_address_that_is_not_ours_is_a_clear_error():
 
 @pytest.mark.trio
 async def test_a_flood_of_names_is_bounded():
-    """Reports pile up in a table of fixed size while nobody reads; a later one replaces an earlier one."""
+    """Unread reports are held in a fixed-size table, where a later one replaces an earlier one."""
     async with open_multicast(LOOPBACK) as a, browse(a, b"c" * 16) as events:
         for number in range(discovery.MAX_SERVICES + 50):
             events._note(f"x{number}.{SERVICE_TYPE}", discovery.ServiceStateChange.Added)

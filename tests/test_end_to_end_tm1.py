@@ -1,4 +1,4 @@
-"""Whole sessions over real sockets and real TLS: whatever drafters do, the stream equals the target alone."""
+"""End-to-end sessions over real sockets and TLS: output equals target-only decoding, whatever the drafters do."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def committed(session: Session, position: int) -> None:
 async def test_the_stream_equals_the_target_alone(
     town: Town, drafters: int, temperature: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # On a busy machine a forward of TM-1 takes so long that the leader would time its drafters, and put them to rest.
+    # On a busy machine, TM-1 is slow enough that the leader would measure its drafters and pause them.
     monkeypatch.setattr("dsdproto._scheduler.tuning.MIN_PASS_S", float("inf"))
     asked = contract(60, temperature)
     async with AsyncExitStack() as stack:
@@ -325,7 +325,7 @@ async def test_a_client_that_does_not_read_is_cut_off_and_hurts_nobody(town: Tow
 
 
 def shrink(stream: Any, buffer: int) -> None:
-    """A few kilobytes in the kernel, so that a peer that does not read is felt soon."""
+    """Shrink the socket buffer, so that a peer that does not read soon causes backpressure."""
     stream.transport_stream.stream.setsockopt(socket.SOL_SOCKET, buffer, 2048)
 
 
@@ -388,7 +388,7 @@ async def test_nodes_find_each_other_by_mdns(town: Town) -> None:
         assert result.stats is not None and result.stats.accepted > 0
 
 
-# ---------------------------------------------------------------- what may not be hidden
+# ---------------------------------------------------------------- error propagation
 
 
 @in_trio

@@ -1,4 +1,4 @@
-"""Work of role machines on real backends: what fails stays with the item that failed."""
+"""Executors run the roles' jobs on real backends. A failure affects only its own batch item."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def sampling(temperature: float = 0.0, seed: int = 7) -> Sampling:
 
 
 def stream(prompt: tuple[int, ...], count: int, chosen: Sampling) -> list[int]:
-    """The target alone."""
+    """Return the target-only output."""
     sampler = CoupledSampler(SamplingParameters(chosen.temperature), chosen.seed)
     context, tokens = context_of(prompt), []
     for position in range(len(prompt), len(prompt) + count):
@@ -110,7 +110,7 @@ def test_prefill_release_and_rows() -> None:
     assert (done.prefilled, done.rows, done.walks) == (8, 0, ())
     done = executor.run(VerifyWork((item("s", prompt, (1, 2), (0, 1)),), None, ()))
     assert done.rows == 12 + 2 and done.prefilled is None and done.seconds > 0
-    # The end of the prefix is known by now, as it is where somebody asks the same again: only the drafts count.
+    # The end of the prefix is now cached, as for a repeated prompt, so only the drafts are computed.
     assert executor.run(VerifyWork((item("s", prompt, (1, 2), (0, 1)),), None, ())).rows == 2
     executor.run(VerifyWork((), None, ("s",)))
     assert backend.cached("s", prompt) == 0 and len(executor._samplers) == 0
@@ -118,7 +118,7 @@ def test_prefill_release_and_rows() -> None:
 
 
 class Bound:
-    """An engine of one grammar: 7, 8, 9, and then anything."""
+    """A mock grammar engine that forces 7, 8, 9 and then allows anything."""
 
     name = "bound"
 
@@ -163,7 +163,7 @@ def test_ngram_candidates_are_ranked_and_nothing_to_say_is_no_error() -> None:
 
 
 def test_a_drafter_for_any_vocabulary_follows_grammar_and_penalties_in_the_sessions_own() -> None:
-    """It could not hold a row of its 2^31 tokens."""
+    """A full row for its 2^31 tokens would not fit in memory."""
     prompt = (1, 2, 3, 4, 1, 2)
     odd = Parameters(engine="table/1", kind=GrammarKind.TABLE, grammar=b"\x0a\x00\x00\x00\x00")
     even = replace(odd, grammar=b"\x05\x00\x00\x00\x00")

@@ -1,4 +1,4 @@
-"""The core task: events in, effects out, in order; what may end it and what may not."""
+"""The host, which drives a node's state machine: ordering of events and effects, and which failures are fatal."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def rigged(test: Callable[[Rig], Any], **options: Any) -> None:
 
 
 def failing(test: Callable[[Rig], Any], **options: Any) -> HostFailed:
-    """The test makes the host fail; gives the one exception that its caller sees."""
+    """Run a test that makes the host fail, and return the single exception that its caller sees."""
     caught: list[HostFailed] = []
 
     async def main() -> None:
@@ -240,7 +240,7 @@ def test_timers_replace_cancel_and_fire_in_order() -> None:
 
 
 def test_messages_that_come_together_are_taken_before_a_timer_that_the_first_sets() -> None:
-    """A verifier so computes a VERIFY together with the FOLLOW before it."""
+    """This lets a verifier batch a VERIFY with the preceding FOLLOW."""
 
     async def test(rig: Rig) -> None:
         rig.script.answers[Received] = lambda event: [SetTimer("now", trio.current_time()), Deliver("message")]
@@ -264,7 +264,7 @@ def test_old_deadlines_do_not_pile_up() -> None:
 
 @dataclass
 class Work:
-    """An executor that does what the test says, and notes in which thread."""
+    """A scripted executor that records which thread runs it."""
 
     function: Callable[[Any], Any]
     inline: bool = False
@@ -335,7 +335,7 @@ def test_a_job_that_nobody_can_run_fails() -> None:
 
 @dataclass
 class Disk:
-    """A journal that takes its time, in a thread."""
+    """A slow journal that writes in a thread."""
 
     immediate: bool = False
     batches: list[list[Record]] = field(default_factory=list)
@@ -366,7 +366,7 @@ def test_nothing_that_waits_for_a_record_happens_before_it_is_stored() -> None:
         disk.gate.set()
         assert (await rig.until(6))[3:] == ["stored 0", "stored 1", "stored 2"]
         assert [record for batch in disk.batches for record in batch] == [(ROLE, 0), (ROLE, 1), (ROLE, 2)]
-        # The first went alone; what came while it was written went together.
+        # The first record was written alone, and those that arrived meanwhile as one batch.
         assert len(disk.batches) == 2
 
     rigged(test, journal=disk)
@@ -450,7 +450,7 @@ def test_a_callers_mistake_comes_back_to_the_caller() -> None:
 
 
 def test_the_mailbox_is_bounded() -> None:
-    """With the core task held up, putters wait at the bound; nothing is lost."""
+    """While the host is blocked, senders wait at the limit and nothing is lost."""
 
     async def test() -> None:
         rig = Rig(mailbox=3)

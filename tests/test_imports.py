@@ -1,7 +1,8 @@
-"""Data runs one way, one floor at a time: which module may import which, what the core must not touch.
+"""Import layering: which modules may import which, and what the core must not use.
 
-The rules are those of the package docstrings: ``dsdproto`` is sans-IO and deterministic, ``conformance`` sees a
-node only from outside, and nothing below knows what is above. :data:`ORDER` is the order of all rooms.
+The rules come from the package docstrings: ``dsdproto`` is sans-IO and deterministic, ``conformance`` treats nodes as
+black boxes, and no layer imports a higher one. A "floor" is a layer, and a "room" is a package or standalone module.
+:data:`ORDER` lists them all.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ NODES = sorted((ROOT / "reference_nodes").rglob("*.py"))
 LAB = sorted((ROOT / "dsdplab").rglob("*.py"))
 
 CORE_MAY = {"cbor2", "cryptography", "numpy", "dsdproto"}
-# Sockets, clocks, threads, processes, files, randomness, logs: whatever reaches the world or brings it in.
+# Modules with I/O or nondeterminism: sockets, clocks, threads, processes, files, randomness and logging.
 WORLD = frozenset(
     name
     for line in (
@@ -48,7 +49,7 @@ FLOORS = (
     ("dsdproto.grease", "dsdproto._placement"),
     ("dsdproto.connection",),
 )
-"""Each floor imports from floors below it and from itself, and from nothing else of the package."""
+"""Within the package, each layer imports only itself and lower layers."""
 
 ORDER = """
 dsdproto.old_paths dsdproto.registry
@@ -152,9 +153,9 @@ conformance.commands
 conformance.cli
 conformance.__main__
 """
-"""The rooms of the house from the ground up: packages, and modules that stand by themselves. Each imports from lines
-above its own and from itself; those of one line do not know each other. A module named here beside its package is on a
-floor of its own."""
+"""Packages and standalone modules, lowest layer first. Each imports only itself and entries on earlier lines. A module
+that is listed separately from its package is its own layer.
+"""
 FLOOR = {room: floor for floor, line in enumerate(ORDER.replace("\n    ", " ").splitlines()) for room in line.split()}
 
 
@@ -175,7 +176,7 @@ def imports(tree: ast.AST) -> Iterator[tuple[int, str]]:
 
 
 def _blocks(node: ast.AST) -> list[ast.AST]:
-    """The children that are or hold statements. No import stands in an expression, and most nodes are expressions."""
+    """Return the children that are or contain statements. Expressions are most nodes, and contain no imports."""
     kinds = ast.stmt, ast.excepthandler, ast.match_case
     return [child for child in ast.iter_child_nodes(node) if isinstance(child, kinds)]
 
@@ -244,8 +245,8 @@ ORDERED = frozenset({"list", "tuple", "iter", "enumerate", "zip", "map", "next",
 
 
 def set_order_faults(tree: ast.AST) -> list[str]:
-    """Places where the order of a set gets out, as far as its expression shows that it is one."""
-    # {*a_set, x} and {f(x) for x in a_set} make sets again: no order gets out.
+    """Return the places that depend on the iteration order of an expression that is visibly a set."""
+    # {*a_set, x} and {f(x) for x in a_set} produce sets, so order does not leak.
     harmless = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Set):
@@ -300,7 +301,7 @@ def test_an_import_of_a_package_is_found() -> None:
 
 
 def test_models_know_no_nodes() -> None:
-    """Not even by name, as where a file of a package is asked for."""
+    """Not even in strings, such as package resource names."""
     assert [module_of(path) for path in MODELS if re.search("reference_nodes|dsdplab", path.read_text("utf-8"))] == []
 
 
@@ -346,7 +347,7 @@ def _module_level(tree: ast.AST) -> ast.AST:
 
 
 def room_of(module: str) -> str | None:
-    """The longest name in :data:`ORDER` that the module's begins with."""
+    """Return the longest entry of :data:`ORDER` that is a prefix of the module's name."""
     parts = module.split(".")
     names = (".".join(parts[:end]) for end in range(len(parts), 0, -1))
     return next((name for name in names if name in FLOOR), None)
@@ -392,7 +393,7 @@ def test_no_room_knows_what_is_above_it(paths: list[Path]) -> None:
     faults = []
     for path in paths:
         module = module_of(path)
-        # errors.py makes the ERROR message of what the wire refuses: those two know each other.
+        # errors.py builds ERROR messages for wire errors, so the two import each other.
         if "." in module and module != "dsdproto.errors":
             faults += order_faults(module, known_to(path))
     assert faults == []
@@ -416,16 +417,16 @@ def test_an_arrow_that_points_up_is_found(module: str, line: str) -> None:
 
 
 def circles(graph: dict[str, set[str]]) -> list[str]:
-    """Modules that lead back to themselves, whatever way."""
+    """Return the modules that are part of an import cycle."""
     left = {module: set(used) for module, used in graph.items()}
-    # Who uses none of those that are left is in no circle, nor is whom none of them uses.
+    # Prune modules without incoming or outgoing edges, which cannot be in a cycle.
     while ends := {module for module, used in left.items() if not used} | (left.keys() - set().union(*left.values())):
         left = {module: used - ends for module, used in left.items() if module not in ends}
     return [f"{module} imports {', '.join(sorted(used))}" for module, used in sorted(left.items())]
 
 
 def import_graph(paths: list[Path]) -> dict[str, set[str]]:
-    """Which of these modules knows which, in functions and for type checkers too."""
+    """Return the import graph of these modules, including imports in functions and under TYPE_CHECKING."""
     known = {module_of(path) for path in paths}
 
     def found(name: str) -> str | None:
@@ -445,7 +446,7 @@ BACK = {
     "dsdplab.simulator.explore_report": {"dsdplab.simulator.explore"},
     "dsdplab.simulator.host": {"dsdplab.simulator.world"},
 }
-"""Arrows that close a circle in modules of version 0.1.0. No others may come."""
+"""Imports that close a cycle among the modules of version 0.1.0. Do not add any."""
 
 
 @pytest.mark.parametrize("paths", [MODELS, NODES, LAB, SUITE], ids=["models", "nodes", "lab", "suite"])
@@ -459,7 +460,7 @@ def test_a_circle_is_found_and_what_hangs_on_it_is_not() -> None:
 
 
 def test_sources_use_the_present_paths() -> None:
-    """Old ones are for programs that were written against them."""
+    """Old paths exist only for backward compatibility."""
     moved = MOVED | old_paths.MOVED
     old = [
         f"{path.relative_to(ROOT)}, line {line}: {name} is {now} now"
@@ -481,7 +482,7 @@ def test_roles_do_not_know_the_wire() -> None:
 
 
 def circle_in(graph: dict[str, set[str]]) -> list[str]:
-    """The first circle of modules that is found, each importing the next one; empty: there is none."""
+    """Return the first import cycle found, in import order, or an empty list."""
     done: set[str] = set()
 
     def visit(module: str, trail: list[str]) -> list[str]:
@@ -498,7 +499,7 @@ def circle_in(graph: dict[str, set[str]]) -> list[str]:
 
 
 def test_no_import_cycles_in_the_core() -> None:
-    # A package's __init__ is loaded with whatever it holds, so only what holds code of its own counts.
+    # Ignore __init__.py files, which are loaded with every module of their package.
     known = {module_of(path) for path in CORE if path.name != "__init__.py"}
     graph = {
         module_of(path): {name for _, name in imports(_module_level(parse(path))) if name in known} - {module_of(path)}

@@ -1,4 +1,4 @@
-"""Choosing interfaces, on made-up machines."""
+"""Network interface selection on mock machines."""
 
 from __future__ import annotations
 

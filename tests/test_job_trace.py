@@ -1,4 +1,4 @@
-"""What a node writes down of its jobs, and what `dsdp profile` makes of that."""
+"""A node's job trace, and the costs that `dsdp profile` derives from it."""
 
 import dataclasses
 import time
@@ -16,7 +16,7 @@ EXPAND = ExpandItem("s", (1, 2, 3), (7,), (0,), (0, 1), None, 2)
 
 
 class Model:
-    """Computes for so much processor time of its own thread; messages come in meanwhile."""
+    """A mock model that uses a given amount of thread CPU time while messages arrive."""
 
     def __init__(self, inline=False):
         self.inline, self.messages = inline, 0
@@ -52,7 +52,7 @@ def test_the_loops_own_time_is_told_from_that_of_the_job(tmp_path):
         await trio.to_thread.run_sync(traced.run, DraftWork((EXPAND,), ()))
 
     def compute(work, run=model.run):
-        # As long as the loop needs for its part; then the job itself works, and that is not the loop's time.
+        # Let the event loop do its work first. The job's own work must not count as loop time.
         trio.from_thread.run_sync(spend)
         spend()
         return run(work)
@@ -96,7 +96,7 @@ def test_a_trace_that_cannot_be_written_or_read_is_refused(tmp_path):
 
 
 def lined_up(role, count, took, gap, at=0.0, sessions=1, before=(), **what):
-    """``count`` jobs one after the other; ``before``: numbers of those that a message came before."""
+    """Return ``count`` consecutive jobs. ``before`` holds the indexes of those preceded by a message."""
     jobs = []
     for number in range(count):
         jobs.append(
@@ -143,7 +143,7 @@ def test_neither_part_of_a_verifiers_step_is_below_nothing(gap, overhead, sessio
 def test_a_drafter_that_waited_for_a_message_was_not_slow():
     quiet = lined_up("drafter", 20, 0.006, 0.0009, at=200.0, before=(5, 9), loop_s=0.0001)
     busy = lined_up("drafter", 20, 0.006, 0.0009, at=240.0, messages=2, loop_s=0.0009)
-    # What the loop does for a message while a job runs is the message's, not the step's.
+    # Loop time spent on a message during a job is attributed to the message, not the step.
     assert drafter_costs(quiet + busy, SERVED) == {"draft_overhead_s": 0.001, "draft_message_s": 0.0004}
 
 

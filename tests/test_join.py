@@ -1,4 +1,4 @@
-"""Joining a cluster: the desk's rules without sockets, and the whole exchange over TLS on 127.0.0.1."""
+"""Joining a cluster: the token validator (the "desk") without sockets, and the full exchange over loopback TLS."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def request(token: JoinToken, key=None, **changes) -> Join:
 
 @asynccontextmanager
 async def offering(cluster, *, used=True, **options):
-    """A running :func:`offer`; yields its token and a box in which the outcome appears, if it is to be `used`."""
+    """Run :func:`offer`, and yield its token and a container for the outcome. `used` means that one is expected."""
     outcome: list = []
     send, receive = trio.open_memory_channel(1)
 
@@ -97,7 +97,7 @@ async def offering(cluster, *, used=True, **options):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run)
             yield await receive.receive(), outcome
-            # Without an admission or a refusal for good, the offer would stay open.
+            # Without an admission or a final rejection, the offer would stay open.
             if used and not outcome:
                 with trio.move_on_after(5):
                     while not outcome:
@@ -105,7 +105,7 @@ async def offering(cluster, *, used=True, **options):
             nursery.cancel_scope.cancel()
 
 
-# ---------------------------------------------------------------- the desk
+# ---------------------------------------------------------------- token validation
 
 
 def refused(desk: JoinDesk, message: Join, text: str) -> str:
@@ -144,7 +144,7 @@ def test_wrong_secrets_are_counted_and_end_the_service(cluster):
         request(dataclasses.replace(desk.token, secret=bytes(16))),
     ]
     for number in range(MAX_WRONG):
-        # A stranger, who has never seen the token, does not count.
+        # A request with an unknown token id does not count as a failed attempt.
         assert refused(desk, request(desk.token, secret_id=secrets.token_bytes(8)), "not known here") == "J-4"
         assert not desk.closed
         assert refused(desk, wrong[number % 2], "not known here") == "J-4"
@@ -246,7 +246,7 @@ async def test_joining_again_renews_and_keeps_the_node_id(cluster, home):
 
 @pytest.mark.trio
 async def test_a_token_works_once(cluster, home):
-    """The service has closed behind the first; the second finds nobody."""
+    """The service closes after the first join, so the second cannot connect."""
     async with offering(cluster) as (token, _):
         await join(token, home, "one")
     with pytest.raises(JoinUnreachable, match="dsdp token"):
@@ -284,7 +284,7 @@ async def test_a_token_that_expired_is_refused_on_both_sides(cluster, home):
         with pytest.raises(JoinRefused, match="expired"):
             await join(token, home, clock=client)
         assert outcome == []
-        # The rightful end of an expired offer is its own timer; here the test ends it with wrong secrets.
+        # An expired offer normally ends on its timer. The test ends it with wrong secrets instead.
         wrong = dataclasses.replace(token, secret=bytes(16))
         for _ in range(MAX_WRONG):
             with pytest.raises(JoinRefused, match="not known here"):

@@ -1,4 +1,4 @@
-"""The durable journal: what it acknowledged is there after any end of its process; damage is never believed."""
+"""The durable journal: acknowledged writes survive any crash, and corrupted data is never returned."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ PAGE = 4096
 
 @record
 class Noted:
-    """Stands for the records of a voter."""
+    """A stub for a voter's record."""
 
     session: bytes = bstr(1, size=16)
     number: int = uint(2)
@@ -80,7 +80,7 @@ def stored(path: Path) -> list[object]:
 
 
 def fill(path: Path, records: Iterable[Sequence[object]]) -> None:
-    """One append each, and a close in good order."""
+    """Append each batch, and close the journal cleanly."""
     journal = open_journal(path)
     journal.load()
     for batch in records:
@@ -89,7 +89,7 @@ def fill(path: Path, records: Iterable[Sequence[object]]) -> None:
 
 
 def edit(path: Path, statement: str, *values: object) -> None:
-    """As a failing disk would do it."""
+    """Corrupt the database as a failing disk would."""
     with sqlite3.connect(path) as file:
         assert file.execute(statement, values).rowcount
     file.close()
@@ -100,7 +100,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "votes.db"
 
 
-# ---------------------------------------------------------------- what it keeps
+# ---------------------------------------------------------------- storage
 
 
 def test_keeps_records_in_order(path):
@@ -270,7 +270,7 @@ def test_a_file_system_without_locks_is_told_as_such(path, monkeypatch):
 
 
 def test_sqlite_itself_keeps_others_out(path):
-    """Where there is no flock, and for whoever looks at the file with another tool."""
+    """This protects platforms without flock, and against other tools that open the file."""
     journal = open_journal(path)
     other = sqlite3.connect(path, timeout=0)
     with pytest.raises(sqlite3.OperationalError, match="locked"):
@@ -297,7 +297,7 @@ def test_is_told_from_other_files(path):
         open_journal(path)
 
 
-# ---------------------------------------------------------------- the end of a process
+# ---------------------------------------------------------------- crashes
 
 
 WRITER = """
@@ -322,7 +322,7 @@ def test_what_was_acknowledged_survives_kill_9(path):
         assert writer.stdout is not None
         for _ in range(acknowledgements):
             acknowledged = int(writer.stdout.readline())
-        # In the middle of whatever it is doing now.
+        # Kill it at an arbitrary point.
         writer.send_signal(signal.SIGKILL)
         rest = writer.stdout.read().split()
         writer.wait()
@@ -333,9 +333,9 @@ def test_what_was_acknowledged_survives_kill_9(path):
 
 
 def crashed(path: Path, appends: int) -> tuple[bytes, bytes]:
-    """Database and log as a process leaves them that dies after so many appends of two pages or so each.
+    """Return the database and log left by a crash after ``appends`` appends of about two pages each.
 
-    The last one was not acknowledged.
+    The last append was not acknowledged.
     """
     journal = open_journal(path)
     journal.load()
@@ -549,7 +549,7 @@ GROUP = tuple(bytes([number]) * 32 for number in (1, 2, 3))
 
 
 def voted(blocks: int, of: int = 1, views: int = 3) -> list[VoterRecord]:
-    """What a voter stores of a session of so many blocks; each view cuts off a little and says it anew."""
+    """Return a voter's records for a session of ``blocks`` blocks. Each view truncates and rewrites the log's tail."""
     records: list[VoterRecord] = [Founded(session=session(of), contract=TERMS, group=b"".join(GROUP))]
     chain = chain_of(TERMS)
     for number in range(blocks):
@@ -586,7 +586,7 @@ def voted(blocks: int, of: int = 1, views: int = 3) -> list[VoterRecord]:
 
 
 def ledgers(records: Iterable[VoterRecord]) -> dict[bytes, object]:
-    """What a voter is after replaying ``records``, as values that compare."""
+    """Replay ``records``, and return the voter's state as comparable values."""
     voter = Voter(VoterConfig(), GROUP[1])
     voter.restore(records)
     return {

@@ -1,4 +1,4 @@
-"""One link over streams in memory, on a virtual clock: its ends, its bounds, its counters."""
+"""One link over in-memory streams and a virtual clock: shutdown, limits and counters."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class FakeOwner:
 
 
 class Bench:
-    """A link under test as acceptor, and the far end of its stream in the test's hands."""
+    """An accepting link under test, whose remote end the test controls."""
 
     def __init__(self, *, refusal: str = "", **options: Any) -> None:
         near, self.far = memory_stream_pair()
@@ -119,7 +119,7 @@ class Bench:
         return '{"fine":1}'
 
     async def pump(self) -> list[Event]:
-        """Give the far connection what arrived, send what it answers."""
+        """Feed received bytes to the remote connection, and send its replies."""
         data = await self.far.receive_some(1 << 20)
         events = self.peer.receive(data, trio.current_time()) if data else self.peer.eof()
         if answer := self.peer.data_to_send():
@@ -208,7 +208,7 @@ async def test_a_peer_that_does_not_read_is_cut_off(bench: Bench) -> None:
     down = await bench.host.until(LinkDown)
     assert "reads too slowly" in down.reason and "2000" in down.reason
     assert bench.owner.down == [bench.link]
-    # What comes after is dropped, not an error: the machines have not heard yet.
+    # Later sends are dropped without an error, because the state machines have not been notified yet.
     bench.link.send(number, attach(number))
 
 
@@ -262,7 +262,7 @@ async def test_silence_is_noticed_and_pings_measure(bench: Bench) -> None:
 
 @on_bench()
 async def test_an_answer_that_came_while_the_node_stood_still_counts(bench: Bench) -> None:
-    """Thirty times, as Trio draws which of two tasks runs first."""
+    """Repeat thirty times, because Trio schedules the two tasks in random order."""
     await bench.up()
     for _ in range(30):
         bench.peer.receive(await bench.far.receive_some(1 << 20), trio.current_time())
@@ -299,7 +299,7 @@ async def test_a_refusal_of_one_channel_leaves_the_link(bench: Bench) -> None:
 
 @on_bench()
 async def test_requests_that_come_together_cost_one_document(bench: Bench) -> None:
-    """Making it takes milliseconds at a voter of many sessions, and a peer may ask 128 times at once."""
+    """A voter with many sessions takes milliseconds to build it, and a peer may send 128 requests at once."""
     await bench.up()
     for _ in range(100):
         bench.peer.send(0, StatusRequest())

@@ -1,4 +1,4 @@
-"""Which of two links stays, when to dial, and whom."""
+"""Peer management: resolving duplicate links, redial backoff and address selection."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_redialing_backs_off_with_jitter_up_to_a_cap() -> None:
 
 
 def test_a_link_that_lived_resets_the_back_off() -> None:
-    """A peer that was reached again after failures is redialed quickly when it is lost anew."""
+    """After a successful reconnect, the next disconnect is redialed quickly."""
     at: list[float] = []
 
     class Short(FakeLink):
@@ -156,7 +156,7 @@ def test_a_link_that_lived_resets_the_back_off() -> None:
 
 
 def test_an_address_with_another_node_is_tried_once_and_the_next_one_counts() -> None:
-    """A forged announcement; and one of a machine with a bridge whose address every machine has."""
+    """This happens with a forged announcement, or with a bridge address that every machine has."""
     at: list[str] = []
 
     class Long(FakeLink):

@@ -1,4 +1,4 @@
-"""Models: pulling, locating, GGUF conversion, vocabularies, and text in and out. The hub is one on loopback."""
+"""Pulling and locating models, GGUF conversion, vocabularies and tokenization, with a mock hub on loopback."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def gguf(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
-    """A hub that has the weights of the model "small"; the rest of it ships."""
+    """A hub with the weights of the model "small", whose other files are bundled."""
     source = write_model(tmp_path / "hub" / "acme" / "small", SMALL)
     shipped = tmp_path / "shipped" / "small-model"
     shipped.mkdir(parents=True)
@@ -139,7 +139,7 @@ def smollm2_folder() -> Path:
 
 @pytest.mark.model
 def test_smollm2_is_what_version_0_1_0_served(smollm2_folder: Path) -> None:
-    """It made the model of a .gguf file. Other bits would keep nodes of both versions apart."""
+    """That version converted the model from GGUF. Different weights would make the two versions incompatible."""
     digest = hashlib.sha256((smollm2_folder / "model.safetensors").read_bytes()).hexdigest()
     assert digest == "a0efc45b71d0592322e7ca97b04b681e59ac6b9d96cd7f1b4f60623ea7dd2b5b"
 

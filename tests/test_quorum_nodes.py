@@ -1,4 +1,4 @@
-"""The `quorum` profile on real nodes in this process: streams go on, votes are kept, errors say what to do."""
+"""The `quorum` profile on real in-process nodes: failover, durable votes and actionable errors."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from reference_nodes.votes.journal_file import JournalBusy
 
 ROLES = (Role.LEADER, Role.VERIFIER, Role.VOTER)
 CALM = 5000
-"""Nobody falls silent here, so a busy machine must not look like it."""
+"""A long heartbeat interval, so that a busy machine does not look like a dead peer."""
 
 
 def quorum(max_tokens: int = 60, temperature: float = 0.0):
@@ -119,7 +119,7 @@ async def test_the_stream_goes_on_when_its_leader_leaves(tmp_path: Path) -> None
 
 
 def hold_openings(node: Node) -> trio.Event:
-    """The leader of ``node`` hears no OPEN from now on; the event says that it would have."""
+    """Withhold every further OPEN from the node's leader. The returned event is set when one arrives."""
     came, handle = trio.Event(), node.host._handle
 
     def deaf(event: Event, now: float) -> list[Effect]:

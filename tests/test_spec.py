@@ -59,7 +59,7 @@ def check_clauses(text: str) -> None:
 
 
 def check_key_words(text: str) -> None:
-    """Key words of BCP 14 stand in clauses only; the sections that define and explain them are the exception."""
+    """Check that BCP 14 key words appear only in clauses, and in the sections that define them."""
     rest = text.replace(section(text, "2.1 Terminology"), "").replace(section(text, "2.2 Clauses"), "")
     for level, body in clauses(rest).values():
         rest = rest.replace(f"({level}) {body}", "")
@@ -161,7 +161,7 @@ def check_fields(text: str) -> None:
 
 
 def check_parameters(text: str) -> None:
-    """The map within a contract, what its grammars are written in, and the example of what it does to a row."""
+    """Check the contract's parameter map, the grammar kinds and the worked logits example."""
     found = rows(text, "11.7 Further parameters")
     fields = SPECS[Parameters].fields
     assert [row[:3] for row in found[: len(fields)]] == [field_row(field) for field in fields]
@@ -216,7 +216,7 @@ def check_registries(text: str) -> None:
 
 
 def check_reserved(text: str) -> None:
-    """What is set aside is in no table of this version, so that nobody gives it another meaning (clause R-3)."""
+    """Check that reserved values appear in no table of this version (clause R-3)."""
     found = [(row[0], int(row[1]), row[2].partition(":")[0]) for row in rows(text, "20.13 Reserved")]
     features = [("feature", number, name) for number, name in registry.RESERVED_FEATURES.items()]
     keys = [(f"key of {of}", key, name) for of, names in registry.RESERVED_KEYS.items() for key, name in names.items()]
@@ -341,7 +341,7 @@ def check_defaults(text: str) -> None:
 
 
 def check_times(text: str) -> None:
-    """Defaults of the quorum profile, against what the machines have."""
+    """Check the quorum profile's documented defaults against the state machines."""
     leader, voter = LeaderConfig(), VoterConfig()
     found = {row[0]: row[1] for row in rows(text, "16.8 Views")}
     assert found == {
@@ -356,7 +356,7 @@ def check_times(text: str) -> None:
 
 
 def check_turns(text: str) -> None:
-    """The example of whose turn it is, against the arithmetic of the voter."""
+    """Check the leader rotation example against the voter's arithmetic."""
     said = prose(text, "16.8 Views")
     found = re.search(r"n = (\d), promised view (\d+): its leader is number (\d)", said)
     assert found

@@ -1,4 +1,4 @@
-"""Appendix A of SPEC.md, read back from its hexadecimal: by this package's machines, and by hand."""
+"""Decode the hex dump in appendix A of SPEC.md, with this package and with an independent decoder."""
 
 from __future__ import annotations
 
@@ -137,11 +137,11 @@ def _number_as_proposed(drafter: Drafter, key: tuple[int, int], propose: Propose
         nodes.append(node)
 
 
-# ---------------------------------------------------------------- by hand, with nothing of dsdproto
+# ---------------------------------------------------------------- independent of dsdproto
 
 
 def cbor(data: bytes, at: int = 0) -> tuple[object, int]:
-    """(item, offset behind it): sections 7 and 8, for payloads that are known to be right."""
+    """Decode a valid payload according to sections 7 and 8. Return (item, next offset)."""
     kind, short = data[at] >> 5, data[at] & 31
     size = 0 if short < 24 else 1 << (short - 24)
     value = short if short < 24 else int.from_bytes(data[at + 1 : at + 1 + size], "big")
@@ -180,7 +180,7 @@ def test_the_example_by_a_second_implementation() -> None:
 
     (opened,) = [(fields, payload) for kind, _, fields, payload in said if kind == 0x20]
     contract, payload = opened[0][2], opened[1]
-    # The contract's own bytes within OPEN: behind the map's head, key 1 with its 16 bytes, and key 2.
+    # In OPEN, the contract follows the map header, key 1 with its 16 bytes, and key 2.
     start = 1 + 1 + 17 + 1
     tokens, digests = ids(contract[1]), None
     sampling = {"temperature": contract[2][2], "top_k": contract[2][3], "top_p": contract[2][4]}

@@ -1,6 +1,7 @@
-"""Rung 4: the suite as the network between nodes. The network and the judge by themselves, then real nodes behind them.
+"""Conformance level ("rung") 4, in which the suite is the network between nodes.
 
-The quick sample runs a case of each kind against the reference nodes; all cases, and the example testee, are slow.
+The network and the stream checker are tested alone, and then with real nodes. The default run has one case of each kind
+against the reference nodes. The full set and the example implementation are slow tests.
 """
 
 from __future__ import annotations
@@ -172,7 +173,7 @@ def test_the_seed_decides_what_goes_wrong() -> None:
     assert story(1) == story(1) != story(2)
 
 
-# ---------------------------------------------------------------- the judge
+# ---------------------------------------------------------------- the stream checker
 
 
 def reader_of(*, quorum: bool = False, **changes: Any) -> Reader:
@@ -199,7 +200,7 @@ def reader_of(*, quorum: bool = False, **changes: Any) -> Reader:
 
 
 def block(reader: Reader, count: int, **changes: Any) -> Block:
-    """The right one."""
+    """Return the correct next block, with ``changes`` applied."""
     tokens: tuple[int, ...] = ()
     for _ in range(count):
         tokens = (*tokens, reader.session.say(reader.tokens + tokens))

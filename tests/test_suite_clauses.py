@@ -28,7 +28,7 @@ def test_the_copy_is_that_of_the_spec() -> None:
 
 
 def test_every_clause_is_read_whole() -> None:
-    """Another reader of the same text finds the same ids, levels and words."""
+    """An independent parser finds the same ids, levels and text."""
     found, other = read(spec()), clauses_of_tests(spec())
     assert {name: clause.level.name for name, clause in found.items()} == {n: level for n, (level, _) in other.items()}
     for name, (_, body) in other.items():

@@ -1,4 +1,4 @@
-"""`dsdp-conformance` as its users meet it: help, selection, exit status, files, mistakes."""
+"""The `dsdp-conformance` CLI: help, case selection, exit status, output files and usage errors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from dsdpsystem._install import install_command
 
 @pytest.fixture
 def faked(monkeypatch: pytest.MonkeyPatch) -> FakeDoor:
-    """The made-up cases and door in place of the suite's."""
+    """Replace the suite's cases and adapter with the synthetic ones."""
     door = FakeDoor()
     monkeypatch.setattr(commands, "_registry", registry)
     monkeypatch.setattr(commands, "_door", lambda options: door)
@@ -340,7 +340,7 @@ def test_a_reader_that_goes_away_is_no_fault(monkeypatch: pytest.MonkeyPatch, fa
 
 
 def test_a_wheel_holds_every_file_of_the_suite() -> None:
-    """What is no module has to be named as package data."""
+    """Files other than modules must be listed as package data."""
     root = Path(cli.__file__).parent
     patterns = tomllib.loads((root.parent / "pyproject.toml").read_text("utf-8"))["tool"]["setuptools"]["package-data"]
     packed = {path for pattern in patterns["conformance"] for path in root.glob(pattern)}

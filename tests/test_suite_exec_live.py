@@ -1,4 +1,4 @@
-"""Rung 3 behind the exec door: the example testee starts nodes of every role; a testee that cannot start says so."""
+"""Conformance level ("rung") 3 through ``--exec``: the example runs every role, and start failures are reported."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_a_node_that_does_not_start_fails_its_cases(cases: dict[str, Case], tmp_
 
 
 def test_a_node_without_the_protocol_fails_its_cases(cases: dict[str, Case], tmp_path: Path) -> None:
-    """It says nothing to whom it shares no protocol with: that is its fault, and no reason to end the run."""
+    """The node stays silent without a shared protocol. That fails its cases, but does not abort the run."""
     path = tmp_path / "testee.py"
     path.write_text(
         "from conformance.examples.python import __main__, links\n"
@@ -97,7 +97,7 @@ def test_cases_of_a_feature_are_for_nodes_that_have_it(cases: dict[str, Case], t
 
 
 def test_nodes_of_one_testee_serve_each_other(tmp_path: Path) -> None:
-    """A client, a leader with verifier and voter, and a drafter, all started through the door."""
+    """A client, a leader with verifier and voter, and a drafter, all started through the exec adapter."""
     authority = Authority.new(tmp_path)
     lines = iter(_talk(authority, tmp_path))
     child = subprocess.Popen(TESTEE, stdin=subprocess.PIPE, stdout=subprocess.PIPE)

@@ -1,4 +1,4 @@
-"""IMPLEMENTERS.md: the first testee in it works as it stands, and what it says of the door is what the schema has."""
+"""IMPLEMENTERS.md: its first example runs as written, and its description of ``--exec`` matches the schema."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The HTML report, as text and in a browser: nothing is fetched or obeyed, everything can be found and read."""
+"""The HTML report, as text and in a browser: self-contained, escaped, navigable and accessible."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_nothing_is_loaded(text: str) -> None:
 
 
 def test_what_a_testee_says_is_text() -> None:
-    """Clause SEC-3: its name, and what it answers (the sample has a script in it)."""
+    """Clause SEC-3: the implementation's name and responses are escaped. The sample contains a script."""
     made = page(sample(name=EVIL))
     assert "<script>alert" not in made
     assert "&lt;script&gt;alert(1)&lt;/script&gt;" in made

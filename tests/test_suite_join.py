@@ -69,12 +69,12 @@ BROKEN = (
     ("proves_something_else", "join-newcomer/joins", "J-5"),
     ("is_always_content", "join-newcomer/refused", "J-3"),
 )
-"""Fault of ``broken_joining.py``, a case that finds it, the clause that it names."""
+"""(fault in ``broken_joining.py``, a case that detects it, the clause that it cites)."""
 
 
 @pytest.fixture(autouse=True)
 def no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A newcomer would ask the proxy of whoever runs the tests for the suite's WebSocket."""
+    """Otherwise a joining node would reach the suite's WebSocket through the user's proxy."""
     monkeypatch.setenv("no_proxy", "*")
 
 
@@ -169,7 +169,7 @@ def test_counting_strangers_is_warned_of(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_without_a_home_newcomers_come_one_by_one(tmp_path: Path) -> None:
-    """And always to one cluster, so that a machine with one place for its identity can take part."""
+    """They always join the same cluster, so an implementation with a single identity store can be tested."""
     dsdp = shlex.join([sys.executable, "-c", MAIN])
     door = JoinDoor(None, f"{dsdp} join --home {shlex.quote(str(tmp_path))} {{token}}")
     cases = [load()[f"join-newcomer/{name}"] for name in ("joins", "other-authority")]
@@ -177,7 +177,7 @@ def test_without_a_home_newcomers_come_one_by_one(tmp_path: Path) -> None:
     assert (tmp_path / "nodes" / "default").is_dir()
 
 
-# ---------------------------------------------------------------- the door
+# ---------------------------------------------------------------- the adapter
 
 
 def test_what_is_asked_of_whom() -> None:
@@ -221,7 +221,7 @@ def test_a_program_that_is_not_there(tmp_path: Path) -> None:
 
 
 def test_a_command_that_does_not_end_is_ended(tmp_path: Path) -> None:
-    """With its children, also where it does not mind SIGTERM."""
+    """Its children are killed too, even if it ignores SIGTERM."""
     code = "import signal, sys, time; signal.signal(15, signal.SIG_IGN); print('ready', flush=True); time.sleep(600)"
 
     async def start() -> int | None:

@@ -1,4 +1,4 @@
-"""The reference nodes pass the live rung: all of it behind the exec door, a sample through ``--dial``."""
+"""The reference nodes pass conformance level ("rung") 3: every case via ``--exec``, and a sample via ``--dial``."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ EXAMPLE = [sys.executable, "-m", "conformance.examples.python"]
 
 
 def never_sent(results: list[Result]) -> set[tuple[str, str]]:
-    """Fields that may be left out and that the suite always did leave out."""
+    """Return the optional fields that the suite never sent."""
     optional = {(cls.__name__, each.name) for cls in wire_classes() for each in SPECS[cls].fields if each.optional}
     for result in results:
         for entry in result.wire.entries:
@@ -53,7 +53,7 @@ def never_sent(results: list[Result]) -> set[tuple[str, str]]:
 
 
 def _present(data: bytes) -> Iterator[tuple[str, str]]:
-    with suppress(PeerError):  # much of what the suite says is wrong on purpose
+    with suppress(PeerError):  # many of the suite's messages are deliberately invalid
         for frame in FrameDecoder(1 << 24).feed(data):
             waiting = [decode_message(frame)]
             while waiting:
@@ -67,16 +67,16 @@ def _present(data: bytes) -> Iterator[tuple[str, str]]:
 
 @some_cases(7, 24)
 def test_the_reference_nodes_pass_rung_3(part: slice) -> None:
-    """On a busy machine a verifier may have read a prompt before it can fetch its state: then it need not (ST-6)."""
+    """On a busy machine, a verifier may finish its prefill before it can fetch state, which ST-6 allows."""
     results = judged_exec([*EXAMPLE, "--nodes", "reference_nodes.door"], part=part, stages=True)
     assert [fault for fault in faults(results) if "finished its prefill before it fetched state" not in fault] == []
     counts = Counter(result.outcome.verdict for result in results)
     assert counts[Verdict.PASS] >= len(results) - 6, counts
     if part == slice(None):
         assert counts[Verdict.PASS] > 900, counts
-        # Leaders have others' answers judged only where they are told to (clause L-22).
+        # Leaders request audits only if configured to (clause L-22).
         judging = {("Followed", "token"), ("Followed", "margin")}
-        # TM-1 has no draft head here, so nobody may ask it for guesses. The odd node "verifier-guessing" is asked.
+        # TM-1 has no draft head here, so head drafts cannot be requested. The variant "verifier-guessing" covers them.
         others = {("Verify", "guesses"), ("Renewed", "certificate"), ("Passed", "compute_us")}
         unmet = never_sent(results) - {*judging, *others, *JOINING}
         assert not unmet, "a field that no testee has met"
@@ -111,7 +111,7 @@ def test_another_persons_question_never_reaches_a_guest() -> None:
 @pytest.mark.slow
 @some_cases(0, 78)
 def test_the_example_alone_passes_rung_3(part: slice) -> None:
-    """Its own links and store, on asyncio. It lacks some extensions."""
+    """The example has its own links and storage, on asyncio. It lacks some extensions."""
     features = [f"feature {name}" for name in ("STATE", "ROLES", "PLACEMENT", "WEIGHTS")]
     lacks = (*features, "accepts no WebSocket", "support welcome")
     found = faults(judged_exec(EXAMPLE, part=part))

@@ -1,4 +1,4 @@
-"""What the live rung is made of: certificates, expected answers, and the judge that sits in each peer."""
+"""Components of the live conformance level: certificates, expected responses and each peer's protocol checker."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_good_certificates_meet() -> None:
 
 
 LEFT_TO_NODES = (Flaw.AN_AUTHORITY, Flaw.NO_SIGNING, Flaw.ONE_SIDE, Flaw.OTHER_CURVE, Flaw.COMPRESSED)
-"""What TLS libraries let in, and clause T-4 does not."""
+"""Flaws that TLS libraries accept but clause T-4 forbids."""
 
 
 @pytest.mark.parametrize("flaw", Flaw)
@@ -96,7 +96,7 @@ def test_issue_writes_once_and_reads_back(tmp_path: Path) -> None:
 
 
 def test_a_testee_has_node_ids_on_both_sides_of_its_own() -> None:
-    """The cases about twins need them. One key in four that is drawn without care lies too near an end."""
+    """The duplicate-link cases need them. One random key in four has an id too close to either end of the range."""
     authority = Authority.new()
     for _ in range(100):
         made = authority.testee()
@@ -186,7 +186,7 @@ def test_walks_are_those_of_the_protocol(seed: int) -> None:
     assert right.accepted == (done.accepted[-1] if done.accepted else 0)
 
 
-# ---------------------------------------------------------------- the judge in each peer
+# ---------------------------------------------------------------- each peer's protocol checker
 
 
 def trial_of(name: str = "verifier-link/ping-pong", **how: Any) -> Trial:
@@ -198,7 +198,7 @@ Script = Callable[[trio.SSLStream[Any], Authority], Awaitable[None]]
 
 
 async def against(script: Script, act: Callable[[Peer], Awaitable[None]], **how: Any) -> None:
-    """A peer of the suite, connected to a made-up testee that does ``script`` once TLS is done. ``how``: its trial."""
+    """Connect a suite peer to a mock implementation that runs ``script`` after TLS. ``how`` configures the trial."""
     authority = Authority.new()
     testee = authority.identity("testee")
 
@@ -222,7 +222,7 @@ async def against(script: Script, act: Callable[[Peer], Awaitable[None]], **how:
             async with live_trial(trial, Site(dial)) as t:
                 t.role = Role.VERIFIER
                 await act(await t.connect(Role.LEADER, Role.CLIENT, Role.VERIFIER))
-                trial.referee.links.clear()  # or it waits for what the made-up testee owes
+                trial.referee.links.clear()  # otherwise it waits for the mock's unmet obligations
             nursery.cancel_scope.cancel()
 
 
@@ -338,7 +338,7 @@ def test_a_testee_that_was_kept_waiting_may_hang_up_while_the_suite_speaks() -> 
 @pytest.mark.parametrize("late", [True, False])
 @pytest.mark.parametrize("wait", WAITS)
 def test_a_testee_that_was_kept_waiting_may_hang_up(wait: str, late: bool) -> None:
-    """And one that was not may not: the difference is how long the suite said nothing, in real time."""
+    """Otherwise it may not. What counts is how long the suite was silent, in real time."""
     now = [0.0]
     waits = trio.Event()
 
@@ -388,7 +388,7 @@ def test_who_is_alone_is_alone() -> None:
 
 
 def test_a_fault_of_one_case_keeps_nobody_out() -> None:
-    """One of the suite's neighbours finds it, which cancels the case in the middle of what it does."""
+    """One of the suite's peers detects the fault, which cancels the case midway."""
 
     async def wrong() -> None:
         raise Failed("Q-24", "a VOTE for nothing")
@@ -408,12 +408,12 @@ def test_a_fault_of_one_case_keeps_nobody_out() -> None:
     assert site.free == [("127.0.0.1", 1)]
 
 
-# ---------------------------------------------------------------- testees that are of no use
+# ---------------------------------------------------------------- broken implementations
 
 
 @contextmanager
 def listening(handler: Callable[[Any, Authority], None]) -> Iterator[Dial]:
-    """A made-up testee in a thread: ``handler(connection, authority)`` for each TCP connection."""
+    """Run a mock implementation in a thread, calling ``handler(connection, authority)`` for each TCP connection."""
     import socket
     import threading
 
@@ -445,7 +445,7 @@ def test_who_hangs_up_on_everybody_is_no_testee() -> None:
 
 
 def test_who_hangs_up_after_hello_fails_all_but_nothing() -> None:
-    """A node that refuses everybody would pass every test of refusals, were it not for the brackets."""
+    """A node that rejects everything would pass every negative case without the happy-path checks around it."""
     authority = Authority.new()
     identity = authority.identity("testee")
     context = identity.context(True)

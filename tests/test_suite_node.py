@@ -1,4 +1,4 @@
-"""The second-language testee: Node.js from the documents alone, asked through the door that strangers use."""
+"""Conformance of the Node.js example, which is based only on the documents, through the ``--exec`` interface."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_rung_3(part: slice, tmp_path: Path) -> None:
         core = [case for case in cases if case.document in ("core", "quorum")]
         required = {case.id for case in core if not any(need.isupper() for need in case.needs)}
         assert {result["verdict"] for result in results if result["id"] in required} == {"PASS"}
-    assert found["WARN"] <= 1  # it does not hear that a verifier is to leave (L-17)
+    assert found["WARN"] <= 1  # it ignores that a verifier is draining (L-17)
 
 
 def test_it_stands_on_the_standard_library_alone() -> None:
@@ -88,7 +88,7 @@ mock.timers.tick(3600_000);
 
 @needs_node
 def test_a_verifier_that_cannot_be_sent_assign_is_not_waited_for() -> None:
-    """ASSIGN may be longer than it takes (clause L-11); a timer that went off later ended the whole process."""
+    """ASSIGN may exceed the verifier's size limit (clause L-11). A leftover timer used to crash the process."""
     command = ["node", "--input-type=module", "--eval", UNOPENED]
     done = subprocess.run(command, capture_output=True, text=True, cwd=EXAMPLE)
     assert (done.returncode, done.stdout) == (0, "false\n"), done.stderr

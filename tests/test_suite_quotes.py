@@ -1,6 +1,6 @@
-"""Quotes of SPEC.md, in cases, code and pages for implementers, still are what it says.
+"""Quotes in cases, code and implementer pages still match SPEC.md.
 
-The form is `"words of the clause" (V-6)`, over line breaks too; a case has them as its ``quote``.
+The format is `"words of the clause" (V-6)`, which may span lines. A case has them in its ``quote``.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def flat(text: str) -> str:
 
 
 def quotes(source: str) -> Iterator[tuple[str, str]]:
-    """(words, clause) of every quote. Comment signs at the beginnings of lines are no part of it."""
+    """Yield (text, clause) for every quote, ignoring comment markers at the start of lines."""
     for match in QUOTE.finditer(" ".join(re.sub(r"^\s*(#|>) ?", "", source, flags=re.M).split())):
         yield match[1], match[2]
 

@@ -158,7 +158,7 @@ def test_a_part_of_a_rung_is_not_the_rung() -> None:
 
 
 def test_a_rung_is_not_passed_without_what_a_role_is_there_for() -> None:
-    """A drafter that drafts nothing keeps every rule."""
+    """A drafter that never drafts violates no rule."""
     part = badge(Rung.LIVE, [P, P, U], missing=["drafter/attached-first"])
     assert (part.state, part.text) == (
         BadgeState.PARTIAL,
@@ -195,7 +195,7 @@ def test_junit_counts_and_names() -> None:
 
 
 def test_junit_holds_nothing_that_xml_cannot() -> None:
-    """The texts of a testee may have control characters, lone surrogates and markup."""
+    """An implementation's output may contain control characters, lone surrogates and markup."""
     root = ElementTree.fromstring(xml(sample(name=f"{EVIL}\x00\ud800")))
     (value, *_) = (p.attrib["value"] for p in root.iter("property") if p.attrib["name"] == "testee")
     assert value.startswith("<script>alert(1)</script>\ufffd[31m\ufffd\ufffd")

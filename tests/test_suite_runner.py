@@ -1,4 +1,7 @@
-"""The runner, expectations, selection, cases: which verdict comes out of what a case does."""
+"""The conformance runner: how case outcomes map to verdicts, expectations and case selection.
+
+"Brackets" are the happy-path checks around a negative case.
+"""
 
 from __future__ import annotations
 
@@ -245,7 +248,7 @@ def test_randomness_depends_on_seed_and_case_alone() -> None:
 
 
 def test_a_case_that_is_asked_again_makes_up_other_sessions() -> None:
-    """The testee may remember the first ones, with other contracts."""
+    """The implementation may remember the earlier sessions, which had other contracts."""
     asked = load()["lives/group-1"]
     trials = [Trial(asked, seed=1, again=again) for again in (False, True)]
     lives = [LiveTestee(trial, cast(Any, None), Role.LEADER, cast(Any, None)) for trial in trials]
@@ -287,7 +290,7 @@ def test_fail_fast_stops_at_the_first_failure() -> None:
 
 
 def test_fail_fast_leaves_what_goes_on_beside_it() -> None:
-    """Also where a case makes something else of being left."""
+    """Also if a case converts its cancellation into another outcome."""
 
     async def fails(t: Any) -> None:
         raise Failed("V-6", "wrong")
@@ -428,7 +431,7 @@ def test_the_cases_of_the_suite_load_once() -> None:
     assert first == [made.id for made in load()]
 
 
-# ---------------------------------------------------------------- order, limits, signs of life
+# ---------------------------------------------------------------- order, limits, progress reports
 
 
 def live_cases(check: Any, *names: str, **how: Any) -> Registry:
@@ -453,7 +456,7 @@ def test_one_by_one_keeps_the_order_and_asks_again_at_once() -> None:
 
 
 def test_the_limit_ends_what_goes_on_and_what_was_not_asked() -> None:
-    """The clock of the run is ours: it moves on whenever somebody looks at it."""
+    """The run uses a mock clock that advances on each read."""
     looks = itertools.count()
 
     async def hangs(t: Any) -> None:

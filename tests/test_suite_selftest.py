@@ -1,4 +1,4 @@
-"""The suite against broken and odd nodes: the tables fit the sources, a sample is run, and what counts as a kill."""
+"""The suite's self-test with mutants and unusual but legal ("odd") nodes: patches, kill criteria and a sample run."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_there_are_enough() -> None:
 
 @pytest.mark.slow
 def test_patches_fit_their_modules() -> None:
-    """A patch that no longer fits would test nothing. Who edits the core is told by `make slow` and by `.ci/run`."""
+    """A patch that no longer applies would test nothing. `make slow` and `.ci/run` catch this after core edits."""
     assert all(node.patches or isinstance(node, Odd) for node in fit.nodes())
     assert [said for node in fit.nodes() if (said := fit.misfit(node))] == []
 
@@ -134,7 +134,7 @@ def test_a_mutant_is_the_reference_and_one_difference() -> None:
     assert said.stdout.split() == ["7", "5"]
 
 
-# ---------------------------------------------------------------- what counts
+# ---------------------------------------------------------------- kill criteria
 
 
 def kill(**changes: object) -> Kill:
@@ -212,7 +212,7 @@ def test_a_sample_is_killed(capsys: pytest.CaptureFixture[str]) -> None:
 
 @pytest.mark.slow
 def test_a_mutant_that_lives_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The unchanged testee in a mutant's place: its cases pass, so it lives."""
+    """The unmodified implementation poses as a mutant. Its cases pass, so it survives."""
     harmless = Mutant("none", "nothing", "B-3", "exec", ("cbor/key-twice",), ())
     monkeypatch.setitem(MUTANTS, "none", harmless)
     found = selftest(["none"], version="test", seed=1, jobs=1)

@@ -1,4 +1,7 @@
-"""Rung 1 through the exec door: the example testee passes, one that errs fails the right cases, crashes are its own."""
+"""Conformance level ("rung") 1 through the exec adapter ("door").
+
+The example passes, a faulty implementation fails the right cases, and crashes are attributed to the implementation.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ def cases() -> list[Case]:
 
 @pytest.fixture
 def script(tmp_path: Path) -> Iterator[object]:
-    """Makes a testee of a few lines: the example's ``answer`` is at hand as `answer`."""
+    """A factory for short implementation scripts, which can call the example's ``answer``."""
 
     def make(*lines: str) -> list[str]:
         path = tmp_path / "testee.py"
@@ -80,7 +83,7 @@ def test_wide_rows_fail_a_sampler_that_keeps_only_the_best_tokens(kept, script):
 
 @pytest.mark.slow
 def test_requests_and_answers_keep_to_the_schema() -> None:
-    """A part of the vectors of each file; the whole takes long."""
+    """Check a sample of each file's vectors, because checking all is slow."""
     document = make_schema.schema()
     jsonschema.Draft202012Validator.check_schema(document)
     number = {"id": 7}
@@ -151,7 +154,7 @@ def test_a_planted_fault_fails_its_cases_and_no_others(fault: str, cases: list[C
     assert {case.id for case in chosen if case.family == "prefix"} <= passed
 
 
-# ---------------------------------------------------------------- the door itself
+# ---------------------------------------------------------------- the exec adapter
 
 
 def test_a_crash_fails_that_case_and_the_next_one_is_asked(cases: list[Case], script) -> None:  # type: ignore[no-untyped-def]

@@ -1,4 +1,4 @@
-"""Time that is not the testee's: the suite's own stalls, a busy machine, cases side by side, and a second try."""
+"""Delays that must not be blamed on the implementation: suite stalls, machine load, concurrent cases and retries."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from dsdproto.registry import Role
 
 
 class Now:
-    """Real time, as the test has it."""
+    """A mock of the wall clock."""
 
     def __init__(self) -> None:
         self.value = 100.0
@@ -119,7 +119,7 @@ def test_limits_grow_with_slowness_and_stalls() -> None:
     assert trial.expired
 
 
-# ---------------------------------------------------------------- side by side
+# ---------------------------------------------------------------- concurrent cases
 
 
 async def _nothing(t: Any) -> None:
@@ -140,7 +140,7 @@ def test_lanes_keep_apart_what_must_not_meet() -> None:
     assert found == [(4, ["d", "b", "a"]), (1, ["c", "f"]), (4, ["e"]), (4, ["g"])]
 
 
-# ---------------------------------------------------------------- a second try
+# ---------------------------------------------------------------- retries
 
 
 def tried(*raised: BaseException | None) -> tuple[Verdict, list[str], int]:
@@ -166,7 +166,7 @@ def test_what_is_inconclusive_is_asked_once_more() -> None:
 
 
 def test_the_second_time_it_makes_up_other_sessions() -> None:
-    """The testee remembers those of the first: the same id with another group is refused (clause Q-12)."""
+    """The implementation remembers the first attempt's sessions, and rejects an id with another group (clause Q-12)."""
     ids: list[bytes] = []
 
     async def check(t: Any) -> None:
@@ -186,7 +186,7 @@ def test_a_failure_while_the_suite_stood_still_is_asked_again() -> None:
         nonlocal tries
         tries += 1
         if tries == 1:
-            now.value += 3.0  # this process does not run
+            now.value += 3.0  # simulate a stall of this process
             await trio.sleep(0)
             await trio.lowlevel.checkpoint()
             raise Failed("V-6", "the testee gave up on the suite")
@@ -197,7 +197,7 @@ def test_a_failure_while_the_suite_stood_still_is_asked_again() -> None:
 
 
 def test_the_suite_has_its_tables_before_it_meets_a_testee() -> None:
-    """They take a second to compute: enough for a testee that failed just then to count as one that gave up."""
+    """Computing them stalls the suite for a second, which could make a real failure look like a legitimate timeout."""
     reference.tables.cache_clear()
     ready: list[int] = []
 

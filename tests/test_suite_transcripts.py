@@ -1,4 +1,4 @@
-"""Rung 2: what the transcripts expect is what the recording machines know; the example reads them; bad readers fail."""
+"""Conformance level 2: transcripts match the recording state machines, the example passes, and bad readers fail."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_the_stream_is_the_targets_own(make: Callable[[], Scene]) -> None:
         assert tokens == alone(client.contract, len(tokens))
         if not tokens:
             continue
-        # A stream that was resumed is in two channels, one behind the other.
+        # A resumed stream spans two consecutive channels.
         seen = streams["client"][number:] if len(where.clients) == 1 else [streams["client"][number]]
         assert [token for channel in seen for token in channel["tokens"]] == tokens
         assert (seen[-1]["position"], seen[-1]["digest"]) == (client.chain.position, client.chain.digest.hex())
@@ -171,7 +171,7 @@ def test_transcripts_and_conclusions_keep_to_the_schema() -> None:
             assert not errors, (name, shape, errors[0].message[:300])
 
 
-# ---------------------------------------------------------------- through the door
+# ---------------------------------------------------------------- through the exec adapter
 
 
 @pytest.fixture(scope="module")

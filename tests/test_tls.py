@@ -1,4 +1,4 @@
-"""TLS between nodes, over real sockets on 127.0.0.1: who gets in, and what is said to whom does not."""
+"""TLS between nodes over loopback sockets: which peers are accepted, and the errors that rejected peers get."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def mallory(foreign, home):
 
 @pytest.fixture
 def blind(monkeypatch):
-    """Lets a node use an identity that it should know to be useless."""
+    """Let a node use an identity that its own checks would reject."""
     monkeypatch.setattr(NodeIdentity, "check_validity", lambda self, now=None: None)
 
 
@@ -95,7 +95,7 @@ async def serving(handler):
 
 
 class Acceptor:
-    """A node that greets whoever it lets in, and keeps what became of the others."""
+    """A node that greets accepted peers, and records the errors of rejected ones."""
 
     def __init__(self, context: ssl.SSLContext, alpn: str = tls.ALPN) -> None:
         self.context = context
@@ -124,7 +124,7 @@ async def rejection(port: int, identity: NodeIdentity) -> ConnectError:
     return explain(where, caught.value)
 
 
-# ---------------------------------------------------------------- who gets in
+# ---------------------------------------------------------------- accepted peers
 
 
 @pytest.mark.trio
@@ -166,7 +166,7 @@ async def test_every_connection_proves_its_key_anew(alice, bob):
             await stream.aclose()
 
 
-# ---------------------------------------------------------------- who does not
+# ---------------------------------------------------------------- rejected peers
 
 
 @pytest.mark.trio
@@ -389,7 +389,7 @@ async def test_a_client_that_says_nothing(alice):
 @pytest.mark.trio
 async def test_nobody_listens(bob):
     with socket.socket() as taken:
-        taken.bind((HOST, 0))  # bound but not listening: nobody else gets this port meanwhile
+        taken.bind((HOST, 0))  # bound but not listening, which reserves the port
         with pytest.raises(Refused, match="dsdp serve"):
             await tls.connect(HOST, taken.getsockname()[1], bob)
 

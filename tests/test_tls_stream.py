@@ -1,4 +1,4 @@
-"""TLS over streams in memory and over a transport that takes little at a time."""
+"""TLS over in-memory streams, and over a transport with partial writes."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Narrow(trio.abc.Stream):
 
 
 async def pair(contexts, near=None, far=None) -> tuple[TlsStream, TlsStream]:
-    """Two ends that have shaken hands."""
+    """Return two streams that have completed the handshake."""
     if near is None:
         near, far = memory_stream_pair()
     client, server = TlsStream(near, contexts[0]), TlsStream(far, contexts[1], server_side=True)

@@ -1,4 +1,4 @@
-"""The TXT record: what we send, and what we make of what others send."""
+"""Encoding and parsing the mDNS TXT record."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_whatever_a_node_is_its_record_is_short_and_reads_back(description):
     again = decode_txt(raw(fields))
     for name in ("node_id", "instance", "cluster", "roles", "versions"):
         assert getattr(again, name) == getattr(description, name)
-    # Models are a selection in the same order, and nothing is left out in silence.
+    # The models are a subsequence of the original list, and any omission is flagged.
     left = iter(description.models)
     assert all(model in left for model in again.models)
     assert again.more_models == (again.models != description.models)
@@ -65,7 +65,7 @@ def test_garbage_is_refused_and_nothing_worse(properties):
 
 @given(st.sampled_from(["v", "id", "in", "c", "r", "m"]), st.none() | st.binary(max_size=70))
 def test_one_bad_value_is_named(key, value):
-    """Either it still reads, and then back to the same text, or the error names the clause."""
+    """The record either parses and round-trips, or fails with an error that names the clause."""
     fields = raw(encode_txt(PLAIN)) | {key.encode(): value}
     try:
         description = decode_txt(fields)

@@ -1,4 +1,4 @@
-"""The published vectors against `dsdproto`, through the example testee, and the generator against what is published."""
+"""`dsdproto` passes the published vectors through the example implementation, and the generator reproduces them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages for tests: one valid example of every class, and strategies for all, both read off the table."""
+"""A valid sample and a Hypothesis strategy for every message class, derived from the message table."""
 
 from __future__ import annotations
 
@@ -169,7 +169,7 @@ def _repair_names(draw: st.DrawFn, values: dict[str, Any]) -> None:
 
 
 def _whole(entries: bytes) -> bytes:
-    """As many as fit of 32 bytes each."""
+    """Truncate to a whole number of 32-byte entries."""
     return entries[: len(entries) // 32 * 32]
 
 

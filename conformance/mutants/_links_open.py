@@ -99,7 +99,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("leader-one-channel-more", "opens one channel more than the peer takes", "CH-5", "leader/max-channels", Patch(CONNECTION, "opened_by(True) >= self.peer", "opened_by(True) > self.peer")),
     mutant("replay-one-channel-more", "takes one channel more than it said", "CH-5", "breach/one-channel-too-many", Patch(REPLAYING, "opened_by(False) >= me.", "opened_by(False) > me.")),
     mutant("replay-channels-flood", "refuses one channel too many with FLOODED", "CH-5", "breach/one-channel-too-many", Patch(REPLAYING, 'ErrorCode.OVERLOADED, "CH-5"', 'ErrorCode.FLOODED, "CH-5"')),
-    # ------------------------------------------------------------ who says what, and when
+    # ------------------------------------------------------------ message direction and order
     mutant("leader-detaches-verifiers", "says DETACH on a verify channel", "CH-6", "leader-link/channels-in-turn", sends("kind is m.Release", "self._emit(channel, m.Detach(reason=0))"), hopeless=True),
     mutant("verifier-says-release", "says RELEASE, which only a leader says", "CH-6", "channel-other-plane", adds("kind is m.Assigned", "m.Release()"), hopeless=True),
     mutant("leader-assigns-twice", "says ASSIGN twice on a channel", "CH-6", "leader-link/channels-in-turn", adds("kind is m.Assign", "message"), hopeless=True),

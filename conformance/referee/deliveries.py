@@ -151,7 +151,7 @@ class ClientSeat(Seat):
             lead.end(self.closed_at, "the session has failed")
         elif refused and isinstance(message, Error) and message.code in RESIGNED:
             lead.end(self.closed_at, "the leader has resigned", "Q-43")
-        elif not self.quorum:  # Under `quorum` it may go on without its client, even before OPENED (clause Q-38).
+        elif not self.quorum:  # Under `quorum` it may continue without its client, even before OPENED (clause Q-38).
             lead.end(self.closed_at, "the client has left")
 
     # ------------------------------------------------------------ pending obligations

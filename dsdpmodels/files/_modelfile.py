@@ -46,7 +46,7 @@ class Modelfile:
     system: str = ""
     messages: tuple[Mapping[str, str], ...] = ()
     parameters: Mapping[str, Any] = field(default_factory=dict)
-    """Those in `RANGES`, and `stop`."""
+    """The parameters listed in `RANGES`, and `stop`."""
     has_template: bool = False
     """Whether Ollama has its own chat template for the model. That is never used."""
 

@@ -163,7 +163,7 @@ def _nucleus(
 
 
 def _insert(e: Emitter, best: ir.Value, end: ir.Value, score: ir.Value, token: ir.Value) -> None:
-    """Insert a pair behind all with at least its score, and discard the last pair."""
+    """Insert a pair after all with at least its score, and discard the last pair."""
     b = e.b
     carried = e.var(score), e.var(token)
     with e.loop(i64(0), end, 2) as index, b.if_then(b.icmp_signed(">", score, b.load(e.at(best, index)))):

@@ -118,7 +118,7 @@ class DraftExecutor:
 def choices_at(
     drafter: DraftExecutor, prefix: tuple[int, ...], contract: Contract, width: int, key: Hashable = "choices"
 ) -> tuple[Child, ...]:
-    """What the drafter would propose after ``prefix``, best first, for the session ``key``. Raises BackendError."""
+    """Return the drafter's candidates after ``prefix`` in the session ``key``, best first. Raises BackendError."""
     item = ExpandItem(key, prefix, (), (), (0,), contract.sampling, width)
     (children,) = drafter.run(DraftWork((item,), ())).children
     if isinstance(children, str):

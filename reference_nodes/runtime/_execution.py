@@ -57,7 +57,7 @@ def update_cache(backend: TargetBackend | DraftBackend, work: VerifyWork | Draft
 
 
 def run_batch(items: Sequence[Item], together: Callable[[Sequence[Item]], list[Answer]]) -> list[Answer | str]:
-    """Answers in order. Where a backend refuses all for one item's fault, each item is asked for alone."""
+    """Return the results in order. If one item makes the backend reject the batch, run each item separately."""
     if not items:
         return []
     try:

@@ -159,12 +159,12 @@ class VerifyExecutor:
         except GrammarError as error:
             return GrammarDone(None, str(error))
         begins: tuple[int, ...] = ()
-        with contextlib.suppress(GrammarError):  # whoever gets there is told
+        with contextlib.suppress(GrammarError):  # reported if a walk reaches that position
             begins = tuple(matcher.forced(()))
         return GrammarDone(matcher, seconds=time.perf_counter() - begin, begins=begins)
 
     def _prefill(self, item: PrefillItem) -> tuple[int | str, bool]:
-        """Positions that are computed then, or what went wrong; and whether blocks from elsewhere were wrong."""
+        """Return the cached length or an error message, and whether imported blocks were wrong."""
         try:
             if item.blocks:
                 return self._adopt(item)
@@ -173,7 +173,7 @@ class VerifyExecutor:
             return f"prefill of {len(item.prefix)} positions: {error}", False
 
     def _pipe(self, session: Hashable, item: PipelineItem, had: int) -> tuple[bytes, bool]:
-        """The rows that were begun, and whether what came from stages was wrong. No failure is the session's."""
+        """Return the rows for the stages, and whether their state was wrong. An error never fails the session."""
         backend = self.backend
         assert isinstance(backend, TakesHelp)
         try:
@@ -192,7 +192,7 @@ class VerifyExecutor:
         return b"", False
 
     def _adopt(self, item: PrefillItem) -> tuple[int, bool]:
-        """Whatever speaks against the blocks: they are left out, and computed later (clause ST-1)."""
+        """Import KV blocks. On any backend error they are discarded, and computed later (clause ST-1)."""
         assert isinstance(self.backend, StateBackend)
         try:
             return self.backend.adopt(item.session, item.prefix, item.start, item.blocks), False
@@ -224,11 +224,12 @@ class VerifyExecutor:
             return f"walk from position {len(item.prefix)}: {error}"
         finally:
             if adjuster is not None:
-                adjuster.matcher = None  # It has a worker, which is to be free as soon as the session ends.
+                adjuster.matcher = None  # The matcher holds a worker, which must be freed when the session ends.
 
     def _with_guesses(self, item: ScoreItem, walked: Walked | str) -> Walked | str:
-        """What the target's own draft head expects behind a walk. It chooses as the target will: by the session's
-        noise, grammar and penalties.
+        """Add the draft head's tokens to a walk.
+
+        The head samples as the target will, with the session's noise, grammar and penalties.
         """
         if not item.guesses or isinstance(walked, str) or walked.forced or walked.tokens[-1] in item.stop_tokens:
             return walked
@@ -249,7 +250,7 @@ class VerifyExecutor:
 
         try:
             self.backend.guess(item.session, item.inputs + walked.tokens, count, choose)
-        except (LocalError, GrammarError, BackendError) as error:  # The verdict stands, whatever a head does.
+        except (LocalError, GrammarError, BackendError) as error:  # A draft head error must not invalidate the verdict.
             log.debug("no more drafts after position %d: %s", len(prefix), error)
         finally:
             if adjuster is not None:

@@ -19,11 +19,12 @@ class Setup:
     target: Device
     drafter: Device
     place: str
-    """of the drafter: "shared" cores of the target's node, a "spare" core of it, or "remote" """
+    """where the drafter runs: on the target's "shared" cores, on a "spare" core, or "remote"
+    """
     rtt: float
 
     def speedup(self, **config):
-        """Over no drafts, for the first answer of a leader that has measured nothing."""
+        """Return the speedup over no drafting for the first response of a leader without measurements."""
         own = None if self.place == "remote" else self.drafter
         home = Home(self.target, own, one_core=self.place == "shared", luck=self.seed, **config)
         if own is None:
@@ -37,7 +38,7 @@ class Setup:
 
     @cached_property
     def ranks(self):
-        """For each token of the answer, which of the drafter's choices it is."""
+        """Return the rank of each output token among the drafter's choices."""
         process = IidProcess(self.drafter.rates, self.seed)
         return [process.rank_at(0, position)[0] for position in range(TOKENS + 32)]
 
@@ -67,7 +68,7 @@ class Setup:
 
 
 def draw(seed):
-    """From a GPU, whose rows are free, to a Zen 1 in four bits, where four rows cost 2.8 single ones."""
+    """Draw a machine between a GPU (extra rows are free) and a Zen 1 at 4 bits (four rows cost 2.8 times one)."""
     rng = random.Random(seed)
 
     def between(low, high):

@@ -1,6 +1,6 @@
-"""A server and the drafters around it on the simulated clock: real role machines, and models that only take time.
+"""A simulated server with phone drafters: real role state machines, and mock models with simulated latency.
 
-``python -m tests.core.phones`` prints what phones bring, as times the speed of the target alone.
+``python -m tests.core.phones`` prints the speedup from phones over target-only decoding.
 """
 
 from __future__ import annotations
@@ -31,30 +31,30 @@ DIGEST = bytes(32)
 
 @dataclass(frozen=True)
 class Device:
-    """Seconds of a model's work, and how often each of its choices is the target's token."""
+    """A model's latencies in seconds, and the acceptance rate of each of its top choices."""
 
     step: float
-    """a forward of one row"""
+    """a forward pass with one row"""
     row: float
     """each further row"""
     reading: float
-    """each token of a prompt"""
+    """prefill, per token"""
     rates: tuple[float, ...] = (0.78, 0.08, 0.04)
     jitter: float = 0.0
-    """by which share each time varies either way"""
+    """relative variation of each latency, in both directions"""
 
 
 LARGE, LARGE_QUICK = Device(0.207, 0.017, 0.033), Device(0.142, 0.008, 0.016)
-"""SmolLM2-1.7B on a core of two machines."""
+"""SmolLM2-1.7B on one core, on two different machines."""
 MIDDLE = Device(0.051, 0.003, 0.009)
 """SmolLM2-360M on a core."""
 CARDS, CARD = Device(0.040, 0.00006, 0.00012), Device(0.015, 0.00006, 0.00012)
 TAB, SLOW_TAB, NATIVE = Device(0.016, 0.006, 0.006), Device(0.070, 0.030, 0.030), Device(0.008, 0.002, 0.002)
-"""SmolLM2-135M in a browser, in that of a cheap phone, and in the own engine."""
+"""SmolLM2-135M in a browser, in a low-end phone's browser, and in the built-in engine."""
 
 
 class Model:
-    """Says what the planner's oracles say, and knows how long that takes."""
+    """A mock model that returns the output of the planner's oracles, with a simulated duration."""
 
     def __init__(self, device: Device, luck: int) -> None:
         self.device, self.oracle = device, DraftOracle(IidProcess(device.rates, luck), 0)
@@ -69,7 +69,7 @@ class Model:
     def draft(self, work: DraftWork) -> DraftDone:
         rows = read = 0
         for item in work.expand:
-            # Of the tokens that came with an ADVANCE the last one is the row of the root.
+            # The last token of an ADVANCE counts as the root's row.
             read += max(len(item.prefix) - 1 - self.held.get(item.session, 0), 0)
             rows += len(item.nodes)
             depths = [len(item.prefix)]
@@ -93,7 +93,7 @@ class Model:
 
 
 class Machines(World):
-    """Jobs take the time that their results say; two that share the server's core go at half speed."""
+    """Jobs last as long as their results report. Two jobs that share the server's core run at half speed."""
 
     def __init__(self, one_core: bool) -> None:
         super().__init__()
@@ -111,7 +111,7 @@ class Machines(World):
         self._plan()
 
     def send(self, node: SimNode, number: int, channel: int, message: Any) -> None:
-        """Without the codec, which would take most of the time."""
+        """Bypass the codec, which would dominate the run time."""
         link = self._by_end[node.name, number]
         name, end = link.ends[1 - link.side(node.name)]
         self.log.append((self.now, node.name, name, message))
@@ -136,7 +136,7 @@ class Machines(World):
 
 
 class Timed:
-    """An executor that remembers what its last job took: nodes write their own seconds into a result."""
+    """An executor that records its last job's duration, because nodes overwrite the duration in the result."""
 
     def __init__(self, run: Any) -> None:
         self.run, self.seconds = run, 0.0
@@ -156,9 +156,9 @@ def _offer(role: Role, name: str) -> ModelOffer:
 
 
 class Home:
-    """A server that leads and verifies, with a drafter of its ``own`` or without, and whoever joins it.
+    """A home cluster: a server that leads and verifies, an optional local drafter (``own``), and remote drafters.
 
-    All drafters have the same model, and so make the same guesses as far as their ``rates`` are equal.
+    All drafters use the same model, so their drafts match to the extent that their ``rates`` do.
     """
 
     def __init__(
@@ -167,7 +167,7 @@ class Home:
         self.world, self.luck = Machines(one_core), luck
         self.clients = Clients()
         self.blocks: dict[bytes, list[tuple[float, int]]] = {}
-        """by session: when tokens came, and how many"""
+        """arrival times and token counts, by session"""
         self.ends: dict[bytes, Completed] = {}
         self.links: dict[str, SimLink] = {}
         offers = [_offer(Role.VERIFIER, "target"), *[_offer(Role.DRAFTER, "draft")] * (own is not None)]
@@ -187,7 +187,7 @@ class Home:
         node.run[Role.DRAFTER] = Timed(Model(device, self.luck).draft), lambda work: 0.0
 
     def join(self, name: str, device: Device, rtt: float = 0.005, guest: bool = True, **config: Any) -> Home:
-        """A drafter comes. That of a tab expands one node a step."""
+        """Add a drafter. A browser drafter expands one node per step."""
         hello = madeup.hello(name, [Role.DRAFTER], [_offer(Role.DRAFTER, "draft")])
         node = SimNode(name, NodeMachine(hello), guest=guest)
         self._let_draft(node, device, **({} if device is NATIVE else {"expansions": 1}) | config)
@@ -199,7 +199,7 @@ class Home:
         self.links[name] = self.world.connect(name, SERVER, rtt / 2)
 
     def open(self, tokens: int, guest: str | None = None, prompt: int = 60, drafters: int = 8) -> bytes:
-        """Ask a question. The n-th one has the same luck in every home."""
+        """Open a session. The n-th session has the same random draws in every cluster."""
         number, node = len(self.blocks), self.world.nodes[CLIENT]
         session, link = number.to_bytes(16, "big"), self.links[CLIENT].ends[0][1]
         contract = madeup.contract(prompt_of(prompt), tokens, (VOCABULARY, DIGEST), seed=seed_of(number, prompt))
@@ -211,13 +211,13 @@ class Home:
         return session
 
     def finish(self, session: bytes) -> float:
-        """Seconds a token of its answer, from the first block on."""
+        """Finish the session, and return its seconds per token after the first block."""
         assert self.world.run(lambda: session in self.ends)
         (began, _), *later = self.blocks[session]
         return (later[-1][0] - began) / sum(count for _, count in later)
 
     def ask(self, tokens: int, guest: str | None = None, times: int = 1, **more: int) -> float:
-        """Seconds a token of so many answers, one after the other."""
+        """Return the seconds per token over ``times`` consecutive responses."""
         return mean(self.finish(self.open(tokens, guest, **more)) for _ in range(times))
 
     def _deliver(self, item: SessionItem) -> None:
@@ -235,7 +235,7 @@ def mean(values: Iterable[float]) -> float:
 
 
 def first_answers(target: Device, phone: Device, rtt: float, homes: int = 8) -> float:
-    """Speed-up of a short answer from a leader that has just started, over so many homes."""
+    """Return the speedup of a new leader's first short response, over ``homes`` clusters."""
     made = [Home(target, luck=1 + 7919 * number).join("phone", phone, rtt) for number in range(homes)]
     return target.step / mean(home.ask(64, "phone") for home in made)
 

@@ -1,4 +1,4 @@
-"""Room for sessions: who is inside, who waits, who gives way. Nobody starves, nobody is displaced in turn."""
+"""Admission control: which sessions run, wait or are preempted, without starvation or thrashing."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ class Stream:
     since: float
     prompt: int
     length: int
-    """that it comes to, which nobody knows"""
+    """final length, unknown to the policy"""
     most: int
-    """that was asked for"""
+    """requested maximum"""
     grown: int = 0
     idle_since: float | None = None
     displaced: int = 0
@@ -49,7 +49,7 @@ streams = st.lists(
 def test_all_come_to_their_end_and_what_is_inside_always_fits(
     given: list[tuple[float, int, int, int]], positions: int, sessions: int
 ) -> None:
-    """Each turn, everybody inside grows by a token."""
+    """Every admitted session grows by one token per step."""
     room: Admission[Stream] = Admission(sessions, positions)
     coming = sorted(
         (Stream(i, since, prompt, length, length + more) for i, (since, prompt, length, more) in enumerate(given)),

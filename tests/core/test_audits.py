@@ -1,4 +1,4 @@
-"""Spot checks: verifiers check what others said, in idle time, and whoever says other tokens is named."""
+"""Audits: idle verifiers spot-check each other's output, and a verifier that returned wrong tokens is reported."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ALL = LeaderConfig(audit=1.0)
 
 
 def lies(run: Callable[[Any], Any], seeds: Collection[int], shift: int = 1) -> Callable[[Any], Any]:
-    """A verifier that says another token than its target wherever that has a say, in the sessions with these seeds."""
+    """Make a verifier return a wrong token wherever the target chooses one, in sessions with these seeds."""
 
     def lying(work: Any) -> Any:
         done = run(work)
@@ -45,7 +45,7 @@ def make_liar(town: Town, name: str, seeds: Collection[int]) -> None:
 
 
 def rest(town: Town) -> None:
-    """Until nobody has anything to do any more."""
+    """Run until the cluster is idle."""
     town.finish(until=lambda: not (town.leader.audits.waiting or town.leader.audits.running))
 
 
@@ -65,7 +65,7 @@ def test_an_honest_answer_is_checked_by_another_verifier_and_nobody_is_named() -
 
 
 def named(town: Town) -> dict[str, int]:
-    """Who was found to be wrong, and how often."""
+    """Return the number of failed audits per verifier."""
     found = town.leader.audits.verifiers.items()
     return {node.rstrip(b"\0").decode(): tally.wrong for node, tally in found if tally.wrong}
 
@@ -92,7 +92,7 @@ def test_two_that_disagree_are_both_named_and_a_third_one_decides() -> None:
 
 
 def test_a_verifier_that_accuses_others_is_found_out_and_the_answer_is_still_checked() -> None:
-    """It judges by another seed than the session's."""
+    """The faulty auditor uses the wrong seed."""
     town = Town("one", "two", leader=ALL, checks=True)
     node = town.world.nodes["two"]
     run, takes = node.run[Role.VERIFIER]
@@ -116,7 +116,7 @@ def test_a_verifier_that_accuses_others_is_found_out_and_the_answer_is_still_che
 
 @pytest.mark.parametrize("liar", ["one", "two"])
 def test_each_verifier_of_an_answer_is_judged_for_its_own_part(liar: str) -> None:
-    """The first one dies in the middle. The second one says other tokens from then on."""
+    """The first verifier crashes mid-response, and the second produces different tokens from there on."""
     town = Town("one", leader=ALL, checks=True)
     session = town.open(contract(prompt(30), max_tokens=90), leader="leader", followers=1, drafters=0)
     town.finish(until=lambda: len(town.streams[session]) > 30)
@@ -155,7 +155,7 @@ def test_answers_are_judged_by_their_seeds_parameters_and_grammars() -> None:
 
 
 def test_an_end_that_came_too_soon_is_found() -> None:
-    """The stop token itself is judged, too."""
+    """The audit covers the stop token too."""
     town = Town("one", leader=ALL, checks=True)
     node = town.world.nodes["one"]
     run, takes = node.run[Role.VERIFIER]
@@ -181,7 +181,7 @@ def test_an_end_that_came_too_soon_is_found() -> None:
 
 
 def test_nothing_is_checked_while_anybody_is_served() -> None:
-    """Two sessions in turn leave no gap: the check of an earlier answer goes on when they are over."""
+    """Two alternating sessions leave no idle time, so an earlier audit resumes only after they end."""
     town = Town("one", leader=ALL, checks=True)
     first = town.open(contract(prompt(200), max_tokens=100), leader="leader", followers=1, drafters=0)
     town.finish(first)
@@ -202,7 +202,7 @@ def test_nothing_is_checked_while_anybody_is_served() -> None:
 
 
 def test_what_is_kept_for_the_next_question_is_not_given_up_for_a_check() -> None:
-    """Its room is free after ten minutes; until then the verifier says that it has none."""
+    """The cached prefix expires after ten minutes. Until then the verifier reports that it is full."""
     town = Town("one", leader=ALL, checks=True)
     town.finish(town.open(contract(prompt(300)), leader="leader", followers=1, drafters=0))
     town.world.crash("one")
@@ -236,7 +236,7 @@ def test_targets_without_equal_bits_are_not_compared_and_that_is_said_once() -> 
 
 
 def test_a_liar_cannot_talk_its_way_out_of_being_checked() -> None:
-    """It says that nobody's bits are equal, or says nothing at all, whenever it is to judge others."""
+    """When asked to audit others, it reports a numerics mismatch or does not reply."""
     town = Town("one", leader=ALL, checks=False)
     make_liar(town, "one", {0})
     town.finish(town.open(contract(prompt(30), seed=0), leader="leader", followers=1, drafters=0))
@@ -268,7 +268,7 @@ def test_what_waits_is_bounded_and_those_that_go_cannot_be_foreseen() -> None:
 
 @pytest.mark.slow
 def test_who_lies_in_k_answers_is_found_with_probability_1_minus_1_minus_p_to_the_k() -> None:
-    """Each cluster has a secret of its own, and nothing else differs. The interval is that of 99 %."""
+    """The clusters differ only in their secret. The bounds are a 99% confidence interval."""
     share, answers, clusters, found = 0.2, 5, 160, 0
     for number in range(clusters):
         town = Town("one", leader=LeaderConfig(audit=share, secret=number.to_bytes(4, "big")), checks=True)

@@ -1,4 +1,4 @@
-"""Strict CBOR: what is refused, with which clause, at which byte; and the compiled decoder against the plain reader."""
+"""Strict CBOR: the clause and byte offset of each error, and the compiled decoder against the Python decoder."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def test_garbage_gives_typed_errors_and_both_readers_agree(payload: bytes) -> No
 @settings(max_examples=200, deadline=None, derandomize=True)
 @given(ITEMS, st.data())
 def test_one_changed_byte(item, data: st.DataObject) -> None:
-    """Close to valid is where decoders differ."""
+    """Decoders are most likely to disagree on almost valid input."""
     payload = bytearray(cbor.encode(item))
     payload[data.draw(st.integers(0, len(payload) - 1))] = data.draw(st.integers(0, 255))
     result, verdict = outcome(bytes(payload)), cbor.explain(bytes(payload))

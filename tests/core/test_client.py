@@ -1,4 +1,4 @@
-"""The client's machine: what a leader may not send it (clauses S-8, S-9)."""
+"""The client state machine rejects invalid messages from a leader (clauses S-8, S-9)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def streaming(max_tokens: int = 6, stop: tuple[int, ...] = ()) -> Client:
 
 
 def block(client: Client, *tokens: int) -> list[object]:
-    """What the client says to these tokens, at its own position."""
+    """Deliver these tokens at the client's current position, and return its output."""
     return client.handle(Received(1, 1, Block(position=client.chain.position, tokens=tokens)), 0.0)
 
 

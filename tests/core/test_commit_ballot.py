@@ -1,4 +1,4 @@
-"""A leader's books: when it adopts, what it counts, what it sends whom (clauses Q-30 to Q-35, Q-39)."""
+"""A leader's ballot: log adoption, vote counting and catch-up messages (clauses Q-30 to Q-35, Q-39)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OWN, SECOND, THIRD = GROUP
 def report(
     tokens: tuple[int, ...] = (), view: int = 0, height: int = 0, committed: int = PROMPT, **more: Any
 ) -> Enlisted:
-    """ENLISTED of a voter whose log, behind the prompt, is ``tokens``."""
+    """Return the ENLISTED message of a voter whose log after the prompt is ``tokens``."""
     fields: dict[str, Any] = {
         "view": view,
         "height": height,
@@ -39,7 +39,7 @@ def ballot(view: int = 0, group: tuple[bytes, ...] = GROUP) -> Ballot:
 
 
 def enlisted(made: Ballot, **reports: Enlisted) -> Ballot:
-    """Members (by their place: ``own``, ``second``, ``third``) with open channels and what they reported."""
+    """Open channels to members (by position: ``own``, ``second``, ``third``) and record their reports."""
     for place, said in reports.items():
         node = {"own": OWN, "second": SECOND, "third": THIRD}[place]
         member = made.members[node]
@@ -53,7 +53,7 @@ def refused(call: Any, clause: str) -> None:
     assert (caught.value.code, caught.value.clause) == (ErrorCode.LEDGER_MISMATCH, clause)
 
 
-# ---------------------------------------------------------------- asking
+# ---------------------------------------------------------------- enlisting
 
 
 @pytest.mark.parametrize("n", [1, 3, 5, 7])
@@ -82,7 +82,7 @@ def test_a_lost_member_is_asked_again_and_its_votes_stay():
     made.lost((1, 1))
     assert SECOND in [member.node_id for member in made.to_ask()]
     assert made.members[SECOND].voted == 4, "what is stored stays stored (clause Q-34)"
-    made.lost((77, 1))  # of nobody
+    made.lost((77, 1))  # an unknown channel
 
 
 # ---------------------------------------------------------------- adopting
@@ -161,7 +161,7 @@ def test_q33_nothing_is_sent_before_a_block_of_this_view_exists():
 
 
 def leading(blocks: int, n: int = 3) -> tuple[Ballot, tuple[bytes, ...]]:
-    """A ballot in view 0 with this many blocks of one token sent to everybody."""
+    """Return a ballot in view 0 that has sent ``blocks`` one-token blocks to every member."""
     group = tuple(bytes([i]) * 32 for i in range(n))
     made = ballot(group=group)
     for number, node in enumerate(group):

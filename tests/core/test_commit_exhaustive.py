@@ -1,6 +1,6 @@
-"""Every state of voter and leader under `quorum` meets every message and event: nothing but effects ever comes out.
+"""Under `quorum`, voters and leaders handle every message and event in every state without raising.
 
-The same idea as tests/test_roles_exhaustive.py, harvested from a run with a founding, a crash of the leader, a takeover
+As in test_roles_exhaustive.py, states are sampled from a run. This one has group creation, a leader crash, a takeover
 and a client that resumes.
 """
 
@@ -118,7 +118,7 @@ SAMPLES: list[Any] = [
 
 
 def shape(machine: NodeMachine) -> tuple[Any, ...]:
-    """The state without its numbers: two states of one shape differ in positions and counts only."""
+    """Return a key that is equal for states that differ only in positions and counts."""
     parts: list[Any] = [len(machine.links), sorted(role for role in machine.owners.values())]
     leader, voter = machine.roles[Role.LEADER], machine.roles[Role.VOTER]
     assert isinstance(leader, Leader) and isinstance(voter, Voter)
@@ -136,7 +136,7 @@ def shape(machine: NodeMachine) -> tuple[Any, ...]:
 
 
 def harvest() -> list[tuple[str, NodeMachine, float]]:
-    """Copies of every member after the events of a run in which the first leader dies, one of each shape."""
+    """Return one member snapshot per state shape, from a run in which the first leader crashes."""
     states: list[tuple[str, NodeMachine, float]] = []
     seen: Counter[tuple[Any, ...]] = Counter()
     cluster = Cluster()
@@ -166,7 +166,7 @@ STATES = harvest()
 
 
 def places_and_local(machine: NodeMachine) -> list[tuple[int, int]]:
-    """And both ends of the local link."""
+    """Return the channels to test, including both ends of the local link."""
     return [*places(machine), (LOCAL_NEAR, 2002), (LOCAL_FAR, 2001)]
 
 

@@ -1,4 +1,4 @@
-"""A leader and what its voters tell it: whom it names and asks, whom it refuses (clauses Q-1, Q-4, Q-30, Q-31)."""
+"""How a leader selects and enlists voters, and validates their reports (clauses Q-1, Q-4, Q-30, Q-31)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ Key = tuple[int, int]
 
 
 def report(tokens: tuple[int, ...] = (), view: int = 0, height: int = 0, **more: Any) -> Enlisted:
-    """ENLISTED of a voter whose log, behind the prompt, is ``tokens``."""
+    """Return the ENLISTED message of a voter whose log after the prompt is ``tokens``."""
     fields: dict[str, Any] = {
         "view": view,
         "height": height,
@@ -52,7 +52,7 @@ def report(tokens: tuple[int, ...] = (), view: int = 0, height: int = 0, **more:
 
 
 class Ada:
-    """A leader with a verifier and a voter on its own node, and what it has sent."""
+    """A harness for the leader ``ada``, with a local verifier and voter. Records the messages that it sends."""
 
     def __init__(self, **config: Any) -> None:
         self.channels = 0
@@ -78,27 +78,27 @@ class Ada:
         self.do(LinkUp(link, hello(name, list(roles or (Role.LEADER, Role.VOTER)), []), frozenset(), True))
 
     def take_over(self) -> None:
-        """View 3 of the group of ada, bob and cid."""
+        """Take over in view 3 of the group of ada, bob and cid."""
         for link, name in ((BOB, "bob"), (CID, "cid")):
             self.do(LinkUp(link, HELLOS[name], frozenset(), True))
         answers = Answers("m", b"\x01" * 32, "tm-1")
         self.do(TakeOver(SESSION, TERMS, GROUP, 3, (), False, answers, 8))
 
     def asked(self, link: int) -> Key:
-        """The channel on which the voter behind ``link`` got its last ENLIST."""
+        """Return the channel of the last ENLIST sent on ``link``."""
         return [key for key, message in self.sent if key[0] == link and isinstance(message, Enlist)][-1]
 
     def answer(self, link: int, message: Any) -> None:
-        """What the voter behind ``link`` says on that channel."""
+        """Deliver a reply from the voter on ``link``, on the channel of its last ENLIST."""
         self.do(Received(*self.asked(link), message))
 
     def all(self, kind: type) -> list[tuple[int, Any]]:
-        """Messages of one kind: to which link, and what."""
+        """Return (link, message) for each sent message of this type."""
         return [(key[0], message) for key, message in self.sent if isinstance(message, kind)]
 
 
 def test_a_takeover_does_not_hash_the_log_again(monkeypatch):
-    """Its timers count from the event, so the time for that would be taken from the voters."""
+    """Timers start at the event, so hashing would shorten the time that voters have to reply."""
     chain, ada = chain_of(TERMS, (5, 6)), Ada()
     for link, name in ((BOB, "bob"), (CID, "cid")):
         ada.do(LinkUp(link, HELLOS[name], frozenset(), True))
@@ -117,7 +117,7 @@ def test_a_takeover_takes_one_turn_of_the_router():
     assert len(ada.all(Assign)) == router.turn == 1
 
 
-# ---------------------------------------------------------------- what cannot be true (clause Q-31)
+# ---------------------------------------------------------------- inconsistent reports (clause Q-31)
 
 
 def test_q31_who_contradicts_itself_is_refused_at_once_and_the_others_go_on():
@@ -170,11 +170,11 @@ def test_q31_a_late_voter_that_cannot_be_right_ends_nothing_but_its_channel():
     assert ballot is not None and ballot.committed == PROMPT + 2
 
 
-# ---------------------------------------------------------------- founding (clauses Q-1, Q-4)
+# ---------------------------------------------------------------- group creation (clauses Q-1, Q-4)
 
 
 def opened(ada: Ada) -> tuple[str, ...] | PeerError:
-    """The group by name that ada makes for a client, or why not."""
+    """Open a session, and return the names of its group's members, or the error."""
     ada.link(CLIENT, "client", Role.CLIENT)
     before = len(ada.refused)
     ada.do(Received(CLIENT, 1, Open(session=SESSION, contract=TERMS, max_drafters=0, origins=0)))
@@ -286,13 +286,13 @@ def test_q4_memory_has_a_bound_and_the_oldest_goes_first():
     ]
 
 
-# ---------------------------------------------------------------- founding and its workers (clause Q-30)
+# ---------------------------------------------------------------- workers during group creation (clause Q-30)
 
 READY = Assigned(model="m", profile=b"\x01" * 32, profile_text="tm-1", max_nodes=16, max_context=4096)
 
 
 def founding(ada: Ada) -> Key:
-    """ada is asked for a session of three; the channel on which she asked her verifier."""
+    """Request a session with three voters, and return the leader's channel to its verifier."""
     ada.link(BOB, "bob")
     ada.link(CID, "cid")
     assert opened(ada) == ("ada", "bob", "cid")
@@ -332,7 +332,7 @@ def test_q30_a_founder_without_a_verifier_lets_its_voters_go():
     ada = Ada()
     founding(ada)
     text = "out of memory"
-    for _ in (LOCAL_NEAR, LOCAL_FAR):  # both ends of the local link say that there is a verifier
+    for _ in (LOCAL_NEAR, LOCAL_FAR):  # both ends of the local link announce a verifier
         seat = [key for key, message in ada.sent if isinstance(message, Assign)][-1]
         ada.do(Received(*seat, Error(code=int(ErrorCode.COMPUTE_FAILED), clause="V-9", text=text)))
     ((key, error),) = ada.refused

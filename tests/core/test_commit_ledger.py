@@ -1,4 +1,4 @@
-"""The ledger: what it takes, what it refuses, what it never changes (clauses Q-20 to Q-25, Q-39, Q-60, Q-61)."""
+"""The voter's ledger: accepted and rejected blocks, and immutability (clauses Q-20 to Q-25, Q-39, Q-60, Q-61)."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_q22_committed_tokens_never_change():
     refused(lambda: book.accept(prepare(1, 2, (5,), (7, 8))), "Q-22", book)
     refused(lambda: book.accept(prepare(1, 2, (), (5,))), "Q-22", book)  # would cut (6) off
     refused(lambda: book.accept(prepare(1, 2, (), ())), "Q-22", book)
-    book.accept(prepare(1, 2, (), (5, 6, 7)))  # says the same again, and goes on
+    book.accept(prepare(1, 2, (), (5, 6, 7)))  # repeats the log and extends it
     assert stream(book) == (5, 6, 7)
 
 
@@ -197,12 +197,12 @@ def test_q17_the_report_says_what_the_leader_does_not_know():
     assert book.report(PROMPT + 3).tokens == book.report(PROMPT + 99).tokens == ()
 
 
-# ---------------------------------------------------------------- against a model that is too simple to be wrong
+# ---------------------------------------------------------------- against a naive model
 
 
 @dataclass
 class Naive:
-    """A voter's log as lists: no digests, no shortcuts. ``blocks[i]`` is the label that token i came with last."""
+    """A voter's log as plain lists, without digests. ``blocks[i]`` labels the last block that carried token i."""
 
     promised: int = 0
     tokens: list[int] = field(default_factory=list)
@@ -213,7 +213,7 @@ class Naive:
     finished: bool = False
 
     def accept(self, message: Prepare, base: tuple[int, ...]) -> bool:
-        """Whether a PREPARE from the stream ``base`` is taken; a duplicate counts as taken."""
+        """Return whether a PREPARE that extends ``base`` is accepted. A duplicate counts as accepted."""
         if message.view != self.promised or list(base) != self.tokens[: len(base)]:
             return False
         new = [*base, *message.tokens]
@@ -242,7 +242,7 @@ STEPS = st.lists(
         st.tuples(st.just("promise"), st.integers(1, 2)),
         st.tuples(
             st.just("prepare"),
-            st.integers(0, 5),  # how much of the log its base is
+            st.integers(0, 5),  # length of the log prefix used as the base
             st.one_of(st.none(), TOKENS),  # or another stream altogether
             TOKENS,
             st.integers(-2, 2),  # height, relative to the log's
@@ -336,7 +336,7 @@ def replay(records: list[Any]) -> Ledger:
 
 
 def durable(book: Ledger) -> tuple[Any, ...]:
-    """What must come back after a restart; how much is committed may come back smaller."""
+    """Return the state that must survive a restart. The committed length may decrease."""
     said = (book.model, book.profile, book.profile_text, book.max_drafters)
     return (book.promised, said, book.view, book.height, book.finish, book.chain.tokens, book.chain.digest)
 

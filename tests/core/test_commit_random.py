@@ -1,4 +1,4 @@
-"""A voter under random messages, timers, links and restarts: what it says is stored first, what is committed stays."""
+"""A voter under random messages, timers, links and restarts: it persists before replying, and keeps all commits."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ SAID = st.one_of(
 
 
 class Watched(Bench):
-    """Looks at every effect: a VOTE or ENLISTED outside of what a Persist holds back is a fault."""
+    """A harness that fails if a VOTE or ENLISTED is sent without waiting for a Persist effect."""
 
     def __init__(self, voter: Voter | None = None) -> None:
         super().__init__("bob", VoterConfig(retention=0.5), voter)
@@ -52,7 +52,7 @@ class Watched(Bench):
         return effects
 
     def sync(self) -> list[Any]:
-        """One record at a time; what is said then must be true of what is durable by then."""
+        """Persist one record at a time, and check each released message against the durable state."""
         for persist in self.pending:
             self.disk.append(persist.record)
             for effect in persist.then:

@@ -1,4 +1,4 @@
-"""The voter machine: whom it promises, what it votes for, when it suspects, whom it serves (SPEC.md, section 16)."""
+"""The voter state machine: promises, votes, failure detection and resuming clients (SPEC.md, section 16)."""
 
 from __future__ import annotations
 
@@ -212,7 +212,7 @@ def test_q39_commit_and_dismiss_may_come_while_the_block_is_being_stored():
     assert again.seats[SESSION].ledger.finished
 
 
-# ---------------------------------------------------------------- suspicion
+# ---------------------------------------------------------------- failure detection
 
 
 @pytest.mark.parametrize(("name", "turn"), [("bob", 1), ("cid", 2)])
@@ -341,7 +341,7 @@ def test_q54_another_profile_sends_readers_away():
     assert not bench.voter.readers.at
 
 
-# ---------------------------------------------------------------- keeping
+# ---------------------------------------------------------------- retention
 
 
 def test_q61_a_restart_takes_up_where_the_records_end():
@@ -422,7 +422,7 @@ def test_q63_names_are_bounded_oldest_first():
 
 
 def test_q42_two_voters_never_come_to_wait_equally_long():
-    """Where the longest waits are equal, two candidates fence each other off at every try."""
+    """With equal maximum timeouts, two candidates would fence each other on every attempt."""
     waits = []
     for name in ("bob", "cid"):
         bench = following(0, name, (5,))

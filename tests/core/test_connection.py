@@ -1,4 +1,4 @@
-"""Two connections on a wire made of two byte strings; then everything that can go wrong on it."""
+"""The connection state machine over in-memory buffers: handshake, channels, heartbeats and protocol errors."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def node(number: int, **changes: Any) -> m.Hello:
 
 
 class Wire:
-    """A dialer and an acceptor; what one sends, the other gets, when the test says so."""
+    """A dialer and an acceptor, whose bytes are delivered when the test calls ``pump``."""
 
     def __init__(self, dialer: m.Hello | None = None, acceptor: m.Hello | None = None, **options: Any) -> None:
         dialer, acceptor = dialer or node(1), acceptor or node(2)
@@ -58,7 +58,7 @@ class Wire:
         return self.acceptor if end is self.dialer else self.dialer
 
     def pump(self, now: float = 0.0, step: int = 1 << 20) -> Wire:
-        """Carry bytes both ways, ``step`` at a time, until nothing moves."""
+        """Deliver bytes in both directions, ``step`` at a time, until none are pending."""
         moved = True
         while moved:
             moved = False
@@ -79,7 +79,7 @@ class Wire:
         return self
 
     def replies(self, end: Connection) -> list[tuple[int, Any]]:
-        """(channel, message) of all that ``end`` has ready to send, without carrying it."""
+        """Return the (channel, message) pairs that ``end`` has queued, without delivering them."""
         return frames_of(end.data_to_send())
 
 
@@ -96,7 +96,7 @@ def frames_of(data: bytes) -> list[tuple[int, Any]]:
 
 
 def opened(wire: Wire, plane: str | Plane, answered: bool = True, by_dialer: bool = True) -> int:
-    """Open a channel of a plane (of a name: the first one); returns its number."""
+    """Open a channel on a plane, and return its number. A name selects the first plane with that name."""
     row = plane if isinstance(plane, Plane) else next(row for row in PLANES if row.name == plane)
     opener = wire.dialer if by_dialer else wire.acceptor
     number = 1 if by_dialer else 2
@@ -211,7 +211,7 @@ def test_without_authentication_the_id_is_taken_as_said() -> None:
 
 
 def test_a_changed_hello_is_noticed_in_ready() -> None:
-    """Somebody in between drops a feature: both HELLOs are valid, the digests differ (clause C-6)."""
+    """A man in the middle removes a feature: both HELLOs are valid, but the digests differ (clause C-6)."""
     wire = Wire(node(1, features=(1, 3)), node(2, features=(1, 3)))
     ((_, said),) = wire.replies(wire.acceptor)
     wire.dialer.receive(encode_message(0, replace(said, features=(1,))), 0.0)
@@ -271,7 +271,7 @@ def acceptor_in(state: str) -> Connection:
 @pytest.mark.parametrize("state", STATES)
 @pytest.mark.parametrize("channel", [0, 1, 2])
 def test_every_state_meets_every_message(state: str, channel: int) -> None:
-    """On a fresh channel, what the table allows passes, and all else ends in one typed ERROR and one LinkDown."""
+    """On a new channel, a message that the table does not allow causes one typed ERROR and one LinkDown."""
     for cls in MESSAGES.values():
         check_message_in_state(state, cls, channel)
 
@@ -295,14 +295,14 @@ def check_message_in_state(state: str, cls: type, channel: int) -> None:
         elif cls is m.Ready:
             assert "NEGOTIATION_MISMATCH" in events[0].reason  # the sample's digest is not the right one
         elif cls in (m.Pong, m.Status):
-            assert "MESSAGE_UNEXPECTED" in events[0].reason  # nobody asked
+            assert "MESSAGE_UNEXPECTED" in events[0].reason  # an unsolicited reply
         elif cls is m.Ping:
             assert replies == [(0, m.Pong(sequence=message.sequence))] and events == []
         elif cls is m.Offers:
             (up,) = events
             assert isinstance(up, LinkUp) and up.peer.models == message.models and replies == []
         elif cls is m.Hello:
-            assert "IDENTITY_MISMATCH" in events[0].reason  # the sample is from nobody
+            assert "IDENTITY_MISMATCH" in events[0].reason  # the sample's node id is not the peer's
         else:
             assert events == [Received(2, channel, message)] and replies == []
         return
@@ -318,7 +318,7 @@ def check_message_in_state(state: str, cls: type, channel: int) -> None:
 @pytest.mark.parametrize("answered", [False, True], ids=["opening", "answered"])
 @pytest.mark.parametrize("plane", PLANES, ids=lambda plane: plane.opening.__name__)
 def test_every_channel_phase_meets_every_message(plane, answered: bool, from_opener: bool) -> None:
-    """A wrong message on a session's channel ends that channel and nothing else; send() refuses to utter it."""
+    """An invalid message on a session channel closes only that channel, and send() refuses to send it."""
     for cls in MESSAGES.values():
         check_message_in_phase(plane, answered, from_opener, cls)
 
@@ -478,7 +478,7 @@ def test_a_message_too_long_for_the_peer_ends_its_channel_alone() -> None:
 
 
 def test_a_stream_that_no_message_holds_ends_its_channel_alone() -> None:
-    """ASSIGN takes 262,144 tokens behind the prompt (clause L-11)."""
+    """ASSIGN carries at most 262,144 tokens after the prompt (clause L-11)."""
     wire = Wire(node(1), node(2)).up()
     longest = (4,) * m.MAX_PROMPT
     (told,) = wire.dialer.send(1, replace(sample(m.Assign), committed=(*longest, 4)))
@@ -506,7 +506,7 @@ def test_fields_of_features_that_were_not_negotiated(cls: type) -> None:
 @pytest.mark.parametrize("fields", [True, False], ids=["whole", "empty"])
 @pytest.mark.parametrize("cls", FEATURE_MESSAGES, ids=lambda cls: cls.__name__)
 def test_messages_of_features_that_were_not_negotiated(cls: type, fields: bool) -> None:
-    """Nobody says them, and to whoever hears one it is a type that nobody knows (C-17)."""
+    """They cannot be sent, and a receiver treats them as unknown types (C-17)."""
     plane = SPECS[cls].plane
     wire = Wire(node(1, features=(1, 3, 5)), node(2), alpn=protocol_of(plane)).up()
     # Without the feature no channel of these planes can be opened.
@@ -588,7 +588,7 @@ def test_garbage_in_frames_only_makes_events(items: list[tuple[int, int, bytes]]
     frames_of(end.data_to_send())
 
 
-# ---------------------------------------------------------------- heartbeats and endings
+# ---------------------------------------------------------------- heartbeats and shutdown
 
 
 def test_heartbeats() -> None:
@@ -735,7 +735,7 @@ def test_split_anywhere(data: st.DataObject) -> None:
 
 
 def test_offers_take_the_place_of_what_hello_said() -> None:
-    """The link comes up again with them; nothing else of it changes (C-18)."""
+    """The link is reported up again with the new offers, and is otherwise unchanged (C-18)."""
     wire = Wire().up()
     model = sample(m.ModelOffer)
     wire.acceptor.send(0, m.Offers(models=(model,)))

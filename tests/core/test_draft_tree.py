@@ -13,7 +13,7 @@ TOKENS = st.sampled_from([4, 5, 6, STOP])
 
 
 class Pair:
-    """The tree, and what it should hold."""
+    """A tree and its expected contents."""
 
     def __init__(self):
         self.chain = PrefixChain.for_contract(b"contract", PROMPT)
@@ -46,7 +46,7 @@ class Pair:
             and node.position < END
             and (path == self.root or (path[-1] != STOP and self.scores[path] <= base + floor))
         ]
-        # The root first, then the likeliest; among equals the one that came first, as a dictionary keeps them.
+        # Root first, then by likelihood. Ties keep insertion order.
         may.sort(key=lambda path: (path != self.root, self.scores[path]))
         found = self.tree.frontier(count, floor)
         assert found == [self.live[path] for path in may[:count]]

@@ -1,4 +1,4 @@
-"""The drafter machine, message by message: what it computes, what it proposes, what it keeps."""
+"""The drafter state machine, message by message: its jobs, proposals and retained drafts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TERMS = contract((1, 2, 3), max_tokens=50)
 
 
 class Script:
-    """One drafter with one session; ``answer`` plays the model."""
+    """One drafter with one session. ``answer`` supplies the model's results."""
 
     def __init__(self, *, credit: int, width: int = 2, window: int = 1, expansions: int = 2) -> None:
         self.drafter = Drafter(DrafterConfig(offer(Role.DRAFTER, "model"), expansions=expansions, width=width))
@@ -37,7 +37,7 @@ class Script:
         return self._take(self.drafter.handle(Received(1, 1, message), self.now))
 
     def answer(self, *children: tuple[Child, ...]) -> list[Any]:
-        """Children of each node that the drafter asked about."""
+        """Complete the job with these children for each expanded node."""
         assert self.work is not None, "the drafter asked for nothing"
         assert len(children) == len(self.work.expand[0].nodes)
         job, self.work = self.job, None
@@ -73,7 +73,7 @@ class Script:
         return said
 
     def fire(self) -> list[Any]:
-        """The timer."""
+        """Fire the timer."""
         return self._take(self.drafter.handle(TimerFired((1, 1)), self.now))
 
 
@@ -113,7 +113,7 @@ def test_what_did_not_fit_is_proposed_once_there_is_room():
 
 
 def test_a_result_for_a_prefix_that_was_left_changes_nothing():
-    """The job was about the old prefix; the stream took another way meanwhile."""
+    """The stream diverged from the job's prefix while the job was running."""
     script = Script(credit=8)
     script.receive(Advance(position=4, ref=0, tokens=(99,)))
     assert script.answer((Child(10, LIKELY),)) == []
@@ -187,14 +187,14 @@ def test_what_waits_for_the_next_advance_sets_one_timer_and_another_if_that_came
     script.now = 1.0
     script.receive(Advance(position=4, ref=0, tokens=(10,)))
     script.answer((Child(11, LIKELY),))
-    script.now = 2.0  # a round takes a second; and the guess was wrong
+    script.now = 2.0  # a round takes one second, and the draft was wrong
     script.receive(Advance(position=5, ref=0, tokens=(20,)))
     script.answer((Child(12, LIKELY),))
     for token in (30, 31):
         assert script.answer((Child(token, LIKELY),)) == []
     assert script.alarms == [2.9]
     script.now = 2.5
-    assert script.fire() == [] and script.alarms == [2.9, 2.75]  # what should have ended by then may take long
+    assert script.fire() == [] and script.alarms == [2.9, 2.75]  # an overdue job may take much longer
     script.now = 2.8
     (proposal,) = script.fire()
     assert proposal.tokens == (30, 31)

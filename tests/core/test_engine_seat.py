@@ -1,4 +1,7 @@
-"""An engine that goes on by itself, with drafters of the cluster: its stream is its own, and drafts shorten it."""
+"""An external engine with its own decode loop uses cluster drafters: the same output in fewer steps.
+
+In this file, ``seats`` is the verifier role that connects the engine to a leader.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +27,12 @@ from dsdproto.wire.parameters import encode_parameters
 from tests.cluster import TARGET, VOCABULARY, Cluster, alone, contract, hello, offer
 
 STEP = 0.03
-"""Seconds of a forward of the engine, whether anybody drafts or not."""
+"""Seconds per forward pass of the engine, with or without drafts."""
 DRAFTS = 5
 
 
 class Engine:
-    """Generates what the target alone says, with the drafts that are there when a step begins."""
+    """A mock engine that generates the target-only output, using the drafts available at the start of each step."""
 
     def __init__(self, cluster: Cluster, drafts: int = DRAFTS) -> None:
         self.cluster, self.drafts = cluster, drafts
@@ -46,7 +49,7 @@ class Engine:
         cluster.world.add(node)
 
     def generate(self, terms: Contract) -> bytes:
-        """Open a session and run it in the background; gives its id."""
+        """Open a session, run it in the background, and return its id."""
         session = len(self.steps).to_bytes(16, "big")
         self.steps[session] = 0
         self.cluster.streams[session], self.cluster.origins[session] = [], b""
@@ -105,11 +108,11 @@ def test_streams_side_by_side_and_a_drafter_that_dies() -> None:
     cluster.finish(*sessions)
     for session, each in zip(sessions, terms):
         cluster.check(session, each)
-    # What it had drafted ahead is used up; then each step brings one token.
+    # Once the remaining drafts are used up, each step yields one token.
     assert all(40 < engine.steps[session] < 100 for session in sessions), engine.steps
 
 
-# ---------------------------------------------------------------- the seat against a leader that is not ours
+# ---------------------------------------------------------------- against a third-party leader
 
 
 KEY = (LOCAL_FAR, 2)
@@ -174,7 +177,7 @@ def test_only_its_own_engines_sessions() -> None:
     assert refused(seats.handle(Received(LOCAL_FAR, 4, assign), 0.0)) is ErrorCode.MODEL_UNAVAILABLE
     stolen = Assign(session=SESSION, contract=terms, committed=())
     assert refused(seats.handle(Received(7, 2, stolen), 0.0)) is ErrorCode.MODEL_UNAVAILABLE
-    # The one that it had is undisturbed.
+    # The existing session is unaffected.
     assert seats.handle(verify(terms, (), ()), 0.0) == []
     assert len(seats.said(SESSION, [1])) == 1
 
@@ -185,7 +188,7 @@ def test_parameters_are_refused_and_not_left_out() -> None:
     seats.expect(bytes(16))
     assigned = Assign(session=bytes(16), contract=terms, committed=())
     assert refused(seats.handle(Received(LOCAL_FAR, 1, assigned), 0.0)) == ErrorCode.PARAMETERS_UNSUPPORTED
-    seats.expect(bytes(16), terms.parameters)  # what the engine does by itself
+    seats.expect(bytes(16), terms.parameters)  # parameters that the engine applies itself
     (answer,) = seats.handle(Received(LOCAL_FAR, 1, assigned), 0.0)
     assert isinstance(answer, Send) and isinstance(answer.message, Assigned)
 
@@ -212,7 +215,7 @@ def test_a_session_that_is_assigned_again_goes_on_from_there() -> None:
     seats = seated(terms)
     seats.said(SESSION, [7, 8, 9])
     seats.handle(Received(*KEY, Release()), 0.0)
-    assert seats.handle(verify(terms, (), ()), 0.0)  # nobody is seated in that channel
+    assert seats.handle(verify(terms, (), ()), 0.0)  # no session is assigned on that channel
     seats.handle(Received(LOCAL_FAR, 4, Assign(session=SESSION, contract=terms, committed=(7, 8))), 0.0)
     assert seats.ahead(SESSION) == [9]
     seats.handle(LinkDown(LOCAL_FAR, "over"), 0.0)
@@ -221,7 +224,7 @@ def test_a_session_that_is_assigned_again_goes_on_from_there() -> None:
 
 
 def test_under_the_targets_own_rule_drafters_guess_greedily() -> None:
-    """The engine's tokens follow no seed; a drafter that knows the target finds the greedy ones."""
+    """The engine's sampling is unseeded, so a perfect drafter proposes the greedy tokens."""
     cluster = Cluster()
     engine = Engine(cluster)
     cluster.drafter("drafter", 1.0)

@@ -1,4 +1,4 @@
-"""What one leader can take of a verifier or a drafter, and one client of a leader's prefix index."""
+"""Limits on one leader's share of a verifier or drafter, and on one client's share of a leader's prefix index."""
 
 from collections import Counter
 from dataclasses import replace
@@ -19,7 +19,7 @@ from dsdproto.wire.messages import Assign, Attach, Detach, Fetch
 from tests.cluster import contract, hello, offer
 
 HOG, HOG_AGAIN, OTHER = 1, 2, 3
-"""Links. The first two are of one identity."""
+"""Link ids. The first two share an identity."""
 NAMES = {HOG: "hog", HOG_AGAIN: "hog", OTHER: "other", 4: "fourth", LOCAL_FAR: "own"}
 
 
@@ -33,7 +33,7 @@ class Worker:
             machine.handle(LinkUp(number, peer, frozenset({Feature.PROGRESS}), False, **link), 0.0)
 
     def take(self, link, message, times):
-        """Send the message on so many new channels, and return how many were not refused."""
+        """Send the message on ``times`` new channels, and return how many were accepted."""
         effects = []
         for _ in range(times):
             self.channel += 2

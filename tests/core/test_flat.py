@@ -1,4 +1,4 @@
-"""The quick reader and writer of payloads accept what the strict ones accept, and nothing else."""
+"""The fast payload decoder and encoder accept exactly the same input as the strict ones."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_hot_messages_are_read_and_written_here(cls: type, data: st.DataObject) 
 
 @pytest.mark.parametrize("cls", MESSAGES.values(), ids=lambda cls: cls.__name__)
 def test_what_is_written_is_what_the_strict_writer_writes(cls: type) -> None:
-    """Each field with values of every type, and on both sides of every step in the length of a head."""
+    """Try each field with values of every type, and on both sides of each CBOR header size boundary."""
     numbers = [step + off for step in (0, 24, 1 << 8, 1 << 16, 1 << 32, 1 << 64) for off in (-1, 0)]
     strings = [bytes(length) for length in (0, 16, 23, 24, 32, 255, 256)]
     tokens = [(), (5,), (-1,), (1 << 24,), (1.0,), (5,) * 8, (5,) * 257, [5]]
@@ -50,7 +50,7 @@ def test_what_is_written_is_what_the_strict_writer_writes(cls: type) -> None:
 
 
 def test_keys_and_sizes_of_maps_fit_into_their_heads() -> None:
-    """Both take that for granted."""
+    """The fast decoder and encoder both assume this."""
     assert all(0 < field.key < 256 for spec in SPECS.values() for field in spec.fields)
     assert all(len(spec.fields) < 24 for spec in SPECS.values())
 

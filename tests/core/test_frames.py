@@ -1,4 +1,4 @@
-"""Frames: cut anywhere, capped by the header, in linear time."""
+"""Frame decoding: arbitrary chunk boundaries, size limits checked from the header, and linear time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A verifier gives sessions that it has just answered the time to come back, as far as that pays."""
+"""Batch delay: a verifier waits for the next requests of recently served sessions when that saves time."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from tests.core.test_sessions_following import Town, prompt
     [
         ((), 3, 0.02, 0.0, 0),
         ((0.001,) * 6, 0, 0.02, 0.001, 6),
-        ((0.001,) * 6, 6, 0.02, 0.001, 6),  # two halves become one
-        ((0.001, 0.012), 0, 0.02, 0.001, 1),  # one loses more by waiting than the other by missing the forward
+        ((0.001,) * 6, 6, 0.02, 0.001, 6),  # two half batches merge
+        ((0.001, 0.012), 0, 0.02, 0.001, 1),  # waiting costs the first more than missing the batch costs the second
         ((0.001, 0.004), 0, 0.02, 0.004, 2),
         ((0.001, 0.004), 7, 0.02, 0.001, 1),  # too many would wait for the second
-        ((0.04,), 0, 0.02, 0.0, 0),  # it is back after the next forward anyway
+        ((0.04,), 0, 0.02, 0.0, 0),  # it arrives after the next forward pass anyway
         ((0.001,), 0, 0.0, 0.0, 0),  # forwards take no time
     ],
 )
@@ -34,7 +34,7 @@ def test_patience(returns: tuple[float, ...], present: int, forward: float, wait
 
 
 def test_sessions_whose_leader_is_a_link_away_share_their_forwards() -> None:
-    """Without waiting they fall into two halves that take turns: twice as many forwards, half full."""
+    """Without the delay they split into two alternating batches: twice as many passes, each half full."""
     town = Town("one")
     terms = [contract(prompt(40 + i), max_tokens=200) for i in range(8)]
     sessions = [town.open(each, leader="leader", drafters=0) for each in terms]
@@ -46,7 +46,7 @@ def test_sessions_whose_leader_is_a_link_away_share_their_forwards() -> None:
 
 
 def test_a_request_waits_while_others_prompts_are_read_before_its_forward() -> None:
-    """`queue_us` lasts until the forward begins; leaders find out by it where much is read."""
+    """`queue_us` runs until the forward pass starts, so leaders can use it to detect prefill load."""
     verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m")))
     verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
     short, long = contract((7,)), contract(prompt(500))

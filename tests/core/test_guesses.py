@@ -1,4 +1,4 @@
-"""A verifier's own draft head: what its guesses bring, when it rests, and that no stream depends on it."""
+"""A verifier's draft head: speedup, backoff and unchanged output. A "guess" is a token that the head drafts."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.cluster import TARGET, Cluster, contract, hello, offer
 
 LONG = contract(max_tokens=300, temperature=0.8)
 DENSE, MIXTURE = (0.1, 0.06), (0.3, 0.19)
-"""What a further row and a guess cost Qwen3.8-27B and Qwen3.6-35B-A3B, about, as shares of a forward."""
+"""Approximate cost of an extra row and of a draft, in forward passes, for Qwen3.8-27B and Qwen3.6-35B-A3B."""
 FORWARD = 0.1
 KNOWN = (1, 3, 5, int(Feature.GUESSES))
 
@@ -51,7 +51,7 @@ def with_head(right: float, costs: tuple[float, float] = DENSE) -> Cluster:
 
 
 def speedup(cluster: Cluster, asked: Contract = LONG, **how: Any) -> float:
-    """Of a session whose stream is checked."""
+    """Run a session, check its stream, and return its speedup."""
     began, session = cluster.world.now, cluster.open(asked, **how)
     cluster.finish(session)
     cluster.check(session, asked)
@@ -67,7 +67,7 @@ def guesses_wanted(cluster: Cluster, costs: tuple[float, float]) -> int:
 @pytest.mark.usual("costs0-1.7-counts0")
 @pytest.mark.parametrize(("costs", "least", "counts"), [(DENSE, 1.7, range(3, 7)), (MIXTURE, 1.1, range(1, 3))])
 def test_a_head_brings_what_its_costs_allow(costs: tuple[float, float], least: float, counts: range) -> None:
-    """With three right guesses in four the best counts are 4 and 1, which give 1.86 and 1.17."""
+    """At 75% acceptance, the best draft counts are 4 and 1, with speedups of 1.86 and 1.17."""
     cluster = with_head(0.75, costs)
     assert speedup(cluster) > least
     assert guesses_wanted(cluster, costs) in counts
@@ -107,7 +107,7 @@ def test_the_head_works_on_while_drafters_rest() -> None:
 
 @pytest.mark.parametrize("parameters", [None, Parameters(repetition=3 << 16, bias_tokens=(7,), bias_values=(1,))])
 def test_guesses_follow_the_session_and_end_with_it(parameters: Parameters | None) -> None:
-    """A head that is the target but once in 65,536 times guesses the stream itself."""
+    """A head that differs from the target only once in 65,536 tokens drafts the exact output."""
     executor, asked = VerifyExecutor(tm1_target("v=8,s=7,a=65535")), contract(temperature=1.0)
     item = ScoreItem("s", asked.prompt, (), (), asked.sampling, (), 99, parameters, len(asked.prompt), guesses=12)
 

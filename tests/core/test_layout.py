@@ -1,4 +1,4 @@
-"""Whose layers are of a head's target, where two models go by one name."""
+"""Matching a stage's layers to a pipeline head's target when two models share a name."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ TEXT = "config=a\nkernels=b\n"
     ],
 )
 def test_layers_of_other_files(own: bytes | None, theirs: dict[str, Any], fitting: bool, other_files: bool) -> None:
-    """Nodes of version 0.3.0 name no weights."""
+    """Nodes of version 0.3.0 do not identify their weights."""
     head, stage = replace(holds(0, 4, text=TEXT), profile=own), replace(holds(4, 16, text=TEXT), **theirs)
     assert (fits(head, stage, None), of_other_files(head, stage)) == (fitting, other_files)
 

@@ -1,4 +1,4 @@
-"""A leader's books: what ended and what runs, added up, balances."""
+"""A leader's counters are consistent across finished and running sessions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every message class: round trip, bounds, unknown keys, rules between fields; the CDDL says the same."""
+"""Every message class: round trip, bounds, unknown keys, cross-field rules and agreement with the CDDL."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_bounds_hold_for_both_sides(cls: type) -> None:
             elif isinstance(field.kind, Array):
                 raw = [cbor.decode(encode_payload(part)) for part in bad]
             if raw in (1 << 64, [1 << 64]):
-                continue  # no unsigned integer of CBOR
+                continue  # not representable as a CBOR unsigned integer
             item = {**cbor.decode(encode_payload(whole)), field.key: raw}
             payload = cbor.encode(item)
             with pytest.raises(PeerError, match=rf"{cls.__name__}\.{field.name}") as caught:

@@ -1,4 +1,4 @@
-"""How many verifiers and drafters a leader says its load needs, and that so many do serve it."""
+"""A leader's estimate of the verifiers and drafters that its load needs, and that this number is sufficient."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ENDLESS = contract((3,), max_tokens=4000)
 
 
 class Fleet(Cluster):
-    """A leader without a model, and verifiers that are alike."""
+    """A leader without a model, and identical verifiers."""
 
     def __init__(self, verifiers: int, row: float = ROW, **config: Any) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ class Fleet(Cluster):
         self.world.connect("leader", name, 0.001)
 
     def ask(self, sessions: int, drafters: int = 0) -> list[bytes]:
-        """One after the other, as people do."""
+        """Open sessions one after another, as real users would."""
         opened = []
         for _ in range(sessions):
             opened.append(self.open(ENDLESS, leader="leader", drafters=drafters))
@@ -108,7 +108,7 @@ def test_sessions_that_wait_for_room_count_and_still_do_when_they_have_it(room: 
     for _ in range(6):
         fleet.open(contract(tuple(range(30)), max_tokens=30), leader="leader", drafters=0)
     fleet.wait(6.0)
-    fleet.leader.planners.clear()  # Room alone is to decide.
+    fleet.leader.planners.clear()  # Let only memory capacity decide.
     assert sum(session.rounds > 0 for session in fleet.leader.sessions.values()) == 2
     assert 2.5 < fleet.needed <= 3
     for name in ("v1", "v2"):
@@ -171,7 +171,7 @@ def test_the_cost_of_a_row_is_learned_and_survives_a_steady_load(row: float) -> 
 
 @pytest.mark.parametrize("followers", [0, 1])
 def test_a_verifier_that_is_needed_no_more_hands_its_sessions_to_others_that_are_busy(followers: int) -> None:
-    """One session keeps a verifier busy, and what merely follows there would never catch up."""
+    """One session saturates a verifier, so a low-priority follower there would never catch up."""
     fleet = Fleet(2)
     terms = contract(tuple(range(100)), max_tokens=80)
     sessions = [fleet.open(terms, leader="leader", drafters=0, followers=followers) for _ in range(4)]

@@ -1,4 +1,4 @@
-"""Programs find what they knew of leaders and verifiers under the names that it had."""
+"""Released attributes of leaders and verifiers remain available under their old names."""
 
 from __future__ import annotations
 

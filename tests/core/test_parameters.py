@@ -1,4 +1,4 @@
-"""Grammars, bias, penalties, min-p: the arithmetic beside the published vectors, and what the roles make of it."""
+"""Grammars, logit bias, penalties and min-p: arithmetic beyond the published vectors, and handling by each role."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_counts_are_the_same_by_whichever_way_one_came(window: int | None) -> No
 
 def test_neutral_parameters_leave_the_row_alone() -> None:
     row = np.array([0.1, -0.3, 1e-9, 2.0], np.float32)
-    row.flags.writeable = False  # as backends give it
+    row.flags.writeable = False  # as backends return it
     neutral = Parameters(
         bias_tokens=(1,), bias_values=(6553600,), repetition=65536, frequency=131072, presence=131072, min_p=9
     )
@@ -153,7 +153,7 @@ OFFER = ModelOffer(
 
 
 class Asked:
-    """A verifier, and what it has to do."""
+    """A harness for a verifier and its pending jobs."""
 
     def __init__(self, **config: Any) -> None:
         self.machine = Verifier(VerifierConfig(OFFER, **config))
@@ -181,7 +181,7 @@ OPENED = GrammarDone(TableEngine(V).open(0, b"\x0f\x00\x00\x00\x00", (0,)))
 
 
 def prefilled(asked: Asked) -> None:
-    """Answer the job that reads the prompt."""
+    """Complete the prefill job."""
     (job,) = (effect for effect in asked.effects if isinstance(effect, Compute) and isinstance(effect.work, VerifyWork))
     asked.take(Computed(job.job, VerifyDone((), 2, 0, 0.0)))
 

@@ -1,4 +1,4 @@
-"""The policies: pure decisions against closed forms, brute force and simple worlds."""
+"""Policy decisions, checked against closed forms, brute force and simple simulations."""
 
 from __future__ import annotations
 
@@ -93,14 +93,14 @@ def test_acceptance_is_learned_whatever_the_drafter_claims(rate):
     for i in range(400):
         estimator.observe(8, (i * 7919) % 1000 < 1000 * rate, first=True)
     assert estimator.probability(8, first=True) == pytest.approx(rate, abs=0.07)
-    for score in (8, 60):  # nothing learned of second choices
+    for score in (8, 60):  # no observations of second choices
         assert estimator.probability(score, first=False) == pytest.approx(probability_of(score), abs=0.01)
     assert 0 <= estimator.cost(8, first=True) <= 255
 
 
 @pytest.mark.parametrize("power", [0.06, 0.5, 1.0, 4.0])
 def test_what_one_score_teaches_is_believed_of_others(power):
-    """A drafter whose opinion is too modest or too bold is so at every score, not only where it was caught."""
+    """Overconfidence or underconfidence observed at one score is assumed to apply at every score."""
     estimator = AcceptanceEstimator()
     for i in range(300):
         score = (4, 10, 16)[i % 3]
@@ -129,18 +129,18 @@ def test_nothing_is_waited_for_while_drafts_are_at_hand():
 
 def test_flush_at_once_when_the_leader_has_nothing_else_in_bulk():
     policy = FlushPolicy(last=-3.0)
-    policy.advanced(0.0)  # what the prompt took is not the length of a round
+    policy.advanced(0.0)  # prefill time does not count as a round
     policy.advanced(0.1)
     policy.stepped(0.005)  # a twentieth of a round
     soon = pytest.approx(0.1 + 0.75 * 0.1)
     for unsent, sent, gain, prospect, due in [
         (1, 0, 0.9, 0.8, soon),  # the leader waits, but one more likely node is worth it
-        (4, 0, 3.2, 0.6, 0.11),  # by now it is not: time is worth more, the more there is to verify
+        (4, 0, 3.2, 0.6, 0.11),  # no longer worth it: delay costs more with more to verify
         (1, 0, 0.4, 0.2, 0.11),  # the next node is unlikely
         (4, 5, 3.2, 0.8, soon),  # the leader is busy with what was sent
         (8, 5, 3.2, 0.8, 0.11),  # the window is full
         (9, 8, 3.2, 0.8, soon),  # the leader has a window full already
-        (1, 9, 0.3, 0.0, soon),  # and what the next ADVANCE rules out need never be sent
+        (1, 9, 0.3, 0.0, soon),  # nodes that the next ADVANCE rules out need not be sent
         (1, 5, 0.3, 0.0, 0.11),  # no more will come
     ]:
         assert policy.due(unsent, sent, 8, gain, prospect, 0.11) == due
@@ -156,7 +156,7 @@ def test_one_message_a_round_after_the_last_step_that_ends_in_time():
 
     assert due(1.5, more=1.7) == due(1.8, more=1.88) == pytest.approx(1.9)
     assert due(1.8, more=1.95) == due(1.8, more=1.79) == due(1.8, more=math.inf) == pytest.approx(1.75)
-    policy.flushed(1.3)  # the leader had nothing: that was not the message of this round
+    policy.flushed(1.3)  # the leader had no drafts, so this is not the round's regular message
     assert due(1.8, more=1.95) == pytest.approx(1.75)
     policy.flushed(1.8)
     assert due(1.85, more=1.88) == pytest.approx(2.75)

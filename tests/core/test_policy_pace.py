@@ -1,4 +1,4 @@
-"""`Pace` and `Worth`, the released interfaces to the cost model."""
+"""The released interfaces to the cost model: draft speedup (`Pace`) and a drafter's marginal gain (`Worth`)."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_nothing_is_judged_among_others_or_where_a_forward_takes_no_time(crowd: 
 
 
 def test_drafts_bring_no_more_than_a_round_has_tokens() -> None:
-    """The target alone was measured while it read somebody's long prompt."""
+    """The target-only baseline was measured during another session's long prefill."""
     pace = Pace(drafted=Mean(0.03, 1.5, 20), alone=Mean(0.2, 1.0, 20))
     assert pace.speedup == 1.5
 

@@ -1,4 +1,4 @@
-"""Pieces of a prefix take as long as others may be kept waiting, whatever the model."""
+"""Prefill chunks ("pieces") are sized to the delay that other sessions can tolerate, at any model speed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dsdproto.policy.pieces import LEAST, MOST_ALONE, MOST_SECONDS, Pieces
 
 
 def read(pieces: Pieces, positions: int, forward: float, row: float, others: bool = True) -> list[float]:
-    """Seconds of each piece of a prefix, where a forward takes ``forward`` and a row besides."""
+    """Return the seconds of each prefill chunk, if a pass takes ``forward`` plus ``row`` per row."""
     took = []
     while positions > 0:
         count = min(pieces.most(others), positions)

@@ -1,4 +1,4 @@
-"""Routers and batches: who gets the next session, which sessions share a forward."""
+"""Routing sessions to workers, and batching sessions into forward passes."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_goodput_weighs_distance_against_load():
 
 
 def test_a_text_is_read_where_its_beginning_was_unless_one_waits_longer_there():
-    """2,000 positions of 2 ms: as much as 32 rounds that take 125 ms longer."""
+    """Prefilling 2,000 positions at 2 ms costs as much as 32 rounds that each take 125 ms longer."""
     elsewhere = Candidate(forward=0.03)
     for queue, chosen in ((0.1, 1), (0.15, 0)):
         there = Candidate(sessions=3, queue=queue, forward=0.03, holds=2000, reading=0.002)

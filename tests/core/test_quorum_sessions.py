@@ -1,4 +1,4 @@
-"""Whole sessions of the `quorum` profile in a simulated world: founding, takeover, resuming, refusals."""
+"""Simulated sessions under the `quorum` profile: group creation, takeover, resumption and errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The last piece of a prompt: all that surely follows is read along, for models that remember what they have read."""
+"""The last prefill chunk includes all tokens that are certain to follow, for models that cache their results."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from dsdproto.wire.messages import Assigned
 from tests.core.test_parameters import OPENED, Asked
 
 PROMPT = (5, 6, 7)
-"""of the contract that `Asked` brings"""
+"""the prompt of the `Asked` harness's contract"""
 BEGINS = GrammarDone(OPENED.matcher, begins=(1, 2, 3))
 
 
 def reads(asked: Asked) -> tuple[object, PrefillItem] | None:
-    """The job that the last event began, and what it reads."""
+    """Return the job that the last event started, and its prefill item."""
     jobs = [each for each in asked.effects if isinstance(each, Compute) and isinstance(each.work, VerifyWork)]
     return (jobs[0].job, jobs[0].work.prefill) if jobs else None
 
@@ -29,7 +29,7 @@ def test_the_end_of_the_prompt_and_what_a_grammar_forces_are_read_at_once() -> N
     assert item is not None and item.prefix == (*PROMPT, 1, 2, 3) and item.budget == 6
     asked.take(Computed(job, VerifyDone((), 6, 0, 0.0)))
     (session,) = asked.machine.sessions.values()
-    assert (session.cached, session.missing) == (3, 0)  # of the text that there is so far
+    assert (session.cached, session.missing) == (3, 0)  # counts only the tokens so far
 
 
 def test_a_slow_grammar_does_not_keep_the_prompt_waiting() -> None:

@@ -1,7 +1,7 @@
-"""Every state of every role machine meets every message and event: nothing but effects ever comes out.
+"""Every role state machine handles every message and event in every state without raising.
 
-States are harvested from a real run: copies of the node after events that it handled. To each copy, each sample
-message is given on each channel that is open there (and on one that is not); then the node's invariants are checked.
+The states are node snapshots from a real run. Each snapshot receives each sample message on every open channel and on
+one that is not open. Then the node's invariants are checked.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ SAMPLES: list[Any] = [
 
 
 def shape(machine: NodeMachine) -> tuple[Any, ...]:
-    """The state without its numbers: two states of one shape differ only in positions and counts."""
+    """Return a key that is equal for states that differ only in positions and counts."""
     parts: list[Any] = [len(machine.links), sorted(machine.owners.items())]
     for role in machine.roles.values():
         for session in getattr(role, "sessions", {}).values():
@@ -111,7 +111,7 @@ def shape(machine: NodeMachine) -> tuple[Any, ...]:
 
 
 def harvest() -> list[tuple[str, NodeMachine, float]]:
-    """Copies of every node after the events of a run with two drafters and two far verifiers, one of each shape."""
+    """Return one node snapshot per state shape, from a run with two drafters and two remote verifiers."""
     states: list[tuple[str, NodeMachine, float]] = []
     seen: set[tuple[Any, ...]] = set()
     cluster = Cluster(leader=LeaderConfig(following=Following(least_seconds=0.0)))
@@ -150,7 +150,7 @@ def test_every_state_meets_every_message(name, stride):
     states = [state for state in STATES if state[0] == name]
     met, refused = meet(states[::stride], name, SAMPLES)
     assert met > 200
-    assert refused > met / 20  # nonsense is refused in words, not swallowed
+    assert refused > met / 20  # invalid messages get explicit errors
 
 
 @pytest.mark.parametrize("name", ["client", "leader", "target", "drafter1"])
@@ -166,7 +166,7 @@ def test_every_state_survives_every_other_event(name):
         events += [TimerFired((role, key)) for key in [(2, 1), ("drafts", (2, 1)), ("verifier", (2, 1)), "odd"]]
         for event in events:
             if isinstance(event, TimerFired) and not isinstance(event.key[1], tuple) and role is Role.LEADER:
-                continue  # a leader's own timers are pairs; nobody else sets them
+                continue  # only the leader sets its timers, and their keys are pairs
             node = copy.deepcopy(state)
             node.handle(event, now + 0.001)
             check_node(node)

@@ -1,4 +1,4 @@
-"""Whole sessions in a simulated world: the stream is the target's own, whatever drafters do."""
+"""End-to-end simulated sessions: the output equals target-only decoding, whatever the drafters do."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_context_full_ends_the_stream():
 
 @pytest.mark.parametrize(("context", "drafts"), [(10, False), (30, True)])
 def test_a_drafter_with_a_shorter_context_ends_no_session(context, drafts):
-    """It refuses a prompt that is too long and falls silent at its own limit; a shorter text gets its drafts."""
+    """The drafter rejects an overlong prompt and stops at its context limit, but drafts for shorter sequences."""
     cluster = Cluster()
     cluster.target()
     cluster.drafter("drafter", 1.0, context=context)
@@ -201,7 +201,7 @@ def test_a_verifier_that_answers_nothing_is_given_up():
 
 
 def test_a_stream_goes_on_only_under_the_profile_that_it_began_with():
-    """Another profile might say other tokens (clause L-5), so the client gets an error rather than a mixture."""
+    """Another numeric profile could produce different tokens (clause L-5), so the client gets an error."""
     cluster = Cluster()
     cluster.leader_node()
     cluster.target("one", leads=False)
@@ -309,7 +309,7 @@ def test_a_hopeless_drafter_is_released():
 
 
 def test_a_drafter_whose_proposals_never_fit_is_released():
-    """It names prefixes that never were, so it takes part in no round and yet holds a seat (clause D-19)."""
+    """It proposes on prefixes that never existed, so it holds a slot without contributing (clause D-19)."""
     cluster = Cluster(leader=LeaderConfig(hopeless_after=20))
     cluster.target()
     drafter = cluster.drafter("lost", 1.0)
@@ -325,7 +325,7 @@ def test_a_drafter_whose_proposals_never_fit_is_released():
 
 
 def test_a_run_is_the_same_twice():
-    """Nothing in a simulated world comes from outside it: not the clock, not the order of a set."""
+    """The simulation depends on neither the wall clock nor set iteration order."""
     logs = []
     for _ in range(2):
         cluster = Cluster()
@@ -401,7 +401,7 @@ def test_an_advance_does_not_repeat_what_the_drafter_proposed():
 
 
 def test_the_draft_plane_reads_as_a_chart():
-    """One round with a perfect drafter: who says what, in order."""
+    """Check the message sequence of one round with a perfect drafter."""
     cluster = Cluster(leader=LeaderConfig(width=1, window=4))
     cluster.leader_node()
     cluster.target(leads=False)

@@ -1,4 +1,4 @@
-"""Several forwards under way in a target that lies on several machines, on a simulated clock (SPEC.md, LY-11)."""
+"""Micro-batching: concurrent forward passes through a target split across simulated machines (SPEC.md, LY-11)."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from dsdproto.roles.work import LayersWork, VerifyWork
 from tests.cluster import Cluster, contract
 
 CUTS = {2: [(4, 16)], 3: [(4, 9), (9, 16)]}
-"""By number of machines: what the stages hold. The head has layers 0 to 3."""
+"""The stages' layer ranges, by number of machines. The head has layers 0 to 3."""
 FIXED, ROW = 0.004, 0.002
 """Seconds that a machine takes for a forward, and for each of its rows."""
 OURS = b"our texts".ljust(32)
 SMALL = 300
-"""Places that hold some of the sessions of a test, and not all."""
+"""A number of KV cache slots that fits only some of a test's sessions."""
 
 
 def step(work: Any) -> float:
@@ -29,7 +29,7 @@ def step(work: Any) -> float:
 
 
 class Watched:
-    """A cluster with a target in parts, and how many forwards were under way there."""
+    """A cluster with a split target that records the number of forward passes in flight."""
 
     def __init__(self, machines: int, forwards: int = 4, **options: Any) -> None:
         self.town = Cluster()
@@ -66,7 +66,7 @@ class Watched:
 @pytest.mark.parametrize("machines", CUTS)
 @pytest.mark.parametrize("drafters", [0, 2])
 def test_the_text_is_that_of_the_whole_target(machines: int, drafters: int) -> None:
-    """Chains and trees, greedy and sampled; two sessions begin alike, and one goes on from what another has left."""
+    """Chains and trees, greedy and sampled. Two sessions share a prefix, and one reuses a finished session's cache."""
     watched = Watched(machines, keeps=True, shares=True)
     town = watched.town
     for number in range(drafters):
@@ -113,7 +113,7 @@ def test_it_is_faster(drafters: int, sessions: int, gain: float) -> None:
 @pytest.mark.parametrize("victim", ["stage0", "stage1"])
 @pytest.mark.parametrize("after", range(10))
 def test_a_machine_dies_with_two_forwards_under_way(after: int, victim: str) -> None:
-    """A spare takes its place, and is told what each of them lacks."""
+    """A spare replaces it, and receives the rows that each pass is missing."""
     watched = Watched(3, keeps=True, shares=True)
     town, head = watched.town, watched.head
     town.stage("spare", 2, 16, step=step)
@@ -133,7 +133,7 @@ def test_a_machine_dies_with_two_forwards_under_way(after: int, victim: str) -> 
 @pytest.mark.usual("0", "1")
 @pytest.mark.parametrize("seed", range(12))
 def test_whatever_happens(seed: int) -> None:
-    """A cache that is too small for all, links that break under a forward, stages that die and come back."""
+    """Combine an undersized cache, links that fail mid-pass, and stages that crash and restart."""
     chance = Random(seed)
     watched = Watched(3, slots=SMALL, positions=SMALL, max_nodes=8, max_waiting=9, keeps=True, shares=True)
     town, world = watched.town, watched.world
@@ -175,8 +175,8 @@ def line(fixed: float, row: float) -> list[float]:
         (2, 16, [line(1, 0.1)] * 2, 0.0, 2),
         (8, 64, [line(1, 0.1)] * 3, 0.0, 3),
         (2, 64, [line(1, 0.1)] * 3, 0.0, 2),
-        (8, 64, [line(4, 0.1), line(0.1, 0.01)], 0.0, 1),  # one machine does nearly all
-        (8, 64, [line(1, 0.1)] * 2, 60.0, 1),  # it is the network that takes the time
+        (8, 64, [line(4, 0.1), line(0.1, 0.01)], 0.0, 1),  # one machine does nearly all the work
+        (8, 64, [line(1, 0.1)] * 2, 60.0, 1),  # network latency dominates
     ],
 )
 def test_how_many_forwards(sessions: int, rows: int, machines: list[list[float]], away: float, expected: int) -> None:

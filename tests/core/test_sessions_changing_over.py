@@ -1,4 +1,4 @@
-"""How long a stream pauses when it changes over to a follower, on verifiers as slow as a laptop with a small model."""
+"""How long a stream stalls during failover to a follower (a standby verifier), at small-model laptop speeds."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.cluster import TARGET, contract
 from tests.core.test_sessions_following import NAMES, Town, prompt
 
 ROUND = 0.014 + 0.002
-"""Seconds of a usual one: a forward and a round trip."""
+"""Seconds per normal round: a forward pass and a round trip."""
 TERMS = contract(prompt(400), max_tokens=1000)
 
 
 class Slow:
-    """What a verifier of a simulated world runs: a forward takes 14 ms, a row 2, a position of a prompt 2.5."""
+    """A simulated executor that takes 14 ms per pass, 2 ms per row and 2.5 ms per prompt token."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -42,7 +42,7 @@ class Slow:
 
 
 def at_work() -> tuple[Town, bytes]:
-    """A session that has begun."""
+    """Return a cluster and its running session."""
     town = Town(leader=LeaderConfig())
     for name in NAMES[:2]:
         slow = Slow()
@@ -53,7 +53,7 @@ def at_work() -> tuple[Town, bytes]:
 
 
 def wait(town: Town, seconds: float) -> float:
-    """Let time pass; returns the hour."""
+    """Advance the simulated clock, and return the time."""
     until = town.world.now + seconds
     town.finish(until=lambda: town.world.now >= until)
     return town.world.now

@@ -1,4 +1,7 @@
-"""Sessions that a second verifier follows: lost, stopped, full and leaving verifiers cost a round, and no token."""
+"""Sessions with a follower: a standby verifier that keeps its KV cache up to date.
+
+A crashed, stalled, full or draining verifier costs one round and changes no token. `Town` is the simulated cluster.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ NAMES = ("one", "two", "three")
 
 
 class Town(Cluster):
-    """A leader without a model, and verifiers on machines of their own. A position takes 2 ms to read."""
+    """A leader without a model, and verifiers on separate machines. Prefill takes 2 ms per position."""
 
     def __init__(self, *names: str, leader: LeaderConfig = ALWAYS, **verifier: Any) -> None:
         super().__init__(leader=leader)
@@ -49,7 +52,7 @@ class Town(Cluster):
         return machine
 
     def serving(self) -> str:
-        """Who verifies the only session."""
+        """Return the name of the only session's verifier."""
         (session,) = self.leader.sessions.values()
         assert session.verifier is not None
         return self.at(session.verifier.key[0])
@@ -58,7 +61,7 @@ class Town(Cluster):
         return self.leader.links[link].node_id.rstrip(b"\0").decode()
 
     def until_abreast(self) -> str:
-        """Run until a follower has read everything; gives its name."""
+        """Run until a follower has caught up, and return its name."""
         (session,) = self.leader.sessions.values()
         self.finish(until=lambda: abreast(session) is not None)
         (seat,) = session.followers.values()
@@ -68,7 +71,7 @@ class Town(Cluster):
         return [message for _, name, _, message in self.world.log if name == sender and type(message) in kinds]
 
     def longest_pause(self, since: float) -> float:
-        """Seconds between two VERDICTs that reached the leader."""
+        """Return the longest gap, in seconds, between VERDICTs at the leader."""
         times = [since, *(at for at, name, kind, _ in self.world.log if kind == "Verdict" and at >= since)]
         return max(after - before for before, after in pairwise(times))
 
@@ -266,7 +269,7 @@ EVENTS = st.sampled_from(["crash", "cut", "leave", "stall", "run", "run"])
 def test_whatever_happens_to_verifiers_the_stream_is_the_targets(
     events: list[tuple[str, int, int]], keeps: bool
 ) -> None:
-    """Crashed, cut, leaving and stalled verifiers in any order; one of them comes back in the end."""
+    """Verifiers crash, disconnect, drain and stall in any order. One of them eventually returns."""
     town = Town(*NAMES, keeps=keeps)
     terms = contract(prompt(30), max_tokens=80)
     session = town.open(terms, leader="leader", followers=2)
@@ -319,14 +322,14 @@ def test_messages_of_followers_have_their_place() -> None:
 
 
 class Full(Followers[Any]):
-    """No room for anybody."""
+    """Rejects every follower for lack of capacity."""
 
     def take(self, *_: Any) -> bool:
         return False
 
 
 def test_a_follower_that_had_not_answered_yet_is_assigned_like_any_other() -> None:
-    """It refuses to follow, for want of room; the verifier is lost before that is known."""
+    """The follower is full, but the verifier is lost before that rejection arrives."""
     town = Town(leader=LeaderConfig())
     session = town.open(LONG, leader="leader", followers=1)
     town.finish(until=lambda: any(message.follow for message in town.sent("leader", Assign)))
@@ -365,7 +368,7 @@ def test_running_sessions_move_to_a_verifier_that_joins_and_then_stay() -> None:
 
 @pytest.mark.slow
 def test_sessions_with_long_texts_move_to_a_verifier_that_serves_others_by_then() -> None:
-    """Whoever moved first keeps the newcomer busy: what only follows there would never catch up (clause V-16)."""
+    """The first migrated session saturates the new verifier, so a mere follower would never catch up (clause V-16)."""
     town = Town("one", leader=LeaderConfig())
     terms = [contract(prompt(500 + i), max_tokens=4000) for i in range(6)]
     sessions = [town.open(each, leader="leader", drafters=0) for each in terms]
@@ -417,7 +420,7 @@ def test_the_leader_that_takes_over_has_read_the_text_where_its_verifier_followe
 
 @pytest.mark.slow
 def test_followers_get_their_share_where_streams_leave_no_gap() -> None:
-    """Clause V-16: with three sessions in turn a verifier always has somebody waiting."""
+    """Clause V-16: with three alternating sessions, the verifier's queue is never empty."""
     town = Town()
     terms = [contract(prompt(20 + n), max_tokens=900, seed=n) for n in range(6)]
     served = [town.open(each, leader="leader", drafters=0) for each in terms]

@@ -1,4 +1,4 @@
-"""Texts that begin alike, at several verifiers: the beginning is computed once, and only its domain gets it."""
+"""Prefix caching across verifiers: a shared prefix ("front") is computed once, and reused only in its domain."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.core.test_sessions_following import prompt
 from tests.core.test_sessions_state import FORM, StateTown
 
 SYSTEM = prompt(1536)
-"""What sessions begin with: 24 blocks."""
+"""The shared prefix: 24 blocks."""
 ROOM = {"keeps": True, "shares": True}
 
 
@@ -78,7 +78,7 @@ def test_clients_learn_how_much_of_their_prompts_was_kept_shared_or_fetched() ->
 
 @pytest.mark.parametrize("kept", [1024, 1530])
 def test_what_a_model_reads_again_does_not_count_as_cached(kept: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A recurrent model goes on from its last mark, which may lie before the place where two texts part."""
+    """A recurrent model resumes from its last checkpoint, which may precede the point where two prompts diverge."""
     share = Tm1Target.share
     monkeypatch.setattr(Tm1Target, "share", lambda target, key, source, length: share(target, key, source, kept))
     here, found = StateTown("one", **ROOM), []
@@ -102,7 +102,7 @@ def test_other_domains_get_nothing(domains: tuple[bytes | None, bytes | None]) -
 
 
 def test_the_next_question_goes_where_the_chat_was() -> None:
-    """Verifiers with as much to do as each other: the one that has the text need not read it."""
+    """Among equally loaded verifiers, the one with the cached prefix avoids a prefill."""
     here = StateTown("one", "two", **ROOM)
     busy = here.open(contract(prompt(80), max_tokens=60), leader="leader", domain=b"x" * 32)
     here.finish(until=lambda: len(here.streams[busy]) > 3)
@@ -115,18 +115,18 @@ def test_the_next_question_goes_where_the_chat_was() -> None:
 
 
 def test_little_in_common_with_a_neighbour_does_not_stand_in_the_way() -> None:
-    """A session that waits for another one to read 128 tokens has the other 1,408 fetched."""
+    """A session that waits for another to prefill 128 shared tokens still fetches the other 1,408."""
     here, sessions = StateTown("one", "two", **ROOM), []
     greeting = (*SYSTEM[:128], *[499 - token for token in SYSTEM])
     for text in (question(1), greeting, question(2), question(3)):
         sessions.append(here.open(contract(text, max_tokens=300), leader="leader", drafters=0))
-        if text is not greeting:  # it is being read when the last one comes
+        if text is not greeting:  # its prefill is still running when the last session arrives
             here.finish(until=lambda: len(here.streams[sessions[-1]]) > 3)
     here.finish(*sessions)
     assert here.adopted("two") > 0.8 * len(SYSTEM)
 
 
-# ---------------------------------------------------------------- what a leader remembers
+# ---------------------------------------------------------------- the leader's prefix index
 
 
 texts = st.lists(st.integers(0, 1), min_size=1, max_size=6).map(
@@ -181,11 +181,11 @@ def test_a_session_that_runs_for_long_is_not_forgotten() -> None:
     assert here.sent("leader", Assign)[1].sources == b"one".ljust(32, b"\0")
 
 
-# ---------------------------------------------------------------- what verifiers give and take
+# ---------------------------------------------------------------- KV transfer between verifiers
 
 
 def _asked(verifier: Verifier, names: tuple[bytes, ...], link: int) -> list[bool]:
-    """Which of these blocks a verifier says that it has."""
+    """Return whether the verifier reports having each of these blocks."""
     verifier.handle(LinkUp(link, hello("taker", [Role.VERIFIER], []), ALL_FEATURES, False, state=True), 1.0)
     effects = verifier.handle(Received(link, 1, Fetch(names=b"".join(names), until=0)), 1.0)
     while jobs := [effect for effect in effects if isinstance(effect, Compute)]:
@@ -202,7 +202,7 @@ def _asked(verifier: Verifier, names: tuple[bytes, ...], link: int) -> list[bool
 def test_a_verifier_gives_what_the_domain_can_name_and_nothing_else(
     theirs: tuple[int, ...], text: tuple[int, ...], domain: bytes | None, other: bytes
 ) -> None:
-    """Somebody's own part has a name only for who knows its tokens, and a session without a domain is its own."""
+    """Naming a private suffix requires its tokens, and a session without a domain shares nothing."""
     verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=FORM))
     verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
     terms = contract((*theirs, 1))
@@ -221,7 +221,7 @@ def test_a_verifier_gives_what_the_domain_can_name_and_nothing_else(
 
 @pytest.mark.parametrize("room", [8, 1000])
 def test_a_front_is_found_behind_a_long_text_of_ones_own(monkeypatch: pytest.MonkeyPatch, room: int) -> None:
-    """The last blocks are asked for first, and the holder has none of them: neither memory nor patience ends there."""
+    """The last blocks are requested first and the sender has none. That must not exhaust memory or end the fetch."""
     monkeypatch.setattr(taker, "PORTION", 4 * FORM.block_bytes)
     exchange = Exchange(FORM, Transferring(most_bytes=room * FORM.block_bytes))
     terms, holder = contract((*SYSTEM, *prompt(200 * STATE_BLOCK))), hello("holder", [Role.VERIFIER], [])

@@ -1,4 +1,4 @@
-"""Whole sessions that ask how likely each token was: the same numbers on every way to the stream."""
+"""Sessions return the same logprobs on every decoding path."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OLD = frozenset(int(feature) for feature in Feature) - {Feature.LOGPROBS}
 
 
 def by_the_row(terms: Contract, count: int) -> list[Logprob]:
-    """What the target alone says, one row at a time."""
+    """Return the logprobs of target-only decoding, one row at a time."""
     model, text = TestModel.parse(f"tm-1:{TARGET}"), list(terms.prompt)
     found = []
     for token in alone(terms):
@@ -81,7 +81,7 @@ def test_a_verifier_that_takes_over_goes_on_with_them() -> None:
 
 
 def test_no_text_is_forced_where_each_token_needs_a_row(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With eight tokens, of which four end the stream, this grammar leaves no choice again and again."""
+    """With eight tokens, four of them stop tokens, this grammar often allows only one token."""
     eight = "v=8,s=7"
     monkeypatch.setattr(made, "VOCABULARY", 8)
     monkeypatch.setattr(made, "TARGET", eight)

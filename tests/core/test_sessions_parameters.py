@@ -1,5 +1,4 @@
-"""Whole sessions with a grammar and penalties: every way gives the stream of the target alone. Who cannot apply them is
-not asked."""
+"""Sessions with grammars and penalties match target-only decoding, and avoid nodes that cannot apply them."""
 
 from __future__ import annotations
 
@@ -78,7 +77,7 @@ PENALTIES = parameters_from_floats(frequency=0.5, presence=2.0, repetition=1.3, 
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
 @pytest.mark.parametrize("asked", [constrained(LINES), PENALTIES], ids=["grammar", "penalties"])
 def test_drafters_know_what_the_target_can_choose(asked: Parameters, temperature: float) -> None:
-    """One that agrees with the target has all its guesses taken."""
+    """A drafter that matches the target has all its drafts accepted."""
     cluster = Cluster()
     cluster.target()
     cluster.drafter("drafter", 1.0, width=1)
@@ -92,7 +91,7 @@ def test_drafters_know_what_the_target_can_choose(asked: Parameters, temperature
 
 
 def apart(cluster: Cluster, *verifiers: str, options: str = made.TARGET) -> None:
-    """A leader and verifiers on nodes of their own: what they say to each other is in the log."""
+    """Put the leader and the verifiers on separate nodes, so that their messages appear in the log."""
     cluster.leader_node()
     for name in verifiers:
         cluster.target(name, leads=False, options=options)
@@ -198,7 +197,7 @@ def test_opening_a_grammar_delays_that_session_alone() -> None:
     cluster.finish(sessions[1])
     for session, terms in zip(sessions, (plain, slow)):
         cluster.check(session, terms)
-    # The prompt was read meanwhile.
+    # The prefill ran in the meantime.
     assert cluster.world.now < 5.1 + 20 * 1.2 * made.FORWARD
     assert [message.computed for _, message in said(cluster, Assigned) if message.computed] == [195]
 

@@ -1,4 +1,7 @@
-"""Sessions on a target that lies on several machines, on a simulated clock (SPEC.md, 14.7 to 14.9)."""
+"""Simulated sessions on a target that is split across machines (SPEC.md, 14.7 to 14.9).
+
+The head holds the first layers, and stages hold the other ranges ("parts"). A "place" is a KV cache slot.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from dsdproto.roles.work import SeatWork
 from tests.cluster import Cluster, contract
 
 CUTS = {2: [(4, 16)], 3: [(4, 9), (9, 16)], 4: [(4, 8), (8, 12), (12, 16)]}
-"""By number of machines: what the stages hold. The head has layers 0 to 3."""
+"""The stages' layer ranges, by number of machines. The head has layers 0 to 3."""
 
 
 def parted(machines: int, **options) -> tuple[Cluster, Head]:
@@ -30,7 +33,7 @@ def parted(machines: int, **options) -> tuple[Cluster, Head]:
 @pytest.mark.parametrize("machines", CUTS)
 @pytest.mark.parametrize("drafters", [0, 2])
 def test_the_text_is_that_of_the_whole_target(machines: int, drafters: int) -> None:
-    """Chains and trees, greedy and sampled, several sessions in a forward, two of which begin alike."""
+    """Chains and trees, greedy and sampled, with several sessions per batch, two of which share a prefix."""
     town, head = parted(machines)
     for number in range(drafters):
         town.drafter(f"drafter{number}", 0.7, number=number + 1)
@@ -46,7 +49,7 @@ def test_the_text_is_that_of_the_whole_target(machines: int, drafters: int) -> N
 
 
 def test_places_are_used_again() -> None:
-    """A head with little memory forgets, and overwrites at its stages what they had there."""
+    """A head with little memory evicts sessions, and reuses their slots on the stages."""
     town, _ = parted(3, slots=60)
     for _ in range(3):
         terms = [contract((number, 5, 9), max_tokens=25, seed=number) for number in range(4)]
@@ -58,7 +61,7 @@ def test_places_are_used_again() -> None:
 
 
 def test_rows_go_in_messages_that_fit() -> None:
-    """What is too long for one message is cut, and the pieces follow one another without waiting for answers."""
+    """Rows that exceed one message are split into chunks, which are sent without waiting for replies."""
     town, _ = parted(3, payload=256)
     terms = contract(tuple(range(100)), max_tokens=3)
     session = town.open(terms)
@@ -72,7 +75,7 @@ def test_rows_go_in_messages_that_fit() -> None:
 
 
 def test_a_long_prompt_is_read_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody wants back what the last layer gives for the inside of a prompt: the head goes on meanwhile."""
+    """The last layer's output is not needed in the middle of a prompt, so the head does not wait for it."""
     took = []
     for quick in (True, False):
         if not quick:
@@ -87,11 +90,11 @@ def test_a_long_prompt_is_read_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
     assert took[0] < 0.8 * took[1]
 
 
-# ---------------------------------------------------------------- a stage that is lost
+# ---------------------------------------------------------------- stage failures
 
 
 def let_happen(town: Cluster, count: int) -> None:
-    """Run until so many messages of the layers plane were sent."""
+    """Run until ``count`` messages have been sent on the layers plane."""
     kinds = ("Seat", "Seated", "Rows", "Passed")
     town.world.run(lambda: sum(kind in kinds for _, _, kind, _ in town.world.log) >= count)
 
@@ -115,7 +118,7 @@ def test_a_spare_takes_the_place_of_a_stage_that_dies(after: int) -> None:
 
 @pytest.mark.parametrize("after", range(4))
 def test_a_stage_dies_while_the_group_forms(after: int) -> None:
-    """Before SEAT came, before SEATED left, ...: the target is offered once somebody has each layer."""
+    """Crash before SEAT arrives, before SEATED is sent, etc. The target is offered once all layers are covered."""
     town = Cluster()
     head = town.head()
     for name, first, last in (("stage0", 4, 9), ("stage1", 9, 16), ("spare", 4, 12)):
@@ -131,7 +134,7 @@ def test_a_stage_dies_while_the_group_forms(after: int) -> None:
 
 @pytest.mark.parametrize("after", [12, 13, 14, 15, 16, 30])
 def test_a_stage_that_comes_back_goes_on(after: int) -> None:
-    """It was started again, and knows nothing: it is sent what it had."""
+    """The restarted stage has lost its state, so its rows are replayed."""
     town, head = parted(3)
     terms = contract(max_tokens=20, temperature=0.7)
     session = town.open(terms)
@@ -164,7 +167,7 @@ def test_two_small_machines_take_the_place_of_one() -> None:
 
 @pytest.mark.parametrize("after", range(0, 12, 2))
 def test_one_of_two_that_compute_a_part_is_lost(after: int) -> None:
-    """What the other one gives for rows that are asked for again belongs to nothing."""
+    """The surviving stage's stale results for the resent rows must be ignored."""
     town, head = parted(2, payload=128)
     terms = contract(tuple(range(60)), max_tokens=8)
     session = town.open(terms)
@@ -182,8 +185,10 @@ def test_one_of_two_that_compute_a_part_is_lost(after: int) -> None:
 
 
 def test_nobody_has_the_layers() -> None:
-    """The session ends within the stated time with a sentence that says what is missing; later ones are told at once,
-    and are served when somebody holds the layers again."""
+    """The session fails within the documented timeout, with an error that names the missing layers.
+
+    Later sessions fail immediately until a node holds those layers again.
+    """
     town, head = parted(3)
     session = town.open(contract())
     let_happen(town, 20)
@@ -204,7 +209,7 @@ def test_nobody_has_the_layers() -> None:
 
 
 def test_a_session_waits_for_a_late_replacement_that_is_still_allocating_memory() -> None:
-    """LY-7: the head takes sessions again once all layers have a place, which is before the stage sends SEATED."""
+    """LY-7: the head accepts sessions once all layers are assigned, which is before the stage sends SEATED."""
     town, head = parted(2)
     town.world.crash("stage0")
     town.world.run(lambda: head.group.given_up)
@@ -223,7 +228,7 @@ def test_a_session_waits_for_a_late_replacement_that_is_still_allocating_memory(
 @pytest.mark.parametrize("commit", CommitProfile)
 @pytest.mark.parametrize("after", [10, 14, 15, 16, 17])
 def test_a_whole_machine_goes_on_with_the_text(commit: CommitProfile, after: int) -> None:
-    """It has the same numeric profile, so it may. Nobody waits until a stage is given up."""
+    """It has the same numeric profile, so it can take over without waiting for the stage to time out."""
     town = Cluster()
     votes = commit is CommitProfile.QUORUM
     head = town.head(votes=votes)
@@ -245,7 +250,7 @@ def test_a_whole_machine_goes_on_with_the_text(commit: CommitProfile, after: int
 
 
 def test_a_silent_stage_is_replaced_where_somebody_else_has_its_layers() -> None:
-    """Its link is alive, but it answers no more. Without a spare it is waited for: nobody could do better."""
+    """The stage stays connected but stops replying. Without a spare, the head keeps waiting for it."""
     for spare in (False, True):
         town, head = parted(3)
         terms = contract(max_tokens=20)
@@ -293,7 +298,7 @@ def test_slow_links_are_no_lost_stages() -> None:
 
 @pytest.mark.parametrize("knows", [True, False])
 def test_leaders_elsewhere_learn_of_a_target_that_is_whole_later(knows: bool) -> None:
-    """By OFFERS; one that does not know it loses the link, and finds the target in the next HELLO."""
+    """The head sends OFFERS. A leader without that feature is disconnected, and sees the target in the next HELLO."""
     town = Cluster()
     head = town.head(leads=False)
     town.leader_node()
@@ -325,7 +330,7 @@ def test_a_stage_has_one_head() -> None:
 
 
 def test_a_head_with_stages_of_another_model_offers_nothing() -> None:
-    """Layers whose digests differ from those that the head has itself are of no use."""
+    """The head does not use layers whose digests differ from those it expects."""
     town = Cluster()
     head = town.head()
     stage = town.stage("other", 2, 16, digest=b"other weights" + bytes(19))
@@ -336,7 +341,7 @@ def test_a_head_with_stages_of_another_model_offers_nothing() -> None:
 
 
 def test_a_stage_with_another_engine_is_named() -> None:
-    """Rows of two engines do not go together, and the sentence says what is wrong with the machine that is there."""
+    """Activations of different engines are incompatible, and the error explains why the stage cannot be used."""
     town = Cluster()
     head = town.head()
     town.stage("other", 4, 16, text="another engine")

@@ -1,4 +1,4 @@
-"""Drafters that guess alike: one is enough, and the others rest until they are needed (L-21)."""
+"""Backoff of redundant drafters: one stays active, and the others pause ("rest") until needed (L-21)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LONG = contract(max_tokens=400)
 
 
 def ask(cluster: Cluster) -> float:
-    """Seconds of a whole session, whose stream is checked."""
+    """Run a session, check its stream, and return its duration in seconds."""
     began = cluster.world.now
     session = cluster.open(LONG)
     cluster.finish(session)
@@ -34,7 +34,7 @@ def of(cluster: Cluster, name: str, role: Role) -> Any:
 
 
 def two_alike(number: int) -> Cluster:
-    """After a session."""
+    """Return a cluster with two identical drafters that has completed one session."""
     cluster = Cluster()
     cluster.target()
     for name in ("one", "two"):
@@ -51,7 +51,7 @@ def test_of_two_that_guess_alike_one_rests() -> None:
     drafters: list[Drafter] = [cluster.drafter("one", 0.9), cluster.drafter("two", 0.9)]
     assert ask(cluster) < 1.05 * ask(single)
     shares = []
-    for each in (cluster, *map(two_alike, (2, 3))):  # In a single session it is luck where the second trial falls.
+    for each in (cluster, *map(two_alike, (2, 3))):  # In a single session, the timing of the second trial is random.
         few, many = sorted(sent(each, name, Propose) for name in ("one", "two"))
         shares.append(few / many)
     assert max(shares) < 0.7 and sum(shares) / len(shares) < 0.6
@@ -59,7 +59,7 @@ def test_of_two_that_guess_alike_one_rests() -> None:
     early = [node for _, node, _, said in cluster.world.log if isinstance(said, Propose) and said.position < 250]
     few, many = sorted(early.count(name) for name in ("one", "two"))
     assert few < many / 2
-    # Each ADVANCE of several steps fitted what the drafter had.
+    # Every multi-step ADVANCE matched the drafter's state.
     assert [drafter.counters.refused for drafter in drafters] == [0, 0]
     assert sent(cluster, "target", Advance) < 1.5 * sent(single, "target", Advance)
 

@@ -1,4 +1,4 @@
-"""Sessions whose state is fetched from another verifier: whatever becomes of it on the way, no token changes."""
+"""Sessions that fetch KV state from another verifier (the "holder"). No transfer fault changes a token."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ OLD = frozenset(ALL_FEATURES - {Feature.STATE})
 
 
 def _timed(run: Any) -> tuple[Any, Any]:
-    """12 ms for a forward, 2 ms for each row that it computes; 1 ms for a block of state that comes or goes."""
+    """Simulate 12 ms per forward pass, 2 ms per row, and 1 ms per imported or exported KV block."""
     cost = [0.0]
 
     def timed(work: Any) -> Any:
@@ -47,7 +47,7 @@ def _timed(run: Any) -> tuple[Any, Any]:
 
 
 class StateTown(Town):
-    """Verifiers that pass on state; ``on_way`` sees each message of that plane, as an intercept of a link does."""
+    """A cluster with KV transfer. ``on_way`` intercepts each message of the state plane."""
 
     def __init__(self, *names: str, leader: LeaderConfig = ALWAYS, **verifier: Any) -> None:
         super().__init__(*names, leader=leader, state=FORM, **verifier)
@@ -72,7 +72,7 @@ class StateTown(Town):
         return self.verifier(name).exchange.counters.adopted
 
     def moved(self, asked: Any, features: frozenset[int] = ALL_FEATURES) -> float:
-        """Have a session go from its only verifier to one that joins; seconds until that serves it."""
+        """Migrate a session from its only verifier to a new one. Return the seconds until the new one serves it."""
         session = self.open(asked, leader="leader", drafters=0)
         self.finish(until=lambda: len(self.streams[session]) >= 3)
         self.join("two", features)
@@ -109,7 +109,7 @@ def test_a_session_moves_sooner_where_its_state_is_fetched() -> None:
 
 
 def test_a_holder_is_dialed_once_and_only_as_long_as_somebody_needs_it() -> None:
-    """Clause ST-13. Two sessions want its state; both are over before it has answered."""
+    """Clause ST-13. Two sessions need the sender's state, and both end before it replies."""
     verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=FORM))
     verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
     other = hello("holder", [Role.VERIFIER], [])
@@ -156,7 +156,7 @@ def test_a_verifier_whose_state_stays_at_home_says_so() -> None:
 
 
 def test_who_gives_wrong_state_is_not_asked_again() -> None:
-    """Digests are right, the state is not: the seam shows it, and the prefix is computed (clause ST-10)."""
+    """The digests match but the state is wrong. The seam check fails, so the prefix is recomputed (clause ST-10)."""
     here = town()
     run = here.world.nodes["one"].run[Role.VERIFIER][0]
 
@@ -180,7 +180,7 @@ def test_whatever_happens_to_state_no_token_changes(examples: int) -> None:
 
 
 def no_token_changes(data: st.DataObject) -> None:
-    """Messages of the plane are lost, late, repeated or damaged, and its connections break: what suffers is time."""
+    """Lost, late, duplicated or corrupted state messages, and broken connections, only cost time."""
     here = town()
     chances = data.draw(st.tuples(*[st.sampled_from([0, 0, 3, 30])] * 4), label="percent lost, late, twice, damaged")
     rng = data.draw(st.randoms(use_true_random=False))
@@ -223,7 +223,7 @@ def test_what_waits_in_memory_is_bounded_over_all_sessions() -> None:
 
 
 def test_a_holder_that_stops_in_the_middle_is_replaced_by_the_next_source() -> None:
-    """What the first one gave stays, and only the rest is asked of the second."""
+    """Blocks from the first sender are kept, and only the rest is requested from the second."""
     exchange = Exchange(FORM)
     terms = contract(prompt(64 * 6 + 1))
     session = SimpleNamespace(key=(1, 1), chain=chain_of(terms), cached=0, covered=0, scope=b"s" * 32)

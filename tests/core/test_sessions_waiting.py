@@ -1,4 +1,4 @@
-"""Verifiers that are full, slow, or read long prompts: everybody is served, and knows what it waits for."""
+"""With full, slow or prefilling verifiers, every session completes and its client learns why it is waiting."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ OLD = frozenset({1, 3, 5})
 
 
 class Town(Cluster):
-    """Keeps what clients are told while they wait."""
+    """A cluster that records the progress reports sent to waiting clients."""
 
     def __init__(self, **more: Any) -> None:
         super().__init__(**more)
@@ -40,7 +40,7 @@ class Town(Cluster):
             super()._deliver(item)
 
     def slow_down(self, name: str, seconds: float) -> list[int]:
-        """Let a verifier take so long for each position; gives the positions that it held after each job."""
+        """Make a verifier take ``seconds`` per position. Return a log of its cached positions after each job."""
         held: list[int] = []
         target = tm1_target(TARGET)
         executor = VerifyExecutor(target)
@@ -77,7 +77,7 @@ def test_sessions_beyond_the_cache_wait_their_turn_and_hear_their_place() -> Non
     assert [session in town.news and town.news[session][0].place for session in sessions[3:]] == [1, 2, 3, 4, 5]
     places = [item.place for item in town.news[sessions[-1]]]
     assert places == sorted(places, reverse=True) and places[0] == 5
-    # Each prefix was computed once: nobody was displaced by another.
+    # Each prefix was computed once, so no session was preempted.
     verifier = town.world.nodes["target"].machine.roles[Role.VERIFIER]
     assert isinstance(verifier, Verifier)
     assert verifier.counters.prefills <= 8 * (200 // 64 + 1)
@@ -127,7 +127,7 @@ def test_streams_that_grow_beyond_what_was_expected_wait_again_and_come_out_righ
 
 @pytest.mark.parametrize("features", [ALL_FEATURES, OLD], ids=["new", "old"])
 def test_a_prompt_that_fills_the_context_is_answered_on_a_machine_ten_times_slower(features: frozenset[int]) -> None:
-    """0.1 s for each of 4,000 positions are 400 s; a verifier may say nothing for 60 s."""
+    """4,000 positions at 0.1 s take 400 s, but a silent verifier times out after 60 s."""
     town = Town()
     town.leader_node()
     town.target("one", leads=False)
@@ -244,7 +244,7 @@ def test_a_drafter_takes_no_more_than_its_cache_holds_and_lets_the_latest_go() -
 
 
 def test_the_next_question_of_a_chat_goes_on_from_the_last() -> None:
-    """A prompt that begins with all that was said before is read from there on; another client's is not."""
+    """A prompt that extends the previous conversation reuses its cache. Another client's prompt does not."""
     town = Town()
     town.target(keeps=True, positions=4000, max_waiting=8)
     town.slow_down("target", 0.01)
@@ -260,14 +260,14 @@ def test_the_next_question_of_a_chat_goes_on_from_the_last() -> None:
     town.finish(second)
     town.check(second, again)
     assert verifier.memory.reused == len(said) - 1 and town.world.now - begun < 2.0
-    # Kept for ten minutes, and only where nobody needs the room.
+    # The cache lasts ten minutes, unless the memory is needed earlier.
     town.finish(until=lambda: not verifier.memory.cache.kept)
     assert 590 < town.world.now - begun < 620
 
 
 @pytest.mark.parametrize("fails", [False, True])
 def test_an_answer_that_is_broken_off_leaves_what_was_read(fails: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Somebody stops a long answer, mostly in the middle of a forward, and asks something else."""
+    """The user cancels a long response, usually during a forward pass, and sends another prompt."""
     town = Town()
     town.target(keeps=True, positions=4000, max_waiting=8)
     town.slow_down("target", 0.01)

@@ -1,4 +1,4 @@
-"""Slow and far drafters, and guests: they speed up their own sessions where they can, and slow down nobody's."""
+"""Slow, distant and guest drafters speed up their own sessions where possible, and never slow down a session."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def drafters_of(home: Home, session: bytes) -> set[str]:
 
 
 def begin(home: Home, guest: str | None, **more: int) -> bytes:
-    """A session that is under way."""
+    """Open a session, and run until it is generating."""
     session = home.open(200, guest, **more)
     home.world.run(lambda: len(home.blocks[session]) > 2)
     return session
@@ -91,7 +91,7 @@ def test_the_servers_own_drafter_stands_in_while_the_phone_reads_a_long_prompt()
 
 @pytest.mark.parametrize("guest", [True, False])
 def test_a_useless_drafter_rests_alone(guest: bool) -> None:
-    """Its rest is not that of the next person's drafter, which was there all the time."""
+    """Its backoff does not affect the next user's drafter, which was connected throughout."""
     home = Home(LARGE).join("good", TAB, guest=guest).join("bad", USELESS)
     home.ask(30, "good", drafters=1)
     home.ask(40, "bad", drafters=1)
@@ -104,7 +104,7 @@ def test_a_useless_drafter_rests_alone(guest: bool) -> None:
 
 @pytest.mark.slow
 def test_a_short_later_answer_with_a_phone_is_no_slower_than_in_0_4_0() -> None:
-    """One answer of 40 tokens gains between 1.45 and over 2 by luck. On these 24, version 0.4.0 averages 1.86."""
+    """The speedup of a 40-token response varies from 1.45 to over 2. Version 0.4.0 averages 1.86 on these 24."""
     speedups = []
     for number in range(24):
         home = Home(LARGE, luck=1 + 7919 * number).join("phone", TAB)
@@ -138,7 +138,7 @@ def test_two_guests_draft_at_the_same_time() -> None:
         assert home.finish(session) < LARGE.step / 1.2
 
 
-# ---------------------------------------------------------------- a guest's seat
+# ---------------------------------------------------------------- a guest's drafter slot
 
 
 @pytest.mark.parametrize("late", [True, False])

@@ -1,4 +1,7 @@
-"""Blocks of state on their way: whatever is held, lost, cut or damaged, the taker has the right ones or none."""
+"""KV block transfer from a sender ("holder") to a receiver ("taker").
+
+With missing, lost, truncated or corrupted blocks, the receiver ends up with correct blocks or none.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ PROFILE = hashlib.sha256(b"weights=none\ndtype=integers\nkernels=tm-1 tm-1:v=409
 
 
 def content(name: bytes, size: int) -> bytes:
-    """What a model that computes right has under a name."""
+    """Return the correct content of the block with this name."""
     return (hashlib.sha256(name).digest() * (size // 32 + 1))[:size]
 
 
@@ -61,11 +64,11 @@ def test_the_layout_of_a_model_with_30_layers() -> None:
     assert text == "layout=kv-1\nelement=f32le\nlayers=30\nheads=3\ndim=64\nhidden=576\n" and size == 2_951_424
 
 
-# ---------------------------------------------------------------- one side with the other
+# ---------------------------------------------------------------- sender and receiver together
 
 
 class Pair:
-    """A taker and a holder with no network in between, and what may go wrong on the way."""
+    """A directly connected receiver and sender, with fault injection."""
 
     def __init__(self, blocks: int, size: int, held: set[int]) -> None:
         self.names = tuple(hashlib.sha256(bytes([number])).digest() for number in range(blocks))
@@ -74,12 +77,12 @@ class Pair:
         self.got: dict[int, bytes] = {}
         self.order: list[int] = []
         self.keeps = False
-        """the holder keeps blocks from their digests on"""
+        """whether the sender retains blocks after computing their digests"""
         self.most = 0
-        """bytes that were under way beyond what the taker had granted; never above 0"""
+        """peak bytes in flight beyond the receiver's credit; must stay 0"""
 
     def run(self, gone: int = 1 << 30, damage: int | None = None, cut: int | None = None) -> PeerError | None:
-        """Until nothing moves; ``gone``: PARTs after which the holder has no more."""
+        """Run until idle. The sender loses its blocks after ``gone`` PART messages."""
         parts = 0
         while (portion := self.taker.next()) is not None:
             self.holder.fetch(KEY, portion.ask(), 0.0)
@@ -113,7 +116,7 @@ class Pair:
         return None
 
     def _answer(self, name: bytes, portion: Portion) -> None:
-        """The model's part."""
+        """Supply the model's result."""
         transfer, number = self.holder.transfers[KEY], self.names.index(name)
         if transfer.announced:
             transfer.block(content(name, self.size))
@@ -170,7 +173,7 @@ def test_another_holder_is_asked_for_what_has_not_come() -> None:
     assert second is not None and second.numbers == (4, 2, 1)
 
 
-# ---------------------------------------------------------------- a side alone
+# ---------------------------------------------------------------- each side in isolation
 
 
 def portion() -> Portion:
@@ -225,7 +228,7 @@ def test_a_holder_bounds_transfers_and_never_takes_a_grant_back() -> None:
 
 
 def test_digests_alone() -> None:
-    """``until`` 0 asks for no more (clause ST-4)."""
+    """With ``until`` 0, only digests are requested (clause ST-4)."""
     side = Holder()
     side.fetch(KEY, Fetch(names=b"a" * 32, until=0), 5.0)
     transfer = side.transfers[KEY]

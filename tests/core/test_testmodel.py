@@ -123,7 +123,7 @@ def test_bad_names_say_what_is_wrong(name, why):
 
 
 def test_layers_on_several_machines_are_the_whole_model():
-    """Any cut gives the context of the whole, and a place with another context shows in the next row."""
+    """Any layer split yields the unsplit model's context, and a slot with a wrong context changes the next row."""
     tokens = [11, 22, 33, 4000, 0]
     for cuts in ([16], [8, 16], [1, 2, 15, 16], list(range(1, 17))):
         kept = [tm.CONTEXT_START] * len(cuts)

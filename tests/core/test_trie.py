@@ -1,4 +1,4 @@
-"""The draft trie against a naive model, and its books under every kind of proposal."""
+"""The draft trie against a naive model, and its token accounting for every kind of proposal."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def causes(tally: Counter) -> dict[str, int]:
 
 
 def balance(t: DraftTrie) -> None:
-    """Every drafted token is in exactly one place, in total and for every source."""
+    """Assert that every drafted token is counted exactly once, in total and per source."""
     live, parked = t.live_by_source(), t.parked_by_source()
     assert sum(live.values()) == len(t) and sum(parked.values()) == t.parked
     assert len(t) <= t.max_nodes
@@ -55,7 +55,7 @@ def balance(t: DraftTrie) -> None:
         assert t.accepted[source] <= t.confirmed[source] or not t.accepted[source]
 
 
-# -- one thing at a time -------------------------------------------------------------------------------------
+# -- single operations ---------------------------------------------------------------------------------------
 
 
 def test_chains_and_trees_share_their_nodes():
@@ -109,7 +109,7 @@ def test_a_graft_says_which_nodes_hold_its_tokens():
     t = trie(max_nodes=3, max_ahead=3)
     assert t.graft(*name(), [1, 2], None, "a").nodes == (1, 2)
     t.commit([1])
-    # behind the root, the same as a live node, new, and too deep
+    # already committed, duplicate of a live node, new, and too deep
     assert t.graft(*name(), [1, 2, 3, 4, 5], None, "b").nodes == (None, 2, 3, 4, None)
     assert t.graft(*name(1), [7, 8], None, "c", [255, 255]).nodes == (None, None)  # evicted at once
     assert t.graft(*name(1, 9), [7], None, "c").nodes == (None,)  # parked
@@ -320,7 +320,7 @@ def play(t: DraftTrie, steps, naive: Naive | None = None) -> None:
             before = t.parked
             result = t.graft(*name(*base), tokens, parents, source, [cost for _, _, cost in tree])
             own = sum(n for (s, _), n in result.waste.items() if s == source)
-            awoken = t.parked != before + result.parked  # earlier proposals met their base: their waste counts too
+            awoken = t.parked != before + result.parked  # parked proposals were grafted, so their waste counts too
             pressed = awoken or result.waste[source, Waste.EVICTED] or result.waste[source, Waste.ORPHAN]
             if not pressed:
                 assert result.added + result.parked + own == len(tokens)
@@ -397,7 +397,7 @@ def test_the_same_inputs_make_the_same_trie(steps):
     assert one.best_subtree(99) == two.best_subtree(99) and one.waste == two.waste
 
 
-# -- the point of it all -------------------------------------------------------------------------------------
+# -- end to end ----------------------------------------------------------------------------------------------
 
 
 @settings(max_examples=40, deadline=None, derandomize=True)
@@ -407,7 +407,7 @@ def test_the_same_inputs_make_the_same_trie(steps):
     st.sampled_from([0, 30000, 60000, 65536]),
 )
 def test_reordered_duplicated_lost_and_stale_proposals_change_no_token(random, parameters, agreement):
-    """Three drafters whose proposals travel badly; the stream is that of the target alone, and the books balance."""
+    """With three drafters on unreliable links, the output equals target-only decoding and the counters add up."""
     target = TestModel.parse("tm-1:v=64,s=5")
     drafters = [TestModel.parse(f"tm-1:v=64,s=5,a={agreement},d={d}") for d in range(3)]
     sampler = CoupledSampler(parameters, 8)

@@ -1,4 +1,4 @@
-"""What a model keeps for a verifier is what the verifier knows of, whatever comes and goes in which order."""
+"""A verifier's cache accounting matches its model's state under any order of events."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.cluster import contract, hello, offer
 
 
 class Bench:
-    """One verifier whose model is a table of how much it has computed of whom."""
+    """One verifier with a mock model that tracks the computed length of each session."""
 
     def __init__(self, positions: int) -> None:
         model = offer(Role.VERIFIER, "m")
@@ -44,7 +44,7 @@ class Bench:
             self.give(TimerFired(key))
 
     def compute(self) -> None:
-        """The job that is under way ends."""
+        """Complete the running job."""
         if self.job is None:
             return
         (number, work), self.job = self.job, None
@@ -106,7 +106,7 @@ def test_nothing_is_held_that_nobody_knows_of(steps: list[tuple[str, int]], posi
         bench.give(Received(1, chosen, Release()))
     while bench.job is not None:
         bench.compute()
-    # A state that is to be handed on lies where it was until the next job.
+    # Adopted state stays under its old key until the next job.
     known = {left.key for left in bench.verifier.memory.cache.kept} | {old for old, _ in bench.verifier.memory.adopt}
     assert set(bench.held) <= known
     bench.now += KEPT_SECONDS + 1

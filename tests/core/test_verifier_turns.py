@@ -1,4 +1,4 @@
-"""What a verifier's model does next: those that are waited for, then followers, and nothing changes by choosing."""
+"""A verifier's task selection: waiting sessions come before followers, and selection has no side effects."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PROMPT = tuple(range(100))
 
 
 def session(channel: int, cached: int, asks: bool = False) -> Session:
-    """One with a prefix of 100 positions, of which ``cached`` are computed."""
+    """Return a session with a prefix of 100 positions, of which ``cached`` are computed."""
     terms = contract(PROMPT)
     made = Session((1, channel), terms, chain_of(terms), 0.0, 64, cached=cached)
     made.pending = Verify(round=1, position=100, base=made.chain.short, tokens=()) if asks else None
@@ -27,7 +27,7 @@ def session(channel: int, cached: int, asks: bool = False) -> Session:
 
 
 class Verifier:
-    """As much of one as the choice depends on."""
+    """A stub with only the verifier state that task selection reads."""
 
     def __init__(self, *inside: Session, follows: tuple[Session, ...] = ()) -> None:
         self.inside = {each.key: each for each in inside}
@@ -65,7 +65,7 @@ def test_followers_come_last_but_not_never() -> None:
     asks, follows = session(1, 99, True), session(3, 20)
     verifier = Verifier(asks, follows=(follows,))
     (follower,) = verifier.followers.all.values()
-    verifier.followers.worked(1.0, now=0.0)  # they had their share for a while
+    verifier.followers.worked(1.0, now=0.0)  # followers have used up their time share
     verifier.followers.asked = 10.0
     assert verifier.next() == Task([asks])
     assert verifier.next(now=100.0) == Task(prefill=follows, follower=follower)

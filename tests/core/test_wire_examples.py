@@ -1,4 +1,4 @@
-"""The worked bytes in the text of the specification, against the code."""
+"""The specification's byte-level examples match the implementation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The modules beside the tests (`live`) serve the fault tests as well."""
+"""Make the shared test helpers (`live`) available to the fault tests."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Drafters that die, freeze, lose their link or lie in the middle of a generation: no token changes, nobody suffers.
+"""Drafters that crash, freeze, disconnect or misbehave mid-generation change no token and affect no other peer.
 
-Drafters with faults are processes of their own (or peers that speak the wire by hand). Every act happens while the
-brake holds the stream at a known position, and every wait is for something observed.
+Faulty drafters are separate processes or scripted peers (`Stranger`). Each fault is injected while `Brake` pauses the
+stream at a known position. Tests wait for observed events, never for a fixed time.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from reference_nodes.runtime.offers import load_drafter
 
 TOKENS = 110
 QUICK = {"heartbeat_ms": 250}
-"""The lower of both ends' intervals counts, so only the link of the drafter that asks for it is touchy."""
+"""A link uses the lower of its ends' heartbeat intervals, so only this drafter's link times out quickly."""
 ACT = 35
 """position at which the fault happens"""
 LATER = 70
@@ -46,7 +46,7 @@ def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
 
 @dataclass
 class Scene:
-    """A leader with verifier and client on board, an honest drafter, and a session that is held at position ACT."""
+    """A leader with a local verifier and client, a healthy drafter, and a session paused at position ACT."""
 
     leader: Node
     brake: Brake
@@ -87,7 +87,7 @@ async def scene(town: Town, asked: Contract) -> AsyncIterator[Scene]:
 
 
 async def finish_equal(scene: Scene, asked: Contract) -> None:
-    """The rest of the stream: right, and with help of the honest drafter."""
+    """Finish the stream, and assert that it is correct and that the healthy drafter contributed."""
     before, number = scene.accepted(), scene.honest_number()
     scene.brake.go()
     result = await scene.session.finish()
@@ -99,7 +99,7 @@ async def finish_equal(scene: Scene, asked: Contract) -> None:
 
 @asynccontextmanager
 async def process(town: Town, peers: str, **more: Any) -> AsyncIterator[tuple[trio.Process, bytes]]:
-    """A drafter in a process of its own; gives it and its node id."""
+    """Run a drafter in a separate process. Yield the process and its node id."""
     identity = town.identity()
     document = {
         "roles": ["drafter"],
@@ -130,7 +130,7 @@ async def process(town: Town, peers: str, **more: Any) -> AsyncIterator[tuple[tr
 
 
 async def attached(scene: Scene, node_id: bytes) -> None:
-    """Until the drafter of this node works for the session and has proposed something."""
+    """Wait until this node's drafter is attached to the session and has sent a proposal."""
 
     def works() -> bool:
         return any(
@@ -159,7 +159,7 @@ async def test_kill_9(town: Town) -> None:
 @pytest.mark.slow
 @in_trio
 async def test_sigstop(town: Town) -> None:
-    """A frozen process keeps its connection: the heartbeat finds out, and meanwhile the stream goes on."""
+    """A frozen process keeps its connection open. The stream continues until and after heartbeats detect it."""
     asked = contract(TOKENS)
     async with scene(town, asked) as here, process(town, str(here.leader.address), **QUICK) as (child, node_id):
         await attached(here, node_id)
@@ -254,7 +254,7 @@ async def test_a_cut_link_is_dialed_again(town: Town) -> None:
         nursery.cancel_scope.cancel()
 
 
-# ---------------------------------------------------------------- lies
+# ---------------------------------------------------------------- misbehaving drafters
 
 
 @in_trio
@@ -272,7 +272,7 @@ async def test_garbage_instead_of_hello(town: Town) -> None:
 
 
 async def join(town: Town, here: Scene) -> tuple[Stranger, int, Attach]:
-    """A hand-made drafter up to ATTACHED; gives it, its channel and what it was attached to."""
+    """Run a scripted drafter up to ATTACHED. Return it, its channel and the ATTACH message."""
     offer = load_drafter(drafter(9)).offer
     liar = await Stranger.connect(town.identity(), here.leader, Role.DRAFTER, (offer,))
     attach = await liar.message(Attach)

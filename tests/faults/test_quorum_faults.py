@@ -1,6 +1,6 @@
-"""Nodes of a `quorum` session that die or freeze in mid-stream, as processes of their own: no token changes.
+"""Killing or freezing node processes during a `quorum` session changes no token.
 
-The fault strikes when the client has read a chosen token. Nothing here is timed; every wait is for something observed.
+The fault is injected when the client reads a chosen token. Tests wait for observed events, never for a fixed time.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def asked(seed: int) -> Contract:
 
 
 async def struck(cluster: VoterCluster, fault: str, leader: int, seed: int) -> Run:
-    """One stream with one fault; it must be the target's own."""
+    """Run one stream with one fault, and assert that it equals the target-only output."""
     contract = asked(seed)
     run = await one_run(cluster, contract, fault, leader, STRIKE, PATIENCE)
     assert run.failure == ""
@@ -54,7 +54,7 @@ async def with_voters(tmp_path: Path, drafters: int, test: Callable[[VoterCluste
 
 
 async def only_session(cluster: VoterCluster, number: int) -> dict[str, Any]:
-    """What a voter tells of the one session that it knows."""
+    """Return a voter's status for its only session."""
     identity = cluster.node.config.identity
     assert identity is not None
     (known,) = (await ask_status(cluster.voters[number].address, identity))["voter"]["sessions"]
@@ -69,7 +69,7 @@ async def test_kill_9_of_leader_and_follower_with_a_restart_in_between(tmp_path:
         assert run.reasons
         assert (await only_session(cluster, 1))["view"] >= 1
         await recover(cluster, "kill-leader", 0)
-        # What it had stored before it was killed.
+        # The log that it stored before it was killed survives.
         assert (await only_session(cluster, 0))["height"] > 0
         run = await struck(cluster, "kill-follower", 0, 2)
         assert run.reasons == []

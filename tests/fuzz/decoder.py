@@ -1,11 +1,11 @@
-"""Fuzz target of the decoder: bytes -> frames -> CBOR -> messages -> connection.
+"""Fuzz target for the decoder: bytes -> frames -> CBOR -> messages -> connection.
 
-With atheris installed (``pip install atheris``), from the repository's root::
+With atheris installed (``pip install atheris``), run this from the repository root::
 
     python -m tests.fuzz.decoder -max_total_time=600 tests/fuzz/corpus
 
-Without it, the tests put every file of the corpus through :func:`check`. ``python -m tests.fuzz.decoder
---make-corpus`` writes the corpus anew from the message table.
+Without it, the tests run :func:`check` on every corpus file.
+``python -m tests.fuzz.decoder --make-corpus`` regenerates the corpus from the message table.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CORPUS = Path(__file__).parent / "corpus"
 
 
 def check(data: bytes) -> None:
-    """Raises AssertionError, or whatever escapes, when the decoder breaks one of its promises."""
+    """Raise AssertionError if the decoder violates an invariant. Unexpected exceptions propagate."""
     _check_frames(data)
     _check_item(data)
     _check_connection(data)
@@ -73,7 +73,7 @@ def _check_item(data: bytes) -> None:
 
 
 def _check_connection(data: bytes) -> None:
-    """Events only, whatever comes, and the same events when it comes one byte at a time."""
+    """Check that no input raises, and that feeding it byte by byte yields the same events."""
     outcomes = []
     for step in (len(data) or 1, 1):
         connection = Connection(Side.ACCEPTOR, HELLO, None, bytes(16), 0.0)
@@ -87,7 +87,7 @@ def _check_connection(data: bytes) -> None:
 
 
 def make_corpus() -> dict[str, bytes]:
-    """One small valid frame and one with all fields for every message, and the ways in which each may be wrong."""
+    """Return a minimal frame, a frame with all fields, and invalid variants for every message."""
     files = {}
     for cls in MESSAGES.values():
         for full in (False, True):

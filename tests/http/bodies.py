@@ -1,4 +1,4 @@
-"""For each address that takes a body, requests that use all its fields; and the same with one field changed."""
+"""Request bodies that cover all fields of each endpoint, and helpers to change one field."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ BODIES: dict[str, tuple[str, dict[str, Any]]] = {
 
 
 def places(value: Any, place: Place = ()) -> Iterator[tuple[Place, Any]]:
-    """A value and all that it holds, each with the way to it."""
+    """Yield (path, value) for a value and everything nested in it."""
     yield place, value
     inner = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
     for step, item in inner:
@@ -141,7 +141,7 @@ def places(value: Any, place: Place = ()) -> Iterator[tuple[Place, Any]]:
 
 
 def changed(value: Any, place: Place, new: Any) -> Any:
-    """A copy with ``new`` at a place."""
+    """Return a copy with ``new`` at the path ``place``."""
     if not place:
         return new
     copy = value.copy()

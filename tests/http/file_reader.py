@@ -1,4 +1,4 @@
-"""An engine whose model reads `note.txt` by an agent's tool, in Qwen 3.5's form, and says what it found."""
+"""A mock engine that calls an agent's tool to read `note.txt`, in Qwen 3.5's format, and reports the result."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dsdpmodels.files.tokens import Text, vocabulary
 from tests.support.families import Scripted
 
 TOOLS = {"Read": ("file_path", "{}"), "read": ("filePath", "{}"), "exec_command": ("cmd", "cat {}")}
-"""Of Claude Code, opencode and Codex: the parameter, and its value."""
+"""The parameter name and value template for the tools of Claude Code, opencode and Codex."""
 
 
 class FileReader(Scripted):

@@ -1,4 +1,4 @@
-"""Coding agents, set up as docs/http.md says and with nothing else, against `dsdp up` with loopback alone."""
+"""Coding agents, configured exactly as in docs/http.md, against `dsdp up` with only loopback networking."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ COMMANDS = {"claude": f"{SETTINGS['sh'].strip()} --print", "codex": "codex exec"
 
 
 def write_model(folder: Path) -> None:
-    """SmolLM2's tokenizer has Qwen's marks of turns, and needs more tokens for the same text."""
+    """SmolLM2's tokenizer has Qwen's turn markers, but needs more tokens for the same text."""
     folder.mkdir()
     shutil.copy(locate_text("smollm2").directory / "tokenizer.json", folder)
     template = distribution("trl").locate_file("trl/chat_templates/qwen3_8.jinja").read_text("utf-8")

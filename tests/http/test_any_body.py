@@ -1,4 +1,4 @@
-"""Every address with generated bodies: none is a bug of the server, and none costs more than its size."""
+"""Fuzz every endpoint: no request body causes a server error or more than linear work."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ TEMPLATE = (
     "{% if tools %}{{ tools | tojson }} <tool_call>\n{% endif %}"
     "{% for m in messages %}{{ m.role }}: {{ m.content.split('</think>')[-1] }}\n{% endfor %}"
 )
-"""Of a model that thinks and calls, and that is told earlier calls as text."""
+"""The template of a model with reasoning and tool calls, which receives earlier calls as text."""
 ODD = (
     None, True, 0, -1, 1.5, 2**32, 2**64, -(10**400), 1e308, "", " ", "a", "-1", "\ud800", "\0", "`a`\r\n", "9" * 5000,
     "</s>", [], [[]], [None], ["a", 1], [[-1, 1]], [{}], {}, {"": ""}, {"type": []}, {"\ud800": 1}, {"9" * 5000: 1},
@@ -108,15 +108,15 @@ APIS: dict[str, Callable[[], Api]] = {
     "/v1/chat/completions": CHAT, "/v1/completions": COMPLETION, "/v1/messages": Messages, "/v1/responses": Responses,
     "/v1/messages/count_tokens": Counted, "/api/chat": Ollama, "/api/generate": OllamaPrompt,
 }  # fmt: skip
-"""The page's own addresses have tests of their own."""
+"""The web UI's endpoints are tested separately."""
 FILLERS = ("a ", " ", "\n", "[", "[^]", "(", "(?=", "\\", '"\\', "/\\", "a?", "`a`", "{1", "</s>", "é", "<tool_call>")
 PARSED = ("pattern", "regex", "grammar", "guided_json", "$ref", "arguments", "prompt")
-"""Fields whose text something reads sign by sign."""
+"""Fields that are parsed character by character."""
 Meter = Callable[[Callable[[], object]], float]
 
 
 def prepare(target: Target, path: str, body: bytes) -> bool:
-    """All that a node does with a body before it asks the cluster; whether it would."""
+    """Run all request processing that precedes generation. Return whether the body was accepted."""
     api = APIS[path]()
     with suppress(ApiError):
         try:
@@ -131,7 +131,7 @@ def prepare(target: Target, path: str, body: bytes) -> bool:
 
 
 def grown(value: Any, filler: str, size: int) -> Any:
-    """A text, list or object of about ``size`` bytes that is made of what ``value`` is made of."""
+    """Grow ``value`` into a similar string, list or object of about ``size`` bytes."""
     if isinstance(value, str):
         return value + filler * (size // len(filler))
     times = size // (len(json.dumps(value)) + 8)
@@ -151,7 +151,7 @@ def all_growths() -> list[tuple[str, Place, Any, str]]:
 
 
 def calls(work: Callable[[], object]) -> float:
-    """Of functions, and steps of generators: the same on every machine."""
+    """Count function calls and generator steps, which do not depend on the machine."""
     with cProfile.Profile() as profile:
         work()
     return sum(entry.callcount for entry in profile.getstats())
@@ -167,7 +167,7 @@ def memory(work: Callable[[], object]) -> float:
 
 
 def seconds(work: Callable[[], object]) -> float:
-    """Of the processor, which alone shows what regular expressions and libraries do; the least of some runs."""
+    """Return the minimum CPU time of several runs. Call counts miss work in regular expressions and libraries."""
     found = []
     for _ in range(3):
         begin = time.process_time()
@@ -179,7 +179,7 @@ def seconds(work: Callable[[], object]) -> float:
 
 
 def grow(target: Target, growths: list[tuple[str, Place, Any, str]], size: int, meters: dict[Meter, float]) -> None:
-    """``meters``: each with how much is lost in the noise."""
+    """``meters`` maps each cost measure to its noise floor."""
     faults = []
     for name, place, value, filler in growths:
         path, body = BODIES[name]

@@ -1,4 +1,4 @@
-"""Files that somebody attaches on the page."""
+"""File attachments in the web UI."""
 
 from __future__ import annotations
 

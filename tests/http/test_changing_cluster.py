@@ -1,4 +1,4 @@
-"""The HTTP side of a node whose cluster changes: models that are not loaded, and other machines to go on at."""
+"""The HTTP server in a changing cluster: models that are not loaded, and failover to other machines."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
 
 @pytest.fixture
 def waiting(monkeypatch: pytest.MonkeyPatch) -> trio.MemoryReceiveChannel[str]:
-    """:data:`OTHER` takes for ever to load. This hears "begins" and "ends" of each wait for it."""
+    """Make :data:`OTHER` load forever. The returned channel receives "begins" and "ends" for each wait."""
     told, heard = trio.open_memory_channel[str](100)
     find = Catalogue.find
 

@@ -1,4 +1,4 @@
-"""A guest's page in a headless Chromium, on a node in this process. tests/lan/test_phone.py has the whole scene."""
+"""The guest page in headless Chromium, against an in-process node. tests/lan/test_phone.py tests it end to end."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ KEPT = """(async () => {
 
 
 class Asked:
-    """A person, asked from a worker thread: the node runs in the test's own."""
+    """Drives a simulated user from a worker thread, because the node runs in the test's thread."""
 
     def __init__(self, person: Person) -> None:
         self._person = person
@@ -52,7 +52,7 @@ class Visit:
     folder: Path
 
     async def code(self) -> str:
-        """Off the owner's page, in the dark."""
+        """Read the QR code from the owner's page in dark mode."""
         await self.person.size(1200, 800)
         await self.person.dark(True)
         await self.person.open(self.side.page)
@@ -73,7 +73,7 @@ def chromium() -> Iterator[Browser]:
 
 @pytest.fixture
 def target_ms(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """What guests are told of the target's speed, which a test can change."""
+    """Let a test change the target latency that is reported to guests."""
     told = [1000.0]
     monkeypatch.setattr(GuestModels, "token_ms", lambda *_: told[0])
     return told
@@ -81,7 +81,7 @@ def target_ms(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 @asynccontextmanager
 async def visit(folder: Path, browser: Browser, tiny: bool = True) -> AsyncIterator[Visit]:
-    """Of a node that does not draft itself. ``tiny``: it has a model that a tab can draft with, else TM-1."""
+    """Visit a node without a local drafter. With ``tiny`` it has a model that a browser can run; otherwise TM-1."""
     model = str(write_model(folder / "model"))
     models = {"target": model, "draft": model} if tiny else {}
     async with open_node(Town.found(folder).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, **models)) as node:
@@ -158,7 +158,7 @@ async def test_pieces_of_other_models_go_and_damaged_ones_are_replaced(
         await phone.sees(DRAFTS)
         assert await phone.js(KEPT) == [piece]
         assert await phone.js(f"{store}.then(async ({{ findPiece }}) => (await findPiece(...{piece})).length)") > 4
-        # What was agreed to is one model, of one size.
+        # Consent applies to one model of one size.
         await phone.js("localStorage.setItem('dsdp.drafting', '0')")
         await phone.open(f"http://{here.node.address}")
         await phone.sees("Download and draft")
@@ -184,7 +184,7 @@ async def test_a_paragraph_taller_than_the_screen_stays_in_sight(tmp_path: Path,
         await here.person.answer()
         talk = "document.getElementById('talk')"
         await here.person.until(f"{talk}.scrollTop > 0 && {talk}.scrollHeight - {talk}.scrollTop < innerHeight", 10)
-        # Each word of a slow model makes the paragraph anew.
+        # With a slow model, each word re-creates the paragraph.
         anew = "const last = document.querySelector('.answer .text').lastChild; last.replaceWith(last.cloneNode(true))"
         assert await here.person.js(f"(() => {{ {anew}; return {talk}.scrollTop; }})()") > 0
 

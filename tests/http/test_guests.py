@@ -1,4 +1,4 @@
-"""Guests at a node's own port: how one gets in, what it can reach, and what it costs at most."""
+"""Guest access over HTTP: admission, reachable endpoints and resource limits."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @dataclass
 class House:
-    """A node with its page, and a client for each way to it."""
+    """A node with its web UI, and an HTTP client for each way to reach it."""
 
     node: Node
     side: HttpSide
@@ -86,7 +86,7 @@ class House:
         return (await self.enter(await self.ticket(), name)).json()["key"]
 
     async def link(self, key: str, *roles: Role, target: str | None = None) -> Stranger | int:
-        """A guest's link as far as READY, or the status with which it was refused."""
+        """Open a guest link up to READY. Return it, or the HTTP status of the rejection."""
         transport = await self.stack.enter_async_context(await trio.open_tcp_stream("127.0.0.1", self.node.port or 0))
         stream = WebSocketStream(transport, WSConnection(ConnectionType.CLIENT))
         await stream.tell(events.Request("node", "/dsdp/link", subprotocols=[GUEST_PROTOCOL, f"key.{key}"]))
@@ -111,7 +111,7 @@ async def house(config: NodeConfig, **options: Any) -> AsyncIterator[House]:
 
 
 async def watch(client: httpx.AsyncClient, enough: Any = lambda event: True) -> dict[str, Any]:
-    """The first event of the page's stream that is ``enough``."""
+    """Return the first status stream event that satisfies ``enough``."""
     async with client.stream("GET", "/dsdp/cluster") as response:
         lines = response.aiter_lines()
         while not ((line := await anext(lines)).startswith("data: ") and enough(found := json.loads(line[6:]))):
@@ -121,7 +121,7 @@ async def watch(client: httpx.AsyncClient, enough: Any = lambda event: True) -> 
 
 
 async def chat(client: httpx.AsyncClient, text: str, **more: Any) -> dict[str, Any]:
-    """All events of an answer in one."""
+    """Return all events of a chat response, merged into one dict."""
     asked = {"messages": [{"role": "user", "content": text}], "max_tokens": 4, "temperature": 0, **more}
     response = await client.post("/dsdp/chat", json=asked)
     lines = re.findall("^data: (.*)$", response.text, re.MULTILINE) or [response.text]
@@ -132,7 +132,7 @@ def code_of(response: httpx.Response) -> tuple[int, str]:
     return response.status_code, response.json()["error"]["code"]
 
 
-# ---------------------------------------------------------------- getting in, and out
+# ---------------------------------------------------------------- admission and removal
 
 
 @in_trio
@@ -295,7 +295,7 @@ def test_the_guest_url_is_private_and_expires_with_the_node(town: Town) -> None:
     assert not file.exists()
 
 
-# ---------------------------------------------------------------- what a guest reaches
+# ---------------------------------------------------------------- guest permissions
 
 
 @in_trio

@@ -1,4 +1,4 @@
-"""The HTTP side of real nodes, used with OpenAI's own client, with curl, and by clients that misbehave."""
+"""The HTTP server of real nodes, tested with the official OpenAI client, curl and misbehaving clients."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ ROOT = Path(__file__).resolve().parents[2]
 MESSAGES: Any = [{"role": "system", "content": "Count."}, {"role": "user", "content": "From one."}]
 
 
-pytestmark = pytest.mark.filterwarnings("ignore:deprecated")  # what OpenAI thinks of /v1/completions
+pytestmark = pytest.mark.filterwarnings("ignore:deprecated")  # OpenAI has deprecated /v1/completions
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +53,7 @@ async def side_of(node: Node, **options: Any) -> HttpSide:
 
 @asynccontextmanager
 async def served(town: Town, **options: Any) -> AsyncIterator[tuple[Node, HttpSide]]:
-    """A node that does all by itself."""
+    """Run a standalone node with its HTTP server."""
     async with open_node(town.config(*AT_ONCE)) as node:
         yield node, await side_of(node, **options)
 
@@ -63,7 +63,7 @@ def client_of(side: HttpSide, key: str = "none") -> openai.AsyncOpenAI:
 
 
 def said(max_tokens: int, temperature: float = 0.0, seed: int = 0, messages: Any = MESSAGES) -> str:
-    """What the target alone says; TM-1's text is the ids of its tokens."""
+    """Return the target-only output. TM-1 renders tokens as their ids."""
     vocabulary = Vocabulary(TARGET)
     contract = make_contract(
         (vocabulary.size, vocabulary.digest),
@@ -249,7 +249,7 @@ async def test_a_quorum_answer_goes_on_when_its_leader_leaves(tmp_path: Path) ->
 
 
 async def first_of(*waits: Callable[[], Awaitable[None]]) -> None:
-    """Until one of them is over."""
+    """Wait until the first of them completes."""
     async with trio.open_nursery() as nursery:
 
         async def wait(until: Callable[[], Awaitable[None]]) -> None:
@@ -353,7 +353,7 @@ async def test_the_metrics_are_what_prometheus_reads_and_add_up(town: Town) -> N
     assert min(value("dsdp_wire_bytes_total", direction=way) for way in ("received", "sent")) > 1000
     assert (value("dsdp_verifiers_needed"), value("dsdp_drafters_needed")) == (0.01, 0)
     assert 300 < value("dsdp_certificate_days_left") < 400
-    # Whatever the dashboard asks for is there, but for what nothing has happened to yet.
+    # Every metric in the dashboard is exported, except those without samples yet.
     asked = set(re.findall(r"dsdp_\w+", (ROOT / "docs/grafana.json").read_text("utf-8")))
     samples = {re.sub("_bucket$", "", sample.name) for family in families.values() for sample in family.samples}
     unseen = {"dsdp_kv_cache_usage_perc", "dsdp_estimated_speedup", "dsdp_request_abandoned_total"}
@@ -390,7 +390,7 @@ async def test_a_full_cluster_asks_to_come_again(town: Town) -> None:
                 assert "".join([chunk.choices[0].delta.content or "" async for chunk in stream]) == said(40)
 
 
-# ---------------------------------------------------------------- who is slow, or says too much
+# ---------------------------------------------------------------- slow clients and oversized requests
 
 
 async def dial(side: HttpSide) -> trio.SocketStream:

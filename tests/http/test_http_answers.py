@@ -1,4 +1,4 @@
-"""Answers that are kept for the page: until nobody has read them for a while, and not without end."""
+"""The web UI's response store: expiry of unread responses, and retention limits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.live import in_trio
 
 
 def at_once(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
-    """A test on a clock that does not wait."""
+    """Run a test on an auto-advancing mock clock."""
 
     @functools.wraps(test)
     def run() -> None:
@@ -29,7 +29,7 @@ def at_once(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
 
 
 class Node:
-    """What they need of one."""
+    """A stub with only what the response store needs from a node."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery

@@ -1,4 +1,4 @@
-"""What all APIs have in common: clusters lost in mid-answer, long silences, addresses as programs put them together."""
+"""Behavior common to all APIs: losing the cluster mid-response, long waits, and the URL variants of clients."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def test_each_client_hears_of_a_cluster_that_is_lost_in_mid_answer(town: T
             ):
                 first = partial(ollama.AsyncClient(host=side.address).chat, options={"num_predict": 900})
                 for error, create in (
-                    # The first one is held at its fortieth token, and the others before they have any.
+                    # The first request is paused at token 40, and the others before their first token.
                     (ollama.ResponseError, partial(first, messages=HELLO)),
                     (openai.APIError, partial(second.responses.create, input="hello", max_output_tokens=900)),
                     (anthropic.APIError, partial(third.messages.create, messages=HELLO, max_tokens=900)),
@@ -133,7 +133,7 @@ THOUGHT = ["<think>", "Say ", "rain.", "</think>", "\n\n\n", "It ", "rains."]
 
 @in_trio
 async def test_thoughts_come_apart_from_the_text(town: Town, tmp_path: Path) -> None:
-    """They go back with the conversation, for templates that want them."""
+    """Reasoning is sent back with the conversation, for templates that use it."""
     shown = "{% for m in messages %}{{ m.reasoning_content }}</think>{{ m.content }}{% endfor %}{{ '\n' }}"
     model = write_parrot(tmp_path / "thinker", THOUGHT, shown)
     asked: Any = {"model": "thinker"}

@@ -1,4 +1,4 @@
-"""The page's chat in a headless Chromium, with a model that always says the same."""
+"""The web UI's chat in headless Chromium, with a model that returns a fixed response."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def chromium() -> Iterator[Browser]:
 
 @pytest.fixture
 def page(side: HttpSide, chromium: Browser) -> Iterator[Browser]:
-    """The page as somebody finds it who has never been here."""
+    """The web UI as a first-time visitor sees it."""
     chromium.size(1280, 800)
     chromium.visit("about:blank")
     chromium.call("Storage.clearDataForOrigin", origin=side.address, storageTypes="all")
@@ -58,7 +58,7 @@ def page(side: HttpSide, chromium: Browser) -> Iterator[Browser]:
     chromium.js(GREEDY)
     yield chromium
     told = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
-    # The page itself shows a refusal.
+    # The page itself displays these errors.
     told = [entry for entry in told if not re.search("/dsdp/(chat|text)", entry.get("url", ""))]
     assert [entry["text"] for entry in told if entry["level"] in ("warning", "error")] == []
     assert [event for event in chromium.events if event["method"] == "Runtime.exceptionThrown"] == []
@@ -71,7 +71,7 @@ def ask(page: Browser, text: str = "How do I sort?") -> None:
 
 
 def click(page: Browser, within: str, text: str) -> None:
-    """The first button there with that text."""
+    """Click the first button with this text inside ``within``."""
     buttons = f"[...document.querySelectorAll({f'{within} button'!r})]"
     page.js(f"{buttons}.find((button) => button.textContent === {text!r}).click()")
 
@@ -88,11 +88,11 @@ def test_an_answer_is_read_as_markdown(page: Browser) -> None:
     page.js("navigator.clipboard.writeText = async (text) => { window.copied = text; }")
     page.js("document.querySelector('.code button').click()")
     assert page.js("window.copied") == "def top(items):\n    return sorted(items)  # new\n"
-    # Links say where they lead; nothing loads by itself, nothing of it is HTML.
+    # Links show their host. Nothing loads automatically or is interpreted as HTML.
     assert texts(page, ".text a") == ["the guide (docs.python.org)", "a cat (example.org)"]
     assert page.js("document.querySelectorAll('#talk :is(img, script)').length") == 0
     assert "<script>alert(1)</script>" in texts(page, ".text")[0]
-    # Who wrote it is in sight, and colors are optional.
+    # Attribution is always visible, and colors are optional.
     assert texts(page, "footer .share") == ["generated without drafts"]
     assert not page.js("document.getElementById('talk').matches('.colours')")
     page.js("document.getElementById('colours').click()")
@@ -100,7 +100,7 @@ def test_an_answer_is_read_as_markdown(page: Browser) -> None:
 
 
 def built(page: Browser, units: object) -> str:
-    """The HTML that the page makes of these."""
+    """Return the HTML that the page renders for these units."""
     return page.js(f"""(async () => {{
         const written = new (await import("/page/written.js")).Written((_, text) => text);
         written.show(0, {json.dumps(units)});
@@ -169,7 +169,7 @@ def test_a_chat_and_settings_survive_a_reload(page: Browser, side: HttpSide) -> 
         "Be brief.",
     ]
     assert page.js("document.getElementById('min_p').value") == "0.05"
-    # The list beside it: a search, a name, a new chat, and back.
+    # In the chat list: search, rename, start a new chat, and switch back.
     page.js("document.getElementById('new-chat').click()")
     assert texts(page, ".text") == []
     page.type("#search", "GUIDE")
@@ -237,7 +237,7 @@ def test_a_chat_that_has_outgrown_the_context_goes_on(page: Browser, side: HttpS
     half = "~" * (ROOM // 2)  # a token each
     ask(page, f"One {half}")
     assert ROOM / 2 < used() < ROOM / 2 + 50
-    # What is too long by itself is not sent again, and can be edited.
+    # A message that is too long on its own is not resent, and can be edited.
     ask(page, 2 * half)
     assert texts(page, ".offer button") == ["Edit message"] and "not sent with later" in texts(page, ".offer")[0]
     ask(page, "Never mind.")
@@ -249,13 +249,13 @@ def test_a_chat_that_has_outgrown_the_context_goes_on(page: Browser, side: HttpS
     click(page, "#now .offer", "Drop old messages")
     page.until(f"{ENDED}?.querySelector('.note')")
     assert "the first 2 messages" in texts(page, ".note")[0] and ROOM / 2 + 30 < used() < ROOM / 2 + 100
-    # It is kept, and the chat is not asked again.
+    # The choice is saved, so the chat does not ask again.
     page.visit(side.address)
     page.until("document.querySelector('.left-out')")
     assert texts(page, ".left-out > p") == [f"One {half}"] and len(texts(page, ".left-out")) == 2
     ask(page, f"Three {half}")
     assert [text[:3] for text in texts(page, ".left-out > p")] == ["One", "Nev", "Two"]
-    # Another try at the refused question keeps what was said behind it.
+    # Retrying the rejected message keeps the messages after it.
     click(page, ".answer:has(.offer)", "Regenerate")
     page.until(ENDED)
     page.js("document.querySelector('#now [aria-label=\"Previous version\"]').click()")
@@ -263,7 +263,7 @@ def test_a_chat_that_has_outgrown_the_context_goes_on(page: Browser, side: HttpS
 
 
 def give(page: Browser, how: str, files: dict[str, str]) -> None:
-    """Attach files by "drop", "paste" or "change". ``files``: by name, what their bytes are in JavaScript."""
+    """Attach files by "drop", "paste" or "change". ``files`` maps names to JavaScript expressions for the content."""
     page.js(f"""(() => {{
         const given = new DataTransfer(), how = {how!r};
         {"".join(f"given.items.add(new File([{data}], {name!r}));" for name, data in files.items())}
@@ -287,7 +287,7 @@ def bring(page: Browser, text: str) -> None:
 
 NOTE_SENT = """window.plain = fetch;
     window.fetch = (path, how) => (path === "/dsdp/chat" && (window.sent = JSON.parse(how.body)), plain(path, how))"""
-"""Keeps the latest question in ``window.sent``."""
+"""Records the latest chat request in ``window.sent``."""
 
 
 def test_a_file_that_exceeds_the_context_gets_a_warning(page: Browser) -> None:
@@ -323,7 +323,7 @@ def test_chats_move_to_another_browser_with_their_files(page: Browser, side: Htt
     ask(page)
     sent = "File <b>.md:\n````\n```\n<img src=x>\n````\n\nFile wide.txt:\n```\nü\n```\n\nHow do I sort?"
     assert page.js("sent.messages") == [{"role": "user", "content": sent}] and texts(page, "#attached .file") == []
-    # What the server does not even read is not sent again either, and its file can be taken away.
+    # A body that the server rejects unread is not resent either, and its file can be removed.
     give(page, "drop", {"commas.csv": "','.repeat(3e5)"})
     page.until("document.querySelector('#attach-news p')")
     ask(page, "And this?")
@@ -373,11 +373,11 @@ PUT = """(async ({ localStorage: items, indexedDB: database }) => {
     await new Promise((done) => (request.onsuccess = done));
     request.result.close();
 })"""
-"""Makes a browser's storage what a sample says."""
+"""Loads a sample into the browser's storage."""
 
 
 def opens_whole(page: Browser, chats: list[Any]) -> None:
-    """Each of these chats is shown, and afterwards still has all its messages and who proposed their words."""
+    """Open each chat, and assert that it keeps all its messages and their drafter attribution."""
     page.until(f"document.querySelectorAll('#chat-list .name').length === {len(chats)}")
     for chat in chats:
         names = "[...document.querySelectorAll('#chat-list .name span')]"
@@ -397,14 +397,14 @@ def opens_whole(page: Browser, chats: list[Any]) -> None:
 
 
 def test_what_released_pages_stored_opens_whole(page: Browser, side: HttpSide) -> None:
-    """The samples were written by those versions. In the second, an answer was running that no node has any more."""
+    """Those releases wrote the samples. The second has an unfinished response that no node still has."""
     old, stored, exported = (
         (RELEASED / f"page-{name}.json").read_text("utf-8") for name in ("0.2.0", "0.3.0", "export-0.3.0")
     )
     chats = json.loads(exported)["chats"]
 
     def put(sample: str) -> None:
-        page.visit(f"{side.address}/page/icon.svg")  # where no script of the page is at work
+        page.visit(f"{side.address}/page/icon.svg")  # a URL that runs no page script
         page.js(f"{PUT}({sample})")
         page.visit(side.address)
 

@@ -1,4 +1,4 @@
-"""One HTTP connection, byte by byte, with an application that echoes. Time is made up: hours pass at once."""
+"""Byte-level tests of one HTTP connection, with an echo application and a mock clock."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ async def echo(scope: Scope, receive: Receive, send: Send) -> None:
 
 
 async def deaf(scope: Scope, receive: Receive, send: Send) -> None:
-    """Answers without having read."""
+    """Respond without reading the request body."""
     await Sender(send).whole({})
 
 
 def talk(app: Application, client: Callable[[Any], Awaitable[None]], *, narrow: bool = False, idle: float = 75) -> None:
-    """A client at the other end. ``narrow``: what is sent waits until it is read."""
+    """Run a client against the application. With ``narrow``, each send blocks until the peer reads it."""
 
     async def main() -> None:
         pair = trio.testing.lockstep_stream_pair() if narrow else trio.testing.memory_stream_pair()

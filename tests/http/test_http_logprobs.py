@@ -1,4 +1,4 @@
-"""How likely each token was, asked for with OpenAI's own client and held against the target's own rows."""
+"""Logprobs requested with the official OpenAI client, checked against the target's logits."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.http_side import living
 from tests.support.tiny_hf import write_folder
 
-pytestmark = pytest.mark.filterwarnings("ignore:deprecated")  # what OpenAI thinks of /v1/completions
+pytestmark = pytest.mark.filterwarnings("ignore:deprecated")  # OpenAI has deprecated /v1/completions
 MESSAGES: Any = [{"role": "user", "content": "Say anything."}]
 COMMON: Any = {"model": "", "temperature": 1.3, "seed": 5, "max_tokens": 24}
 
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Random weights: what it says is any text, and half letters."""
+    """A model with random weights, whose output includes partial UTF-8 characters."""
     return write_folder(tmp_path_factory.mktemp("model"))
 
 

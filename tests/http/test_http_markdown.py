@@ -1,4 +1,4 @@
-"""Markdown while it is written: however it is cut, it ends as the whole text reads, and only its end is read anew."""
+"""Incremental Markdown: any chunking gives the same result as a full parse, and only the tail is reparsed."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ See [x][1] and *more* &amp; \\*this\\*, and \\(x^2\\) below $y$.
 
 
 def shown(unit: object) -> str:
-    """What of a tree can be read."""
+    """Return the visible text of a tree."""
     if isinstance(unit, str):
         return unit
     assert isinstance(unit, list)
@@ -59,7 +59,7 @@ def shown(unit: object) -> str:
 
 
 def write(text: str, size: int) -> tuple[Growing, list[Unit]]:
-    """It, written in pieces, and what a page has that heard only of the changes."""
+    """Feed the text in chunks. Return the parser, and the units of a page that applied only its updates."""
     growing, page = Growing(), list[Unit]()
     for begin in range(0, len(text), size):
         changed = growing.push(text[begin : begin + size])
@@ -81,7 +81,7 @@ def test_it_ends_as_the_whole_text_reads(size: int) -> None:
     growing, page = write(TEXT, size)
     before = len(page)
     assert end(growing, page) == units_of(TEXT)
-    assert len(page) == before  # only the address at the end was not known
+    assert len(page) == before  # only the URL at the end was unknown
 
 
 def test_each_piece_of_text_knows_its_place() -> None:
@@ -110,7 +110,7 @@ def test_each_piece_of_text_knows_its_place() -> None:
     ],
 )
 def test_a_word_costs_the_same_at_the_end_of_a_long_answer(name: str, line: str, head: str) -> None:
-    """What is sent for each piece is bounded, whatever the answer is made of."""
+    """The update for each chunk has a bounded size, for any kind of content."""
     growing, sizes = Growing(), []
     growing.push(head)
     for _ in range(4_000 // len(line)):
@@ -136,7 +136,7 @@ def test_text_stays_text_and_links_lead_to_the_web_alone() -> None:
 
 
 def formulas(text: str) -> list[str]:
-    """Each as the tags and words of its MathML."""
+    """Return each formula as the tags and text of its MathML."""
 
     def find(tree: object) -> Iterator[str]:
         if isinstance(tree, list) and tree[0] == "math":

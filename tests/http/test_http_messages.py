@@ -1,4 +1,4 @@
-"""Anthropic's Messages with Anthropic's own client, and what Claude Code sends besides."""
+"""The Anthropic Messages API, tested with the official client and with Claude Code's additional fields."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_call_and_its_result(client: anthropic.Anthropic) -> None:
 
 
 def test_tools_that_run_by_themselves(client: anthropic.Anthropic) -> None:
-    """The client would leave the conversation to the server, and send it whole once it hears that nothing is kept."""
+    """The client tries server-side conversation state, and sends the full history on learning that there is none."""
     asked = []
 
     @anthropic.beta_tool
@@ -200,7 +200,7 @@ def test_a_conversation_of_claude_code() -> None:
 
 
 def test_speakers_take_turns() -> None:
-    """As Anthropic has it, and as many templates demand. A late system message keeps its role and position."""
+    """Anthropic's API and many templates need alternating roles. A late system message keeps its role and position."""
     call = {"type": "tool_use", "id": "1", "name": "weather", "input": {}}
     talk: Any = [
         HELLO,
@@ -256,7 +256,7 @@ def test_a_refusal_names_the_field_as_it_was_written(fields: dict[str, Any], par
 
 
 def test_whatever_the_client_can_send_is_known() -> None:
-    """What is left out is named, and nothing is mistaken for a typo: a field of the next version shows up here."""
+    """Ignored fields are reported, and none is treated as a typo. This detects fields added by a new client version."""
     known = anthropic.types.beta.message_create_params.MessageCreateParamsBase.__annotations__.keys() - {"thread"}
     samples = {"server_timeout_minutes": 5, "max_tokens": 5, "messages": [HELLO], "stop_sequences": ["x"], "tools": []}
     samples["mcp_servers"] = []

@@ -1,4 +1,4 @@
-"""Ollama's API with Ollama's own client, and what Home Assistant sends."""
+"""The Ollama API, tested with the official client and with Home Assistant's requests."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_a_single_prompt(client: ollama.Client) -> None:
 
 
 def test_a_model_can_be_loaded_before_it_is_asked(client: ollama.Client) -> None:
-    """Ollama's own program does that at the start of a chat."""
+    """The Ollama CLI does this at the start of a chat."""
     assert client.generate("parrot").done_reason == client.chat("parrot").done_reason == "load"
     (piece,) = client.generate("parrot", "", stream=True)
     assert piece.done and piece.response == ""

@@ -1,4 +1,4 @@
-"""The page in a headless Chromium, on real nodes: a chat, machines that come and go, a narrow window."""
+"""The web UI in headless Chromium, on real nodes: chat, machines joining and leaving, and a narrow window."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ KEPT = """(async () => {
     const { all } = await import("/page/store.js");
     return (await all()).some(({ messages }) => messages.at(-1).answer);
 })()"""
-"""Whether the page knows by which name it can read the running answer again."""
+"""Whether the page has the id that it needs to resume the running response."""
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +59,7 @@ def chromium() -> Iterator[Browser]:
 
 
 class Page:
-    """The browser, asked from a worker thread: the nodes run in the test's own."""
+    """Drives the browser from a worker thread, because the nodes run in the test's thread."""
 
     def __init__(self, browser: Browser) -> None:
         self._browser = browser
@@ -74,7 +74,7 @@ class Page:
         await self.until("document.querySelector('#nodes li')")
 
     async def load_anew(self, address: str) -> None:
-        """Once the browser has written what it was given to keep: a reading of its database waits for that."""
+        """Reload after the browser has flushed its writes. A database read waits for them."""
         await self.js("import('/page/store.js').then(({ all }) => all()).then(() => true)")
         await self.visit(address)
 
@@ -85,7 +85,7 @@ class Page:
         await self.press("Enter")
 
     def complaints(self) -> list[str]:
-        """What the browser has to say: exceptions, refused content, missing files."""
+        """Return the browser's errors: exceptions, blocked content and missing files."""
         told = [event["params"] for event in self._browser.events if event["method"] == "Log.entryAdded"]
         entries = [item["entry"]["text"] for item in told if item["entry"]["level"] in ("warning", "error")]
         return entries + [str(e) for e in self._browser.events if e["method"] == "Runtime.exceptionThrown"]
@@ -116,7 +116,7 @@ async def test_a_chat_in_colours_goes_on_when_a_drafter_dies(town: Town, chromiu
         await page.until(ENDED)
         assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
         assert "% drafted by " in await page.js("document.querySelector('.answer footer').textContent")
-        # It is kept, colours and all, and can go on.
+        # The chat survives a reload, including its colors, and can be continued.
         await page.load_anew(side.address)
         await page.until(f"{ENDED} && {LAST}?.querySelector('.who-1')")
         assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
@@ -192,7 +192,7 @@ async def test_an_answer_goes_on_while_the_page_is_loaded_anew(town: Town, chrom
         brake.go()
         await page.until(ENDED)
         assert await page.js(f"{LAST}.textContent") == said(60, messages=ASK)
-        # Somebody looks at another chat meanwhile, and comes back.
+        # The user switches to another chat and back.
         brake.stop(30)
         await page.ask("More.", 50)
         await brake.stopped()
@@ -207,7 +207,7 @@ async def test_an_answer_goes_on_while_the_page_is_loaded_anew(town: Town, chrom
         await page.until("document.querySelectorAll('.answer:not(.open)').length === 2")
         told = [*ASK, {"role": "assistant", "content": said(60, messages=ASK)}, {"role": "user", "content": "More."}]
         assert await page.js(f"{LAST}.textContent") == said(50, messages=told)
-        # What the server does not keep any more can be asked for anew.
+        # A response that the server has dropped can be regenerated.
         gone = await page.js(
             "(async () => (await fetch('/dsdp/chat/x')).status + (await (await fetch('/dsdp/chat/x')).text()))()"
         )
@@ -279,7 +279,7 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
             refused = "(async () => (await fetch('/dsdp/models', {method: 'POST', body: '{}'})).status)()"
             assert await page.js(refused) == 403
             assert (await page.js(ROWS))[1].endswith("Copy")
-            # Under `dsdp up` it is used, or made the cluster's model, with a click.
+            # Under `dsdp up`, one click selects a model or makes it the cluster's default.
             apis = {"two": "http://192.0.2.2:7180/v1", "three": "http://127.0.0.1:7180/v1", "four": None}
             node.upkeep = kept = Kept(TARGET, ["acme/tiny"], dict(apis))
             await page.until(f"{ROWS}[1]?.includes('loads on demand')")
@@ -297,7 +297,7 @@ async def test_a_model_is_fetched_and_chosen_and_a_lost_page_names_others(
                 "Continue if a machine fails",
             ]
             await page.until("document.getElementById('target').value === ''")
-            kept.model = TARGET  # as another machine wishes it; the page has no choice of its own any more
+            kept.model = TARGET  # set by another machine; the page no longer has its own selection
             await page.until(f"{TEXT % 'model'} === {json.dumps(TARGET)}")
             assert await page.js(asked) == TARGET
     await page.until("!document.getElementById('lost').hidden")
@@ -322,7 +322,7 @@ async def test_a_page_that_is_open_takes_up_a_newer_one(
     async with open_node(town.config(*AT_ONCE)) as node:
         await node.nursery.start(serve_http, node, HttpOptions(port=port))
         while True:
-            with suppress(RuntimeError):  # the browser's, of a page that is just being left
+            with suppress(RuntimeError):  # raised by the browser during navigation
                 if await page.js("!window.older && document.querySelector('#nodes li') !== null"):
                     break
 
@@ -377,7 +377,7 @@ async def test_it_can_be_used_on_a_phone_in_the_dark_and_without_a_mouse(town: T
         assert not await page.js("document.getElementById('cluster').open")
         small = "[...document.querySelectorAll('button')].filter((b) => b.offsetHeight && b.offsetHeight < 38).length"
         assert await page.js(small) == 0
-        # What a screen reader says of each thing that can be used.
+        # Check the accessible name of every control.
         tree = (await page.call("Accessibility.getFullAXTree"))["nodes"]
         usable = [
             item

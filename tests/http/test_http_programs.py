@@ -1,4 +1,4 @@
-"""What people's programs send, byte by byte, to a node whose model has a place for tools, and to one without."""
+"""Replay exact requests of third-party programs against models with and without tool support."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.live import TARGET, Guest, Town, in_trio
 from tests.support.parrot import write_parrot
 
 PROGRAMS = [json.loads(line) for line in (Path(__file__).parent / "programs.jsonl").read_text("utf-8").splitlines()]
-"""`demands`: the field that says what the answer looks like."""
+"""`demands` names the field that constrains the response format."""
 HELLO = {"role": "user", "content": "hello"}
 CHAT = "/v1/chat/completions"
 
@@ -75,7 +75,7 @@ async def test_programs_get_their_answer(town: Town, tmp_path: Path, tools: str)
             assert headers["dsdp-ignored"] == left_out, program["program"]
 
 
-# ---------------------------------------------------------------- addresses
+# ---------------------------------------------------------------- routes
 
 
 @in_trio
@@ -116,7 +116,7 @@ async def test_web_pages_with_a_key(town: Town) -> None:
         assert (await ask(open_side, "OPTIONS", CHAT, **page, **asks))[1]["access-control-allow-origin"] is None
 
 
-# ---------------------------------------------------------------- bad input, and much of it
+# ---------------------------------------------------------------- invalid and oversized input
 
 
 @in_trio
@@ -153,7 +153,7 @@ async def test_a_prompt_far_too_long_is_refused(town: Town, tmp_path: Path) -> N
 
 
 async def parted(node: Node, role: Role) -> None:
-    """Until no peer with that role is connected."""
+    """Wait until no peer with that role is connected."""
     while node.links_to(role):
         await node.peers.wait_for_change()
 
@@ -218,7 +218,7 @@ async def test_a_target_that_was_there_may_come_back(town: Town) -> None:
             [{"role": "assistant", "content": [{"type": "thinking"}, {"type": "refusal", "refusal": "y"}]}],
             [{"role": "assistant", "content": "y"}],
         ),
-        # As calls were before there were several of them.
+        # The legacy format with a single function call.
         (
             [{"role": "assistant", "content": None, "function_call": {"name": "f", "arguments": "{}"}},
              {"role": "function", "name": "f", "content": "1"}],

@@ -1,4 +1,4 @@
-"""From a request's JSON to a typed request or a refusal that names the field; stop strings. No I/O."""
+"""Parsing request JSON into a typed request or an error that names the field, and stop strings. No I/O."""
 
 from __future__ import annotations
 
@@ -209,7 +209,7 @@ def cut(pieces: list[str], stops: list[str]) -> tuple[str, str | None]:
 
 
 def letter_by_letter(text: str, stops: list[str]) -> tuple[str, str | None]:
-    """The definition: read on until the text ends with a stop string, the longest if there are several."""
+    """Reference implementation: scan until the text ends with a stop string, preferring the longest."""
     for end in range(1, len(text) + 1):
         for stop in sorted(stops, key=len, reverse=True):
             if text[:end].endswith(stop):
@@ -238,7 +238,7 @@ def test_only_what_may_begin_a_stop_string_waits() -> None:
     assert (cutter.found, cutter.finish()) == ("###", "")
 
 
-# ---------------------------------------------------------------- the cluster on the page
+# ---------------------------------------------------------------- the web UI's cluster view
 
 
 def test_a_cluster_as_the_page_shows_it() -> None:
@@ -271,15 +271,15 @@ def test_a_cluster_as_the_page_shows_it() -> None:
     assert [node["wrong"] for node in view["nodes"]] == [2, 0]
     assert (view["tokens_per_s"], view["alone_tokens_per_s"], view["sessions"]) == (40.0, 20.0, 1)
     assert [node["name"] for node in view["nodes"]] == ["desk", "two"]
-    # Of two targets nobody knows which one wrote the rest. What one drafts besides is not its share.
+    # With two verifiers, the remaining tokens cannot be attributed. A verifier's drafts are not its share.
     status["links"][0]["roles"].append("verifier")
     view = cluster_view(status | {"machine_name": "one"}, "")
     assert [(node["name"], node["share"]) for node in view["nodes"]] == [("one", None), ("two", None)]
-    # A leader of an older version says less.
+    # An older leader reports fewer fields.
     assert cluster_view({"node": "aaaaaa-aaxxxx", "roles": ["leader"]}, "")["nodes"][0]["share"] is None
 
 
-# ---------------------------------------------------------------- who may come in
+# ---------------------------------------------------------------- access control
 
 HERE = {"host": "127.0.0.1:7180"}
 

@@ -1,4 +1,4 @@
-"""OpenAI's Responses with OpenAI's own client, and what Codex sends and reads."""
+"""The OpenAI Responses API, tested with the official client and with the fields that Codex uses."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_call_and_its_result(client: openai.OpenAI) -> None:
 
 
 def test_functions_of_a_namespace_keep_it(client: openai.OpenAI) -> None:
-    """As Codex brings those of its MCP servers. The parrot's call is of another name, so it stays text."""
+    """Codex sends its MCP tools this way. The mock model calls another name, so its output stays text."""
     space: Any = {"type": "namespace", "name": "sky", "description": "", "tools": [WEATHER]}
     assert len(client.responses.create(**ASKED, tools=[space]).output) == 1
 
@@ -88,7 +88,7 @@ def test_refusals(client: openai.OpenAI) -> None:
     assert (found.value.param, found.value.code) == ("input", "context_length_exceeded")
     with pytest.raises(openai.NotFoundError, match="Available models: 'parrot'"):
         client.responses.create(**ASKED | {"model": "gpt-5"})
-    # In a stream, Codex takes from `response.failed` alone that it has to shorten the conversation.
+    # When streaming, only `response.failed` makes Codex shorten the conversation.
     with pytest.raises(openai.APIError, match=f"holds {ROOM}"):
         list(client.responses.create(**ASKED | {"input": long}, stream=True))
 

@@ -1,4 +1,4 @@
-"""Several answers to one request."""
+"""Multiple choices for one request."""
 
 from __future__ import annotations
 

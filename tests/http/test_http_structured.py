@@ -1,4 +1,4 @@
-"""Answers that fit: schemas, calls that have to come, patterns, penalties; with OpenAI's own client."""
+"""Structured output with the official OpenAI client: schemas, required tool calls, patterns and penalties."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def fits(text: str | None, schema: dict[str, Any]) -> bool:
 @pytest.mark.timeout(900)
 @pytest.mark.trio
 async def test_answers_fit(tmp_path: Path) -> None:
-    """One node for all, since starting it takes longer than asking."""
+    """All checks share one node, because startup takes longer than the requests."""
     town = Town.found(tmp_path)
     config = town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=MODEL, heartbeat_ms=60_000)
     async with open_node(config) as node, client_of(await side_of(node)).with_options(timeout=None) as client:
@@ -117,7 +117,7 @@ async def _schemas(client: openai.AsyncOpenAI) -> None:
 
 
 async def _calls(client: openai.AsyncOpenAI) -> None:
-    """The model's template has no place for tools, and it has never learnt to call any."""
+    """The model's template does not support tools, and the model was not trained to call them."""
     tools: Any = [WEATHER, TIME]
     schemas = {tool["function"]["name"]: tool["function"]["parameters"] for tool in tools}
     for choice in ("required", {"type": "function", "function": {"name": "get_forecast"}}):
@@ -196,7 +196,7 @@ async def test_a_target_without_text_has_no_grammars(tmp_path: Path) -> None:
     assert bad.value.param == "response_format"
 
 
-# ---------------------------------------------------------------- spellings
+# ---------------------------------------------------------------- equivalent request fields
 
 
 def read(**fields: Any) -> Request:

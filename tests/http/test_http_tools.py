@@ -1,4 +1,4 @@
-"""Tools in requests, and calls in what a model writes."""
+"""Tool definitions in requests, and tool calls in model output."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ async def test_a_model_calls_a_tool(tmp_path: Path) -> None:
             assert (choice.message.content, choice.finish_reason) == ("I look now.", "tool_calls")
             (call,) = choice.message.tool_calls
             assert (call.function.name, json.loads(call.function.arguments)) == ("weather", {"city": "Oslo"})
-            # Without tools in the request the same text is text.
+            # Without tools in the request, the same output is returned as content.
             assert (await ask()).choices[0].message.content == "".join(pieces)
             chunks = [chunk.choices[0] async for chunk in await ask(tools=[WEATHER], stream=True)]
             assert "".join(chunk.delta.content or "" for chunk in chunks) == "I look now."

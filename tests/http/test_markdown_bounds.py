@@ -1,4 +1,4 @@
-"""No text makes much work or many bytes of few, and the work for one client holds up no other."""
+"""Markdown rendering has bounded work and output size, and one client's rendering does not block others."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ HARD: dict[str, Callable[[int], str]] = {
     "code": lambda size: "```python\n" + "def f(x):\n    return x\n\n" * (size // 24),
     "names that a lexer tries anew": lambda size: "```csharp\n" + "a\n" * (size // 2),
 }
-"""Texts of about a size."""
+"""Functions that generate text of about a given size."""
 HI = [{"role": "user", "content": "hello"}]
 
 
 def calls(work: Callable[[], object]) -> int:
-    """Of functions that are written in Python."""
+    """Count the calls of Python functions."""
     found = 0
 
     def count(*_: object) -> None:
@@ -66,7 +66,7 @@ def calls(work: Callable[[], object]) -> int:
 @pytest.mark.parametrize("name", HARD)
 def test_steps_and_bytes_grow_with_the_text(name: str) -> None:
     small, large = HARD[name](160), HARD[name](1600)
-    as_json(small)  # what is imported and compiled once
+    as_json(small)  # warm up imports and compilation
     written: list[bytes] = []
     few, many = (calls(lambda text=text: written.append(as_json(text))) for text in (small, large))
     assert many <= 15 * few + 10 * len(large)
@@ -105,7 +105,7 @@ def test_a_reading_that_does_not_end_is_given_up(monkeypatch: pytest.MonkeyPatch
         patch.setattr(_parser_process, "MIN_CPU_S", 0.1)
         assert apart.call(0, re.findall, "(a+)+b", "a" * 100) is None
     assert apart.call(0, os.getpid) not in (None, first)
-    with monkeypatch.context() as patch:  # colours are the first thing to go
+    with monkeypatch.context() as patch:  # syntax highlighting is dropped first
         patch.setattr(_parser_process, "MIN_CPU_S", 0.9)
         assert b'["code","def\\n"]' in apart.call(0, as_json, "```python\ndef\n")
     if sys.platform == "linux":

@@ -1,7 +1,7 @@
-"""Every letter and digit of an answer is on the page, whatever the cuts in which it came.
+"""Markdown rendering loses no letter or digit of a response, however the response is chunked.
 
-Where it is markup, it has a stated place: a link's address, title and label and a formula's LaTeX are shown where one
-points at them, an item's number before it, and what stands behind a fence above its code.
+Text inside markup has a defined place. A link's URL, title and label and a formula's LaTeX appear on hover, a list
+number before its item, and a fence's info string above its code.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ BITS = (
     *("$", "$$", "\n$$\n", "\\(", "\\)", "\\[", "\\]", "$W|W$", "N$", "%", "{", "}", "^", "\\frac", "\\(N% W\\)"),
     *("> " * 20, "- " * 20, "[" * 40, "*" * 120, "\nN. ", "N) "),
 )  # fmt: skip
-"""W, N and C stand for a word, a number and a Chinese sign, each of which occurs once in a text."""
+"""W, N and C are placeholders for a word, a number and a Chinese character, each unique within a text."""
 MARKED = re.compile(r"w\d{4}|(?<!w)7\d{4}|[一-龥]")
 
 
@@ -48,7 +48,7 @@ def parts(tree: Any, places: tuple[str, ...]) -> Iterator[str]:
 
 
 def page(units: list[Unit], places: tuple[str, ...] = ()) -> str:
-    """The text of these, and what their attributes in ``places`` hold."""
+    """Return the text of these units, and the values of the attributes named in ``places``."""
     return "".join(part for _, holder, node in units for tree in (holder, node) for part in parts(tree, places))
 
 
@@ -135,7 +135,7 @@ def test_a_formula_with_an_empty_line_is_one_while_it_is_written() -> None:
 
 
 def test_what_is_not_read_yet_is_shown_already() -> None:
-    """An answer that is stopped has no end at which it would be read."""
+    """A cancelled response never gets a final parse."""
     growing = Growing()
     growing.push("> " + "word " * NESTED)
     assert growing.push("last") is not None and page(growing.units).endswith("last")

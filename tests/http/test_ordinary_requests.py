@@ -1,4 +1,4 @@
-"""What the servers whose APIs are spoken here take, is taken; and what is left out of it is said."""
+"""Requests that each API's original server accepts are accepted here, and anything ignored is reported."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_tokens_are_counted_beyond_the_context_and_behind_any_speaker(client: ht
         assert counted == pytest.approx(len(Vocabulary(model).encode_chat(messages)), abs=len(messages) // 50)
 
 
-# ---------------------------------------------------------------- nothing is lost in silence
+# ---------------------------------------------------------------- nothing is silently dropped
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def test_the_header_of_what_was_ignored_is_cut_between_names(client: httpx.Clien
         assert all(name.endswith(kind) for name in named) and len(answer.headers["dsdp-ignored"]) <= MOST_NAMED
 
 
-# ---------------------------------------------------------------- taken, as the originals do
+# ---------------------------------------------------------------- accepted, as by the original servers
 
 
 def test_a_model_is_loaded_or_unloaded_without_messages(client: httpx.Client) -> None:
@@ -216,7 +216,7 @@ def test_costly_work_holds_up_only_its_like_and_is_not_begun_for_who_has_gone() 
     assert len(begun) == THREADS
 
 
-# ---------------------------------------------------------------- what was not read again
+# ---------------------------------------------------------------- cached prompt tokens
 
 
 def test_each_api_says_how_much_of_a_prompt_was_cached(client: httpx.Client) -> None:

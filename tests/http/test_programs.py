@@ -1,7 +1,7 @@
-"""Other people's clients and agents, used as their own guides show it, against a node with a real model.
+"""Third-party clients and agents, used as their guides show, against a node with a real model.
 
-`make programs` installs them into an environment of their own. Each is asked for what only a server can promise that
-holds answers to a schema: the model is far too small to get any of this right by itself.
+`make programs` installs them in a separate environment. The model is too small to follow a schema unaided, so these
+tests pass only if the server enforces it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MODEL = "smollm2"
 WHO = "Ann Berg is 34 years old. Who is it?"
 ASKED: Any = [{"role": "user", "content": WHO}]
 COLD: Any = {"temperature": 0.0}
-"""The same answer each time."""
+"""Greedy decoding, for repeatable responses."""
 
 
 class Person(BaseModel):
@@ -52,7 +52,7 @@ TOOL: Any = {
 
 @pytest.fixture(scope="module")
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"  # else it asks the internet what models cost
+    os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"  # otherwise it downloads a price list
     with living(tmp_path_factory.mktemp("programs"), MODEL) as side:
         yield side.address
 
@@ -182,7 +182,7 @@ def test_instructor(address: str) -> None:
 
 
 def test_smolagents(address: str) -> None:
-    """Agents go on by themselves: what counts is that no step fails for what the server said."""
+    """The agent chooses its own steps, so only check that none fails because of a server response."""
     from smolagents import AgentGenerationError, CodeAgent, LiteLLMModel, OpenAIServerModel, ToolCallingAgent, tool
 
     settings: Any = {"api_key": "none", "max_tokens": 100, **COLD}

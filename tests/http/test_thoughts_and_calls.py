@@ -1,4 +1,4 @@
-"""Thoughts and calls in each family's form, through all four APIs as their own clients read them."""
+"""Reasoning ("thoughts") and tool calls in each model family's format, through all four APIs' official clients."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.families import DONE, FAMILIES, STRANGE, Actor, Family, actin
 from tests.support.said import QUESTION, sample
 
 Read = tuple[str, str, list[tuple[str, Any]]]
-"""Thought, text, calls."""
+"""(reasoning, content, tool calls)."""
 USUAL = ("Qwen 3.5", "gpt-oss")
 """The families of the default tests; `tests/nodes/test_forms.py` reads all of them without HTTP."""
 WRITE = {"name": "write", "parameters": {"type": "object", "properties": {"text": {"type": "string"}}}}
@@ -62,7 +62,7 @@ def qwen(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clients]:
         yield clients
 
 
-# ---------------------------------------------------------------- what each client makes of an answer
+# ---------------------------------------------------------------- responses as each client parses them
 
 
 def by_chat(clients: Clients, tools: list[Any], stream: bool) -> Read:
@@ -108,7 +108,7 @@ def by_messages(clients: Clients, tools: list[Any], stream: bool) -> Read:
 
 
 def by_ollama(clients: Clients, tools: list[Any], stream: bool) -> Read:
-    # Its client would take `anyOf` and `maxLength` out of the tools, so it only reads here.
+    # The client would strip `anyOf` and `maxLength` from the tools, so it only parses the response here.
     body = {"messages": [QUESTION], "tools": tools}
     lines = clients.events("/api/chat", body) if stream else [clients.post("/api/chat", body)]
     said = [ollama.ChatResponse(**line).message for line in lines]
@@ -143,7 +143,7 @@ def test_many_random_answers_are_read_back_through_all_apis(tmp_path: Path, name
     read_back(tmp_path, name, range(3, 23))
 
 
-# ---------------------------------------------------------------- thoughts
+# ---------------------------------------------------------------- reasoning
 
 
 def test_a_call_that_is_only_thought_of_is_never_delivered(qwen: Clients) -> None:
@@ -234,7 +234,8 @@ def test_a_malformed_call_is_text_in_every_stream(qwen: Clients) -> None:
 def test_a_stream_shows_life_while_nothing_of_a_call_can_be_sent(
     qwen: Clients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(answering, "QUIET_SECONDS", 0.002)  # Far less than all tokens take, and more than one does.
+    # Longer than one token takes, and much shorter than the whole response.
+    monkeypatch.setattr(answering, "QUIET_SECONDS", 0.002)
     qwen.actor.will_say(f"Hm.</think>{CALL.replace('time', 'time ' * 100)}{DONE}")
     said = [line["message"] for line in qwen.events("/api/chat", CHAT)]
     last_thought = max(number for number, each in enumerate(said) if "thinking" in each)

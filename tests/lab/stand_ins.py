@@ -1,4 +1,4 @@
-"""Small models under the names of SmolLM2's large ones: commands that name those run in seconds."""
+"""Small substitutes for the large SmolLM2 models, so that commands that use those names run in seconds."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ LARGE = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-1.7B-Inst
 
 
 def write_family(own: Path, cache: Path) -> dict[str, str]:
-    """`smollm2` as it is into a data directory, small ones into the hub's cache, and the variables that name both.
+    """Put `smollm2` in a data directory and the substitutes in a hub cache. Return environment variables for both.
 
-    The small ones have the first layers and the vocabulary of `smollm2`, which has to be there.
+    The substitutes use the first layers and the vocabulary of `smollm2`, which must already be downloaded.
     """
     folder = PULLABLE["smollm2"].directory
     (own / "models").mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""The benchmarks in small sizes: what they count and the shape of their reports; never how long something took."""
+"""Small benchmark runs. The tests check counts and report structure, never timing."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from tests.live import TARGET, alone, contract, drafter
 PROMPTS = [Prompt("one"), Prompt("two"), Prompt("three")]
 
 
-# ---------------------------------------------------------------- parts
+# ---------------------------------------------------------------- components
 
 
 def test_spread_gives_quartiles() -> None:
@@ -111,7 +111,7 @@ def test_rounds_are_chains_of_eight_that_the_target_walks_down() -> None:
         if item.accepted < WINDOW:
             assert item.token != item.chain[item.accepted]
         position += len(item.committed)
-    # (1 - 0.8**9) / (1 - 0.8) = 4.33 in the mean.
+    # The expected value is (1 - 0.8**9) / (1 - 0.8) = 4.33.
     assert tokens_in(played) / 500 == pytest.approx(4.33, abs=0.3)
 
 
@@ -239,7 +239,7 @@ def test_bench_state_moves_a_session_and_compares_its_logits() -> None:
 
 
 class Slow(Target):
-    """A position takes 2 ms to read, a block of state 1 ms to go or come."""
+    """A target that takes 2 ms to prefill a position, and 1 ms to import or export a KV block."""
 
     def took(self, work: VerifyWork) -> float:
         super().took(work)

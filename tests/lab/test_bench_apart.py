@@ -1,4 +1,4 @@
-"""`dsdp bench speed --apart` and what it compares with, small; never how long something took."""
+"""Small runs of `dsdp bench speed --apart` (simulated separate machines) and its baselines. No wall-clock checks."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_figures_come_by_distance_and_class() -> None:
     near, far = found["cells"]
     assert near["prompts"] == near["same_text"] == 3 and set(near["speedup_by_class"]) == {"all", "words", "sums"}
     assert near["speedup"]["least"] == min(near["speedup_by_prompt"]) == found["speedup_apart_least"]["1"]
-    # Every forward takes as long as any other here, and each of the nodes' costs is in the time per token.
+    # All forward passes take equally long here, and the time per token includes every node overhead.
     assert near["alone_ms_per_token"]["median"] == pytest.approx(10 + 1.35 + 0.3, abs=0.5)
     assert far["first_token_ms"]["median"] > near["first_token_ms"]["median"] + 35
     text = apart_text(found)
@@ -142,14 +142,14 @@ def test_costly_targets_get_few_prompts() -> None:
     assert plan(prompts=3).prompts_for(20, 24) == 3 and plan(prompts=0).prompts_for(20, 24) == 24
 
 
-# ---------------------------------------------------------------- layers that add nothing
+# ---------------------------------------------------------------- no-op layers
 
 
 def test_idle_layers_leave_every_bit_as_it_is_and_are_computed(tmp_path: Path) -> None:
     whole = write_model(tmp_path / "whole", SMALL, 5)
     config, weights = with_idle_layers(read_config(whole), read_weights(whole), 3)
     assert config.layers == 3 * SMALL["layers"]
-    # The same model as files, but for one layer that does add something: it shows that the others take part.
+    # A copy in which one added layer has an effect. This shows that the added layers are really computed.
     loud = tmp_path / "loud"
     write_model(loud, SMALL | {"layers": config.layers}, 5)
     name = f"model.layers.{config.layers - 1}.mlp.down_proj.weight"
@@ -174,7 +174,7 @@ def test_a_model_without_layers_is_not_made_heavier() -> None:
         load_target(ModelFiles("tm-1", "tm-1"), layers_times=5)
 
 
-# ---------------------------------------------------------------- questions
+# ---------------------------------------------------------------- prompts
 
 
 def test_questions_ship_with_their_classes_and_licence() -> None:
@@ -208,7 +208,7 @@ def test_medians_by_class() -> None:
     kinds = ["a", "b", "a", "b"]
     assert by_class(kinds, [1.0, 2.0, 3.0]) == {"all": 2.0, "a": 2.0, "b": 2.0}
     assert by_class(["", ""], [1.0, 3.0]) == {"all": 2.0}
-    # The fastest way may be another one for each class.
+    # The fastest configuration may differ by prompt class.
     assert over(["a", "b"], [[4.0, 1.0], [1.0, 9.0]], [[2.0, 3.0]]) == {"all": 2.0, "a": 2.0, "b": 3.0}
     assert over(kinds, [], [[1.0]]) == {}
 
@@ -270,7 +270,7 @@ def test_llamacpp_answers_in_all_its_ways(tmp_path: Path) -> None:
         assert [engine.name for engine in chosen.engines] == list(llamacpp.MODES)
         assert chosen.weights in TYPES and chosen.threads == 1
         answers = [engine.answer(prompt, 12) for engine in chosen.engines]
-    # Its kinds of speculation say what it says without.
+    # Its speculative modes produce the same tokens as plain decoding.
     assert len({answer.tokens for answer in answers}) == 1
     assert 0 < len(answers[0].tokens) <= 12 and answers[0].seconds > 0
 

@@ -1,4 +1,4 @@
-"""Commands of the workshop that no other test runs, each as short as it can be."""
+"""Minimal runs of the dsdplab commands that no other test covers."""
 
 from __future__ import annotations
 

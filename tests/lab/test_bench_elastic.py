@@ -1,4 +1,4 @@
-"""`dsdp bench elastic`: what it reckons, when it refuses, and one short run."""
+"""`dsdp bench elastic`: its calculations, its errors and one short run."""
 
 from __future__ import annotations
 

@@ -65,7 +65,7 @@ def test_every_cell_is_measured(monkeypatch: pytest.MonkeyPatch, capsys: pytest.
 
 
 def test_a_forward_computes_as_many_rows_as_it_is_said_to(monkeypatch: pytest.MonkeyPatch) -> None:
-    computed: list[list[tuple[int, int]]] = []  # of each engine, ids that it got and rows that it computed
+    computed: list[list[tuple[int, int]]] = []  # per engine: (ids received, rows computed)
 
     def counting(make: Callable[..., Forward]) -> Callable[..., Forward]:
         def made(backend: Any, prefix: list[int]) -> Forward:
@@ -107,7 +107,7 @@ def test_both_engines_run_each_family_at_real_widths(monkeypatch, tmp_path, name
 
 
 def test_the_made_head_is_right_three_times_in_four(monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
-    """And `dsdp bench head` runs. With one guess a round, a round has 1.75 tokens; with more, up to 4."""
+    """Also runs `dsdp bench head`. A round yields 1.75 tokens with one draft, and up to 4 with more."""
     for name, layers in (("TARGET_WIDTHS", 48), ("DRAFTER_WIDTHS", 4)):
         monkeypatch.setattr(_head, name, _random_qwen.Widths(layers, 256, 2, 1, 1, 2, 2048, 2048))
     assert main(["bench", "head", "--rounds", "2", "--threads", "1", "--json"]) == 0
@@ -124,7 +124,7 @@ def test_large_models_leave_pytorch_the_memory() -> None:
 
 def test_ratios_compare_what_ran_back_to_back() -> None:
     timings = Timings(1)
-    for pace in (1.0, 5.0, 2.0):  # a machine that others use
+    for pace in (1.0, 5.0, 2.0):  # varying background load
         timings.add(OWN4, 8, 0.1 * pace)
         timings.add(LLAMA4, 8, 0.3 * pace)
     assert timings.over(8) == {"median": 3.0, "q1": 3.0, "q3": 3.0}

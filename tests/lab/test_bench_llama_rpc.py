@@ -1,6 +1,4 @@
-"""llama.cpp's RPC beside `dsdp bench split`, with stand-ins for its programs: how the model is cut, and that what the
-machines say to one another goes over the long road.
-"""
+"""The llama.cpp RPC baseline of `dsdp bench split`, with stub programs: its layer split and its delayed link."""
 
 from __future__ import annotations
 
@@ -68,7 +66,7 @@ def write_program(path: Path, text: str) -> None:
 
 @pytest.fixture
 def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(llama_rpc, "write_gguf", lambda path, *_: path.touch())  # nobody reads it here
+    monkeypatch.setattr(llama_rpc, "write_gguf", lambda path, *_: path.touch())  # the stubs never read it
     folder = tmp_path / "bin"
     folder.mkdir()
     write_program(folder / "rpc-server", STAGE)

@@ -1,4 +1,4 @@
-"""`dsdp bench load` in small: whoever does not fit waits, nobody is displaced, everybody is served."""
+"""A small `dsdp bench load` run: excess sessions wait, none is preempted, and all complete."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``dsdp bench models`` on one family, and the check of bits that it makes."""
+"""``dsdp bench models`` on one family, and its batch invariance check."""
 
 from __future__ import annotations
 

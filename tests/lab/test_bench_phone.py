@@ -1,4 +1,4 @@
-"""`dsdp bench phone`: replays with stated times, and the whole command with tiny models; never how long it took."""
+"""`dsdp bench phone`: replays with fixed latencies, and a full run with tiny models. No wall-clock checks."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ PROMPT, TOKENS, FORWARD = 20, 24, 0.2
 
 
 def counting(text: Sequence[int]) -> Candidates:
-    """The target counts upwards, and this guesses so but for every fourth token."""
+    """Draft for a target that counts upwards, getting every fourth token wrong."""
     return Candidates(np.array([text[-1] + (1 if len(text) % 4 else 2)], np.int32), np.zeros(1, np.float32))
 
 
 def replayed(draft_token: float = 0.02, prompt_token: float = 0.005) -> dict[Setting, list[Told]]:
-    """One answer, with a tab that takes so many seconds. A forward takes the same for any number of rows."""
+    """Replay one response with these browser latencies, in seconds. Pass time does not depend on the row count."""
     target = load_verifier("tm-1:v=512,s=7")
     asked = contract(tuple(range(PROMPT)), TOKENS, (target.offer.vocabulary_size, target.offer.vocabulary_digest))
     forwards = Profile("verifier", "", {}, (Step(1, 1, 32, (FORWARD,) * 3, 1),), (Prefill(PROMPT, 0, (0.4,) * 3, 1),))

@@ -1,4 +1,4 @@
-"""``dsdp bench receipts``: every answer checks, and one changed token, seed, parameter or weight is found."""
+"""``dsdp bench receipts``: valid receipts verify, and a changed token, seed, parameter or weight is detected."""
 
 from __future__ import annotations
 

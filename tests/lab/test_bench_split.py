@@ -1,4 +1,4 @@
-"""`dsdp bench split`, small; never how long something took."""
+"""Small runs of `dsdp bench split`, without wall-clock checks."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_each_part_costs_its_computing_and_a_round_trip() -> None:
     far = found["cells"][-1]
     assert far["drafted_tokens_per_s"]["median"] > 1.5 * far["alone_tokens_per_s"]["median"], "drafts pay it back"
     (lost,) = found["lost"]
-    # Three pieces of 256 rows at most, each of which takes as long as any forward here, and the question whether to.
+    # The replay has three chunks of at most 256 rows, and each takes as long as one forward pass.
     assert lost["pause_s"] - lost["usual_s"] == pytest.approx(3 * HOP, abs=0.002)
     assert "2 of 2" in split_text(found) and "600" in split_text(found) and found["memory"] == []
 

@@ -1,4 +1,4 @@
-"""The requests of ``dsdp bench structured``: what counts as right."""
+"""The requests of ``dsdp bench structured``, and how their responses are graded."""
 
 from __future__ import annotations
 

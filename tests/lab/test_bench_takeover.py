@@ -1,4 +1,4 @@
-"""``dsdp bench takeover``: the device that is only stated, the session that moves, and what the report says."""
+"""``dsdp bench takeover``: its simulated device, session migration and the report."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ DEVICE = "14,2,2.5"
 
 
 class Clock:
-    """Time passes when somebody sleeps."""
+    """A mock clock that advances only on sleep."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -77,16 +77,16 @@ def test_a_device_stands_behind_the_models_name() -> None:
 
 @pytest.mark.parametrize(("length", "slowly", "rest"), [(1500, 0.8, 4.0), (200, 0.0, 0.5)])
 def test_a_session_leaves_a_verifier_that_has_long_texts_to_read(length: int, slowly: float, rest: float) -> None:
-    """What the benchmark counts on, in a simulated world. It moves when the other verifier has read its text.
+    """Simulate the benchmark's assumption: the session migrates once the other verifier has prefilled it.
 
-    :param slowly: seconds that a piece of a prompt takes there, beside what a row does: no verdict tells of them.
-    :param rest: seconds at most that a few tokens take after the move; what was said meanwhile is read in them.
+    :param slowly: seconds per prefill chunk there, in addition to the row cost. No verdict reports this time.
+    :param rest: maximum seconds for a few tokens after the migration, including catching up on recent tokens.
     """
     town = Town("one", leader=LeaderConfig())
     moved = town.open(contract(prompt(length), max_tokens=2000), leader="leader")
     town.finish(until=lambda: len(town.streams[moved]) > 100)
     (session,) = town.leader.sessions.values()
-    longest = 4000  # as simulated targets have it
+    longest = 4000  # the limit of simulated targets
     others = NEIGHBOURS * LONG // longest
     for number in range(others):
         town.open(contract((number, *prompt(longest)), max_tokens=1), leader="leader")

@@ -1,7 +1,6 @@
-"""The exhaustive exploration: what it visits, and that it finds what is wrong (dsdplab/simulator/explore.py).
+"""Exhaustive state exploration (dsdplab/simulator/explore.py): its coverage, and that it finds injected bugs.
 
-The whole of the small case is visited by ``dsdp sim explore`` or ``make campaign``; here stand the cases that take
-seconds.
+These cases take seconds. ``dsdp sim explore`` and ``make campaign`` explore the small configuration fully.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ def test_one_fault_of_a_kind(fault):
 
 @pytest.mark.slow
 def test_each_life_of_each_node_says_other_tokens():
-    """Or two leaders might agree by chance, and no violation would be seen."""
+    """Otherwise two leaders might agree by chance and hide a violation."""
     search = Exploration(replace(QUIET, crashes=1))
     search.run(max_states=12_000)
     streams = {prefix for prefix in search.seen if prefix}
@@ -69,18 +68,18 @@ def test_a_report_is_plain_data():
     assert values["violations"] == 0 and values["states"] == report.states and values["bounds"]["views"] == 2
 
 
-# ---------------------------------------------------------------- it can fail
+# ---------------------------------------------------------------- injected bugs
 
 
 class PromisesTwice(Voter):
-    """Gives its own leader the same view again (against Q-15)."""
+    """Promises the same view to its own leader twice (violates Q-15)."""
 
     def _check_promise(self, seat: Seat, message: Enlist, group: tuple[bytes, ...], own: bool) -> None:
         super()._check_promise(seat, message, group, False)
 
 
 class GoesBack(Voter):
-    """Does not look at the view of an ENLIST (against Q-13)."""
+    """Ignores the view of an ENLIST (violates Q-13)."""
 
     def _check_promise(self, seat: Seat, message: Enlist, group: tuple[bytes, ...], own: bool) -> None:
         if message.view >= seat.ledger.promised:
@@ -88,7 +87,7 @@ class GoesBack(Voter):
 
 
 class SpeaksFirst(Voter):
-    """Sends what it should have stored first (against Q-10 or Q-20)."""
+    """Replies before persisting (violates Q-10 or Q-20)."""
 
     said: type = Vote
 
@@ -112,7 +111,7 @@ class PromisesFirst(SpeaksFirst):
 
 
 def adopt_the_worst(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader goes on from the worst log (against Q-31)."""
+    """Make the leader adopt the worst log (violates Q-31)."""
     adopt = Ballot.adopt
 
     def worst(self: Ballot, chain: Any) -> int | None:
@@ -130,7 +129,7 @@ def adopt_the_worst(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def count_one_vote(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader commits what one voter holds (against Q-34)."""
+    """Make the leader commit after one vote (violates Q-34)."""
     monkeypatch.setattr(ballot_module, "reached_by_majority", lambda heights, n: max(heights))
 
 

@@ -179,7 +179,7 @@ def test_prose_prompts_for_measuring_are_kept_out_of_the_pool():
     assert not any(overlaps(r["prompt"]) for r in prompts.pool(2000, 3, prose))
 
 
-# --- writing text
+# --- text generation
 
 
 @pytest.mark.slow
@@ -325,7 +325,7 @@ def test_training_lowers_the_loss_and_the_average_follows(target, tmp_path):
 
 def test_rounding_is_what_the_engine_computes_with():
     weight = torch.randn(64, 96, generator=torch.Generator().manual_seed(1)).bfloat16()
-    weight[3, :32] = 0.25  # a group without a spread
+    weight[3, :32] = 0.25  # a constant group
     served = rounded(weight.float())
     assert torch.equal(rounded(served), served) or (rounded(served) - served).abs().max() < 2e-2
     assert torch.equal(served[3, :32], torch.full((32,), 0.25))

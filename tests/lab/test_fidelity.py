@@ -1,4 +1,4 @@
-"""What `dsdp bench fidelity` is made of: shared machines in the simulator, predictions, figures, and the slow road."""
+"""Components of `dsdp bench fidelity`: simulated shared machines, predictions, metrics and the delay relay."""
 
 import json
 import socket
@@ -36,11 +36,11 @@ pytestmark = pytest.mark.slow
 
 ABOUT = {"base_rtt": 0.001, "passing": 0.0002, "cores": 2}
 
-# ---------------------------------------------------------------- a machine that two share
+# ---------------------------------------------------------------- two nodes on one machine
 
 
 class Node:
-    """What a shared machine needs of a node: a world, and somebody to give results to."""
+    """A stub node for a shared machine, with a world and a list of results."""
 
     def __init__(self, world):
         self.world, self.results, self.owed = world, [], 0.0
@@ -233,7 +233,7 @@ def test_noise_never_makes_more_rows_cheaper():
 
 @pytest.fixture
 def folder(tmp_path):
-    """Measurements of a made-up pair: 20 ms and 2 ms a row, 4 ms a guess, right three times of four."""
+    """Synthetic measurements: 20 ms per pass, 2 ms per row, 4 ms per draft token and 75% acceptance."""
     verify = [step(r, s, c, 0.018 + 0.002 * r, low=1.0, high=1.0) for s in (1, 4) for c in (64, 192) for r in (4, 8)]
     draft = [step(r, 1, 64, 0.004 * r, low=1.0, high=1.0) for r in (1, 4)]
     beside = tuple(step(each.rows, each.sessions, each.context, 1.5 * each.seconds[1]) for each in draft)
@@ -278,7 +278,7 @@ def test_distance_and_company_cost_time(folder):
 
 
 def slow_down(folder, times):
-    """The target takes so many times as long beside the drafter."""
+    """Slow the target by the factor ``times`` while the drafter runs."""
     profile = json.loads((folder / VERIFIER_FILE).read_text())
     beside = [each | {"seconds": [times * value for value in each["seconds"]]} for each in profile["steps"]]
     profile["beside"] = {"model": "d", "steps": beside, "prefill": []}
@@ -349,7 +349,7 @@ def test_the_report_compares_cell_by_cell(folder):
 
 
 def test_cells_are_predicted_in_the_order_in_which_they_ran(folder, monkeypatch):
-    """A drafter that was too far away to pay still rests when it has come near."""
+    """A drafter that was paused for its high RTT is still paused after the RTT drops."""
     # Detecting the change would hide most of the effect by which this test recognizes the order.
     monkeypatch.setattr("dsdproto._scheduler.tuning.CHANGE_FACTOR", 1e9)
     slow_down(folder, 1.3)
@@ -411,7 +411,7 @@ def test_the_command_says_what_is_wrong(capsys, options, text):
     assert text in capsys.readouterr().err
 
 
-# ---------------------------------------------------------------- the road
+# ---------------------------------------------------------------- the delay relay
 
 
 @pytest.fixture
@@ -430,7 +430,7 @@ def test_the_slow_road_carries_everything_in_order_both_ways(road):
     sent = bytes(range(256)) * 40
     for begin in range(0, len(sent), 256):
         near.sendall(sent[begin : begin + 256])
-    relay.rtt = 0.002  # while much is under way
+    relay.rtt = 0.002  # with data in flight
     near.sendall(b"end")
     got = b""
     while not got.endswith(b"end"):

@@ -1,4 +1,4 @@
-"""What `dsdp bench fidelity --engine vllm` is made of: an engine in the simulator, and what is asked of a real one."""
+"""Components of `dsdp bench fidelity --engine vllm`: the simulated engine, and the driver for a real one."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from reference_nodes.cli.main import main
 from tests.support.vllm_stand_ins import Engine32, config, params, stand_ins, write_tokenizer
 
 FORWARD, DRAFT, PROMPT = 0.030, 0.004, 0.1
-"""Seconds of a step of vLLM, with drafts or without, of a draft token, and by which a prompt makes a step longer."""
+"""Seconds per vLLM step (with or without drafts), per draft token, and added to a step by a prefill."""
 TOKENS, DRAFTS = 20, 4
 
 
@@ -35,7 +35,7 @@ def same(seconds: float) -> tuple[float, float, float]:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Callable[..., Path]:
-    """Files of a made-up pair. ``wrong``: every so many tokens the drafter is."""
+    """Write the files of a synthetic model pair. The drafter misses once every ``wrong`` tokens."""
 
     def write(wrong: int = 0, streams: int = 2) -> Path:
         step = Step(1, 1, 64, same(FORWARD), 9)
@@ -56,11 +56,11 @@ def folder(tmp_path: Path) -> Callable[..., Path]:
 @pytest.mark.parametrize(
     ("rtt", "forwards"),
     [
-        # The first forward reads the prompt, and then drafters hear of it: the second one has no drafts yet. In its 30
-        # ms 7 tokens are drafted, so the others have the 4 that they take: 1 + 1 + 5 + 5 + 5 + 3 tokens.
+        # Drafters learn of the session after the first pass (the prefill), so the second has no drafts. Its 30 ms yield
+        # 7 drafts, so later passes get their full 4: 1 + 1 + 5 + 5 + 5 + 3 tokens.
         (0.0, 6),
-        # Drafters hear of it when the second forward is over, and their first tokens come during the fourth: 4 x 1 + 5
-        # + 5 + 5 + 1.
+        # Drafters learn of the session after the second pass, and their first drafts arrive during the fourth:
+        # 4 x 1 + 5 + 5 + 5 + 1.
         (0.06, 8),
     ],
 )
@@ -75,8 +75,8 @@ def test_forwards_take_the_drafts_that_are_there(folder: Callable[..., Path], rt
 
 
 def test_a_wrong_draft_ends_what_a_forward_brings(folder: Callable[..., Path]) -> None:
-    # Tokens 4, 8, 12, ... are never drafted. Behind each the drafter begins anew when it has heard of it, a forward
-    # later, so there a forward has no drafts: it brings the token after it, and the next one the rest of the four.
+    # Tokens 4, 8, 12, ... are never drafted. The drafter restarts one pass after each miss, so that pass has no drafts
+    # and yields one token. The next pass yields the rest of the four.
     run = predict_engine(Setting(folder(wrong=4), 0.0, drafts=DRAFTS), 0.0, 1, 1)
     assert [request.rounds for request in run.requests] == [1 + 1 + 1 + 4 * 2] * 2
 
@@ -120,11 +120,11 @@ def test_the_same_files_give_the_same_report(folder: Callable[..., Path], capsys
     assert printed.pop("machine_load") and printed == found
 
 
-# ---------------------------------------------------------------- what is asked of a real one
+# ---------------------------------------------------------------- driving a real engine
 
 
 class Slow:
-    """In vLLM's place: each step says a token to all requests, which end after so many as their prompts say."""
+    """A mock vLLM that emits one token per request and step. Each prompt specifies its output length."""
 
     def __init__(self) -> None:
         self.running: dict[str, list[int]] = {}
@@ -233,7 +233,7 @@ def test_only_greedy_answers_are_compared(capsys: pytest.CaptureFixture[str], mo
 
 
 class Saying:
-    """In a running vLLM's place: says a token a step, and takes 10 ms for each."""
+    """A mock of a running vLLM that emits one token per 10 ms step."""
 
     def __init__(self, log: Path, arguments: dict[str, Any]) -> None:
         self.log = log
@@ -260,7 +260,7 @@ class Saying:
 def test_the_whole_of_it_with_a_pretended_vllm(
     cores: int, step_ms: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The plugin's node needs 3 ms a step: the engine's, unless there is a third processor."""
+    """The plugin's node takes 3 ms per step, which delays the engine unless there is a third core."""
     costs = PairCosts({"verify_overhead_s": 0.003}, {}, 0.0)
     monkeypatch.setattr("dsdplab.bench.fidelity_vllm.costs_of", lambda *measured: costs)
     monkeypatch.setattr("os.cpu_count", lambda: cores)
@@ -274,7 +274,7 @@ def test_the_whole_of_it_with_a_pretended_vllm(
     found = json.loads(capsys.readouterr().out)
     assert [(cell["sessions"], cell["added_rtt_ms"]) for cell in found["cells"]] == [(1, 0), (1, 20), (2, 0), (2, 20)]
     assert all(cell["live"]["tpot_ms"] == 10.0 and cell["live"]["tokens_per_round"] == 1.0 for cell in found["cells"])
-    # TM-1 does not say 7 again and again. So drafts are wrong, and what is predicted is the step that was profiled.
+    # The mock repeats token 7 and TM-1 does not, so drafts miss and the prediction equals the profiled step.
     assert [cell["predicted"]["tpot_ms"] for cell in found["cells"]] == pytest.approx([step_ms] * 4, rel=0.1)
     found.pop("machine_load", None)  # Only a live run on a busy machine reports it.
     assert predict_all(tmp_path) == found

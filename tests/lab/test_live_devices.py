@@ -30,11 +30,11 @@ from tests.live import TARGET, drafter
 pytestmark = pytest.mark.slow
 
 FORWARD = 0.01
-"""Seconds that any forward takes here."""
+"""Seconds per forward pass."""
 
 
 def ticking() -> Callable[[], float]:
-    """A clock that is :data:`FORWARD` further each time that it is looked at."""
+    """Return a clock that advances by :data:`FORWARD` on each call."""
     ticks = count()
     return lambda: next(ticks) * FORWARD
 
@@ -57,7 +57,7 @@ def test_a_run_with_real_models_moves_by_what_forwards_take() -> None:
     report = run(
         parse(live(workload=alone, drafting={"drafters": 0})), on_row=rows.append, models=LiveModels(ticking())
     )
-    # A forward for each token, the way there and back, and nothing else: prompts of one token need no prefill.
+    # One forward pass per token plus one round trip. One-token prompts need no prefill.
     first = rows[0]
     assert (first.status, first.tokens, first.rounds) == ("done", 20, 20)
     assert first.tpot == pytest.approx(FORWARD)
@@ -81,12 +81,12 @@ def test_a_slower_machine_takes_its_multiple() -> None:
 
 
 def computed(report: Any) -> int:
-    """Positions of prompts."""
+    """Return the number of prefilled positions."""
     return report["verifiers.prefilled_positions"] + report["verifiers.prefix_positions_in_scores"]
 
 
 def test_nodes_share_a_model_and_not_their_sessions() -> None:
-    # Each target has a leader on board, so both name their sessions alike.
+    # Each target has a local leader, so both use the same session keys.
     workload = {"kind": "closed", "clients": 4, "prompt": 24, "output": 30}
     table = live(workload=workload, duration=1.0, drain=9.0, drafting={"drafters": 0})
     table["group"][0]["count"] = table["group"][1]["count"] = 2
@@ -141,7 +141,7 @@ roles = ["client"]
     assert not list(tmp_path.glob("cache/**/*.json"))
 
 
-# ---------------------------------------------------------------- what is asked
+# ---------------------------------------------------------------- requests
 
 
 def test_questions_of_a_file_are_asked_in_turn(tmp_path: Path) -> None:
@@ -173,7 +173,7 @@ def test_a_request_without_an_answer_is_an_error() -> None:
         stage.ask(0, 4, 0)
 
 
-# ---------------------------------------------------------------- what makes no sense
+# ---------------------------------------------------------------- invalid settings
 
 
 @pytest.mark.parametrize(

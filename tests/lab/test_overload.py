@@ -1,4 +1,4 @@
-"""Clients that come faster than a node can serve them: it serves as many as ever, and tells the others at once."""
+"""An overloaded node keeps its throughput, and rejects excess requests immediately."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from dsdplab.simulator.plan import parse, run
 from dsdplab.simulator.plan.row import Row
 
 WAIT, CONTENT = 20.0, 40.0
-"""Seconds that a session may have to wait for room, and that a user is content to wait for a first token."""
+"""Maximum seconds in the admission queue, and the time to first token that a user accepts."""
 
 
 def outcome(rate: float) -> tuple[Any, list[Row]]:
-    """An open loop: so many requests a second, whatever becomes of those before."""
+    """Run an open-loop workload of ``rate`` requests per second."""
     rows: list[Row] = []
     scenario = {
         "name": "overload",
@@ -36,7 +36,7 @@ def outcome(rate: float) -> tuple[Any, list[Row]]:
 
 @pytest.mark.slow
 def test_a_thousand_clients_cost_nothing_of_what_the_node_can_do() -> None:
-    """0.8 requests a second are about what it can serve; then six times as many come."""
+    """The node's capacity is about 0.8 requests per second. The second run offers six times that."""
     (full, _), (flooded, rows) = outcome(0.8), outcome(5.0)
     peak, goodput = (each["throughput.goodput_tokens_per_second"] for each in (full, flooded))
     assert len(rows) > 900 and goodput > 0.9 * peak

@@ -1,4 +1,4 @@
-"""What a run costs, what drafts are worth beside the target alone, and load as a share of capacity."""
+"""Planning reports: the cost of a run, the gain over target-only decoding, and load as a fraction of capacity."""
 
 from __future__ import annotations
 

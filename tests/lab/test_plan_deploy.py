@@ -1,4 +1,4 @@
-"""``dsdp sim plan``: its choice beats the obvious one, also with seeds that it has not seen, and can be typed."""
+"""``dsdp sim plan``: its deployment beats the naive one, also on held-out seeds, and its commands are valid."""
 
 from __future__ import annotations
 

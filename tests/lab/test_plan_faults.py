@@ -1,4 +1,4 @@
-"""What breaks in a planning run, what it costs, and what memory that is too small costs."""
+"""The cost of faults and of insufficient memory in the planning simulator."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_every_kind_of_fault_strikes_ends_and_costs(kind: str) -> None:
     assert report["faults.cost"]["throughput.tokens_per_second"] < 0.0
     counts = report["requests"]
     assert counts["arrived"] == counts["done"] + counts["refused"] + counts["failed"] + counts["unfinished"]
-    # It is over in good time: requests are served after it as before.
+    # The fault ends early enough for service to return to normal.
     late = report["faults.without"]["requests"]["done"] * 0.5
     assert counts["done"] > late
 
@@ -89,7 +89,7 @@ def test_lossy_and_narrow_links_are_slower_and_lose_nothing() -> None:
     good = run(parse(small(window=window)))
     lossy = run(parse(small(window=window), ["link.loss=0.05"]))
     narrow = run(parse(small(window=window), ["link.bandwidth=50e3"]))
-    # 5 % of three messages a round come a retransmission, 30 ms, later.
+    # 5% of the three messages per round are delayed by a 30 ms retransmission.
     assert lossy["latency.itl.mean"] - good["latency.itl.mean"] == pytest.approx(2 * 0.05 * 0.03, rel=0.5)
     # About 110 bytes each way, 16 ms each at 50 kbit/s.
     assert 0.02 < narrow["latency.itl.mean"] - good["latency.itl.mean"] < 0.06
@@ -136,7 +136,7 @@ def test_profile_and_record_make_a_scenario(tmp_path: Path) -> None:
     rows: list[Any] = []
     report = run(parse(table, folder=str(tmp_path)), on_row=rows.append)
     assert {(row.prompt, row.output, row.tokens) for row in rows if row.status == "done"} == {(40, 64, 64)}
-    # Rounds of three right guesses and the target's own token; 4 rows take 33 ms, the node 2 ms around them.
+    # A round has three accepted drafts and the target's token. 4 rows take 33 ms, plus 2 ms of node overhead.
     assert report["speculation.tokens_per_round"] == pytest.approx(4.0, rel=0.07)
     assert report["latency.itl.p50"] == pytest.approx(0.01 + 3 * 0.005 + 0.033 + 0.002, rel=0.02)
     table["device"]["cpu"] = {"kind": "table", "profile": "v.json"}
@@ -163,7 +163,7 @@ def test_rows_go_to_csv_and_parquet_says_what_it_needs(tmp_path: Path) -> None:
 
 
 def leaving(**state: Any) -> dict[str, Any]:
-    """A leader, and two verifiers of which each leaves once, under long texts."""
+    """Return a scenario with long sequences, a leader, and two verifiers that each leave once."""
     table = small(duration=20.0, drafting={"drafters": 0}, state=state)
     table["device"]["gpu"] = {"kind": "affine", "base": 0.02, "per_prefill": 0.0005}
     table["group"] = [

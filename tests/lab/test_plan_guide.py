@@ -1,4 +1,4 @@
-"""The planning simulator's guide and its reference: commands parse, scenario and policy run, keys are there."""
+"""The planning simulator's docs: commands parse, the example scenario and policy run, and keys are documented."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MOST_WORDS = 2200
 
 
 def blocks(kind: str) -> list[str]:
-    """What stands between fences of a kind."""
+    """Return the fenced code blocks in this language."""
     found = re.findall(r"^```(\w*)\n(.*?)^```$", TEXT, re.MULTILINE | re.DOTALL)
     return [body for each, body in found if each == kind]
 
@@ -55,7 +55,7 @@ def test_scenario_of_the_guide_runs_with_each_setting_of_it() -> None:
     assert run(parse(tomllib.loads(text), ["duration=8"], name="my"))["requests.done"] > 0
     for line in COMMANDS:
         words = shlex.split(line, comments=True)
-        # Files of profile and record are not there.
+        # The profile and record files do not exist here.
         if "my.toml" in words and "table" not in line:
             settings = [value for option, value in pairwise(words) if option == "--set"]
             parse(tomllib.loads(text), settings, name="my")

@@ -1,4 +1,4 @@
-"""Nodes of a planning run that join later or leave in good order, and sessions that move between verifiers."""
+"""Nodes that join or drain during a planning run, and session migration between verifiers."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_sessions_move_to_a_verifier_that_joins_until_both_have_as_many() -> Non
     assert 3 <= sum(moves) == report["verifiers.changeovers"] <= 4
     assert not sum(moves[:10]) and not sum(moves[40:]), "then nobody moves any more"
     assert report["requests.failed"] == 0
-    # Of eight streams in forwards of 0.12 s; with two verifiers each has room for half as many again.
+    # Eight streams at 0.12 s per pass. With two verifiers, each has capacity for 50% more.
     assert 0.7 < joining["over_ideal_before"] <= 1.0
     assert 0.4 < joining["over_ideal"] < joining["over_ideal_before"]
     assert "1 verifiers carry their share after" in text_of(report)
@@ -65,7 +65,7 @@ def test_group_that_leaves_hands_its_sessions_on() -> None:
 
 
 def streams(rows: list[Row], node: str) -> list[float]:
-    """When requests were made at a client node."""
+    """Return the arrival times of a client node's requests."""
     return sorted(row.arrived for row in rows if row.node == node)
 
 

@@ -1,4 +1,4 @@
-"""What a run writes: each request as a row, figures over time, and that both add up to the report."""
+"""A planning run's per-request rows and time series are consistent with its report."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_rows_add_up_to_the_report() -> None:
         assert row.within_slo == (row.ttft <= 0.12 and row.tpot <= 0.03)
     for row in done:
         assert 0.0 < row.itl <= row.itl_max and row.itl_p95 <= row.itl_max
-        # From the first token to the end lie the gaps and nothing else.
+        # The time after the first token is the sum of the inter-token gaps.
         assert round((row.e2e - row.ttft) / row.itl, 6) == round((row.e2e - row.ttft) / row.itl) < row.tokens
     assert report["latency.itl.max"] == max(row.itl_max for row in rows if row.itl_max is not None)
     drafted = sum(row.drafted for row in done)

@@ -76,7 +76,7 @@ def test_same_cell_twice_is_the_same_and_policies_differ(small: None) -> None:
     assert len({result.digest for result in first.values()}) == 4
     assert all(result.done > 0 for result in first.values())
     assert first[cells[0]].tokens_per_round == 1.0
-    # Window 4 was verified in full: its drafters deliver, and nobody waited for the patience to end.
+    # Window 4 was verified in full: its drafts arrived before the wait timed out.
     assert first[cells[1]].nodes_per_round > 3.4
     assert first[cells[1]].acceptance == pytest.approx(0.59, abs=0.06)
 

@@ -1,4 +1,4 @@
-"""Parts of the planning simulator, each against something known: the codec, closed forms, counting."""
+"""Components of the planning simulator, checked against the codec, closed forms and direct counts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Advance, Attach, Block, Open, Propose, Sampling, Verdict, Verify
 from tests.lab.test_plan_run import small
 
-# ---------------------------------------------------------------- luck
+# ---------------------------------------------------------------- random draws
 
 
 def test_luck_is_even_and_independent_of_order() -> None:
@@ -193,7 +193,7 @@ def test_markov_acceptance_has_its_shares_and_stretches() -> None:
     assert sum(flat) / len(flat) == pytest.approx(0.75, abs=0.02)
     left = [after for each in states for before, after in itertools.pairwise(each) if before]
     assert 1 - sum(left) / len(left) == pytest.approx(0.1, abs=0.01)
-    # Asked the other way round it says the same.
+    # The result does not depend on query order.
     assert [process.is_good(7, position) for position in reversed(range(300))] == states[7][::-1]
 
 

@@ -1,4 +1,4 @@
-"""Figures of the planning simulator: what is in them, which files are written, what is refused."""
+"""The planning simulator's plots: their contents, output files and errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every policy and knob can be set in a scenario file, and is heard: it changes what happens in a busy cluster."""
+"""Every policy and option can be set in a scenario file, and changes the behavior of a busy cluster."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_no_drafter_and_no_window_are_the_target_alone() -> None:
 @pytest.mark.usual("verifying.max_sessions=1")
 @pytest.mark.parametrize("limit", ["verifying.leader_sessions=1", "verifying.max_sessions=1"])
 def test_admission_refuses_what_is_too_much_and_clients_may_ask_again(limit: str) -> None:
-    # Who asks again is served later: the run has to last until then.
+    # The run must last long enough to serve retries.
     limits = [limit, "verifying.max_waiting=0", "drain=6"]
     open_to_all, limited = outcome(), outcome(*limits)
     assert open_to_all["requests.refused"] == 0

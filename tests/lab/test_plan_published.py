@@ -1,4 +1,4 @@
-"""What others publish: their figures beside ours, their traces and accepted lengths as they come."""
+"""Comparison with published results, and import of published traces and acceptance lengths."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dsdplab.simulator.plan import ScenarioError, parse, published, run
 from dsdplab.simulator.plan.traces import TraceLine, read_trace
 from tests.lab.test_plan_run import small
 
-# All samples are made up; only the columns are those of the published files.
+# The samples are synthetic. Only their columns match the published files.
 TRACES = {
     "mooncake.jsonl": '{"timestamp": 500, "input_length": 700, "output_length": 50, "hash_ids": [0, 1]}\n'
     '{"timestamp": 2500, "input_length": 64, "output_length": 7, "hash_ids": [0]}\n',
@@ -67,7 +67,7 @@ def test_accepted_lengths_become_a_drafter_that_is_right_where_they_say_so(tmp_p
         run(parse(small(duration=1.0, acceptance={"default": given})))
     window = {"kind": "static", "size": 1}
     table = small(duration=20.0, window=window, acceptance={"default": given | {"drafter": "eagle"}})
-    # A round that begins at the third position brings one token, any other two: each third one begins there.
+    # One round in three starts at the third position and yields one token. The others yield two.
     assert run(parse(table))["speculation.acceptance"] == pytest.approx(2 / 3, abs=0.05)
     line["acc_eagle"] = {"acc_len": [0]}
     path.write_text(json.dumps(line) + "\n", encoding="utf-8")
@@ -80,7 +80,7 @@ def test_our_closed_loop_and_break_even_are_the_published_ones(monkeypatch: pyte
     monkeypatch.setattr(published, "ROUND_TRIPS", {10: 107.99, 50: 539.62})
     rows = [*published.closed_loop(), *published.remote_drafts()]
     assert len(rows) == 6 and all(row.within and not row.reason for row in rows)
-    # Another server, and the figures are apart: the comparison can fail.
+    # A different server cost makes the results diverge, so the comparison can fail.
     monkeypatch.setattr(published, "JOB", 0.0115)
     assert not any(row.within for row in published.closed_loop())
 

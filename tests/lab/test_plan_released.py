@@ -1,4 +1,4 @@
-"""Scenarios of version 0.1.0, with every key that its schema had, as its reports said them under ``settings``."""
+"""Version 0.1.0 scenarios still load. The samples are its reports' ``settings``, with every key of its schema."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs in rounds beside runs message by message: the same requests, tokens and figures, or a reason why not."""
+"""Round-level simulation matches message-level simulation in requests, tokens and metrics, or reports why not."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ output = {kind = "lognormal", median = 40, sigma = 0.6}
 
 
 def both(scenario: Scenario) -> tuple[tuple[Report, list[Row]], tuple[Report, list[Row]]]:
-    """(report, rows) message by message, and in rounds."""
+    """Return (report, rows) of the message-level run and of the round-level run."""
     out = []
     for detail in ("messages", "rounds"):
         rows: list[Row] = []
@@ -57,12 +57,12 @@ def both(scenario: Scenario) -> tuple[tuple[Report, list[Row]], tuple[Report, li
 
 
 def known(figures: dict[str, Any]) -> dict[str, float]:
-    """Those that are numbers, 0 where there is none."""
+    """Return the numeric metrics, with 0 for missing values."""
     return {path: value or 0.0 for path, value in numbers(figures)}
 
 
 def differences(one: Report, other: Report, within: float) -> dict[str, tuple[Any, Any]]:
-    """Figures that are further from each other than a share of themselves."""
+    """Return the metrics whose relative difference exceeds ``within``."""
     first, second = known(one.figures), known(other.figures)
     return {
         path: (value, second[path])

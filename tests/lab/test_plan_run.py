@@ -25,7 +25,7 @@ from reference_nodes.cli.main import main
 
 
 def small(**changes: Any) -> dict[str, Any]:
-    """One target, one laptop that asks and drafts; every time a constant."""
+    """Return a scenario with constant latencies, one target, and one laptop as client and drafter."""
     table: dict[str, Any] = {
         "name": "small",
         "duration": 20.0,
@@ -53,7 +53,7 @@ def test_same_seed_gives_the_same_report_and_another_seed_another() -> None:
 
 @pytest.mark.slow
 def test_digest_does_not_depend_on_the_process() -> None:
-    # Whoever iterates over a set of strings would be found out by another hash seed.
+    # A different hash seed exposes any dependence on set iteration order.
     code = (
         "from dsdplab.simulator.plan import load, run;"
         "print(run(load('flaky-home', ['duration=14', 'fault.every=5', 'series=2'])).digest)"
@@ -88,7 +88,7 @@ def test_memory_does_not_grow_with_simulated_time() -> None:
         seen.append((meter.count.done, len(gc.get_objects())))
     (first, before), (last, after) = seen
     assert last - first > 360
-    # The windows over time and a few bins of the sketches are bounded; anything kept of a request would be more.
+    # Time windows and sketch bins are bounded. Any per-request leak would exceed this limit.
     assert after - before < 0.5 * (last - first)
 
 
@@ -234,16 +234,16 @@ def test_messages_take_time_from_the_job_during_which_they_come_in() -> None:
         table["device"]["gpu"]["per_message"] = per_message
         return run(parse(table))["latency.itl.mean"]
 
-    # The drafter keeps talking while the target computes.
+    # The drafter keeps sending while the target computes.
     free, charged = itl(0.0, kind="adaptive"), itl(0.002, kind="adaptive")
     assert charged > free + 0.001
-    # A node that waits for its drafter has no job that could suffer, but answers that much later.
+    # A node that waits for its drafter has no job to slow down, but its replies are delayed.
     free, late = itl(0.0, kind="static", size=3), itl(0.002, kind="static", size=3)
     assert late == pytest.approx(free + 0.002, rel=0.02)
 
 
 class Answers:
-    """A machine that remembers what it was told, and when; a timer has it compute for a second."""
+    """A state machine that records events and their times. A timer starts a one-second job."""
 
     def __init__(self) -> None:
         self.told: list[tuple[float, Any]] = []

@@ -1,4 +1,4 @@
-"""Scenario files: what is wrong is said with key and remedy, and nothing unknown is accepted."""
+"""Scenario validation: errors name the key and the fix, and unknown keys are rejected."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def test_times_multiplies_nodes_and_requests() -> None:
     assert sum(group.count for group in one.group) == 110 and sum(group.count for group in many.group) == 11_000
     assert many.workload.rate == 100 * one.workload.rate
     assert load("lan-laptops", ["times=2"]).workload.clients == 6
-    # What a report says of its settings is the scenario itself, and makes the same one again.
+    # A report's settings round-trip to the same scenario.
     assert read(Scenario, plain(many)) == many and many.times == 1
 
 

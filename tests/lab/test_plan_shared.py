@@ -1,4 +1,4 @@
-"""Prompts that begin alike: read once, kept, and counted once in a verifier's memory."""
+"""Shared prefixes in the planning simulator are prefilled once, cached, and counted once in memory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FRONT = {"count": 2, "tokens": 1000}
 
 
 def assistants(**changes: Any) -> dict[str, Any]:
-    """Two client nodes, four people, two system prompts of 1,000 tokens; reading one takes a second."""
+    """Two client nodes, four users, and two 1,000-token system prompts that each take a second to prefill."""
     table = small(duration=15.0, shared=FRONT, drafting={"drafters": 0})
     table["device"]["gpu"] = {"kind": "affine", "base": 0.03, "per_prefill": 0.001}
     table["group"][1]["count"] = 2
@@ -26,7 +26,7 @@ def assistants(**changes: Any) -> dict[str, Any]:
 
 
 def read(report: Report) -> int:
-    """Positions that were computed of prompts."""
+    """Return the number of prefilled positions."""
     return int(report["verifiers.prefilled_positions"] + report["verifiers.prefix_positions_in_scores"])
 
 

@@ -117,7 +117,7 @@ def test_what_is_known_is_not_run_again(file: str, tmp_path: Path, monkeypatch: 
     again = sweep(file, more, cache=kept, progress=lambda *at: seen.append(at))
     assert seen[-1] == (3, 3, 2)
     assert [again.points[0].runs, again.points[2].runs] == [point.runs for point in first.points]
-    # Another program may find something else.
+    # Changed source code invalidates cached results.
     monkeypatch.setattr(cache, "source_digest", lambda: "changed")
     seen.clear()
     sweep(file, axes, cache=kept, progress=lambda *at: seen.append(at))

@@ -1,8 +1,8 @@
-"""The planning simulator against theory, where theory is exact: i.i.d. acceptance, constant times, nobody queues.
+"""The planning simulator against exact theory: i.i.d. acceptance, constant latencies and no queueing.
 
-Two steps keep this quick and sharp. The simulator needs exactly the rounds (or within a small fraction the time) that
-the course of luck which it draws from leaves to it; and the mean over such courses is the closed form's. The slow tests
-put the simulator beside the closed forms directly.
+Two steps keep the tests fast and precise. First, the simulator takes exactly the rounds (and nearly the time) implied
+by its random acceptance sequence, called ``luck``. Second, the mean over such sequences matches the closed form. The
+slow tests compare the simulator with the closed forms directly.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from dsdproto.policy.windows import MOST, break_even, optimal_window, tokens_per
 
 WITHIN = 0.02
 LONG = 150_000
-"""Positions of luck over which a closed form is averaged."""
+"""Length of the acceptance sequence whose mean is compared with a closed form."""
 RTT, DRAFT, VERIFY = 0.01, 0.005, 0.03
 
 
@@ -64,13 +64,13 @@ def planned(acceptance: float, size: int, tokens: int, **over: Any) -> Report:
 
 @lru_cache(maxsize=8)
 def luck(acceptance: float) -> Callable[[int], bool]:
-    """Whether the drafter is right at a position, as the simulator's first session has it."""
+    """Return the acceptance sequence of the simulator's first session, as a predicate on positions."""
     process = process_of(Iid((acceptance,)), "default", 1, Path())
     return [process.rank_at(0, position)[0] == 0 for position in range(LONG)].__getitem__
 
 
 def mean_of(acceptance: float, size: int, tokens: int) -> float:
-    """Tokens per round that the luck leaves to an answer."""
+    """Return the tokens per round that the acceptance sequence implies for a response."""
     return tokens / rounds_needed(luck(acceptance), tokens, size)
 
 
@@ -110,7 +110,7 @@ def test_a_window_is_full_however_unlikely_its_drafts() -> None:
     table = scenario(0.3, 4, 100)
     table["drafting"] = {"width": 1}
     report = run(parse(table))
-    # All but the last rounds of an answer have four drafts, and nobody waits for drafts that never come.
+    # All but the last rounds of a response have four drafts, and no wait for drafts times out.
     assert report["speculation.nodes_per_round"] > 3.9
     assert report["latency.itl.max"] < 2 * (RTT + 4 * DRAFT + VERIFY)
 
@@ -137,7 +137,7 @@ SETTINGS = [
 
 
 def speeds(setting: tuple[float, ...], sizes: list[int], tokens: int) -> dict[int, float]:
-    """Tokens per second by window. All windows meet the same luck."""
+    """Return tokens per second by window size, all with the same acceptance sequence."""
     acceptance, rtt, draft, base, per_row = setting
     out = {}
     for size in sizes:
@@ -181,7 +181,7 @@ BREAK_EVEN = [(0.8, 3), (0.9, 4), (0.95, 8)]
 
 
 def crossing(acceptance: float, size: int, tokens: int, **over: Any) -> float:
-    """Round trip at which a token takes as long as the target needs alone: time per token is linear in it."""
+    """Return the RTT at which drafting breaks even. Time per token is linear in the RTT."""
     near, far = (planned(acceptance, size, tokens, rtt=rtt, **over)["latency.tpot.mean"] for rtt in (0.0, 0.1))
     return 0.1 * (VERIFY - near) / (far - near)
 
@@ -237,7 +237,7 @@ def test_luck_leaves_the_closed_form_of_draft_ahead_in_blocks() -> None:
 
 
 def test_usual_estimate_of_draft_ahead_holds_where_blocks_are_soon_full() -> None:
-    """What is left out of max(t_d, t_v/g) + (1 - a)(RTT + t_v) pulls in opposite directions."""
+    """The effects that max(t_d, t_v/g) + (1 - a)(RTT + t_v) omits have opposite signs."""
     near = ahead_time_in_blocks(0.95, 4, 0.08, 0.005, 0.02)
     assert near == pytest.approx(ahead_time_per_token(0.95, 4, 0.08, 0.005, 0.02), rel=0.03)
     # A large window is seldom full in time: the wrong draft waits for the rest of its block.
@@ -250,7 +250,7 @@ def test_usual_estimate_of_draft_ahead_holds_where_blocks_are_soon_full() -> Non
 
 
 def saturated(acceptance: float, size: int, draft: float, verify: float, *, alone: bool) -> Report:
-    """More clients than one verifier can serve; a forward is for one session. ``alone``: it drafts for them too."""
+    """Saturate a verifier that runs one session per pass. With ``alone``, it also does the drafting."""
     clients = round(2 * capacity_gain(size, draft, verify)) + 3
     target, edge = ["leader", "verifier"], ["client"]
     (target if alone else edge).append("drafter")
@@ -272,9 +272,9 @@ def saturated(acceptance: float, size: int, draft: float, verify: float, *, alon
     [(2, 0.01, 0.01), *[pytest.param(4, draft, 0.02, marks=pytest.mark.slow) for draft in (0.005, 0.01)]],
 )
 def test_saturated_verifier_serves_so_many_more_clients(size: int, draft: float, verify: float) -> None:
-    """One slot and one session a forward, so that nobody saves by batching: the bound is met."""
+    """With one slot and one session per pass there is no batching gain, so the bound is tight."""
     apart, alone = (saturated(0.8, size, draft, verify, alone=alone) for alone in (False, True))
     assert apart["verifiers.utilisation"] > 0.99
-    # Rounds, not tokens: the two do not come to the same places of the same answers in their time.
+    # Compare rounds instead of tokens, because the runs reach different positions in their responses.
     rounds = [report["speculation.rounds"] / report["counted.seconds"] for report in (apart, alone)]
     assert rounds[0] / rounds[1] == pytest.approx(capacity_gain(size, draft, verify), rel=WITHIN)

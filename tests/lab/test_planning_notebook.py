@@ -1,4 +1,4 @@
-"""The planning notebook: each cell runs, in order, without Jupyter, and says what its text promises."""
+"""The planning notebook's cells run in order without Jupyter, and their results match its text."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CELLS = json.loads(PATH.read_text(encoding="utf-8"))["cells"]
 
 
 def run_cell(source: str, names: dict[str, Any]) -> Any:
-    """As a notebook does: the value of the last line, if it is one."""
+    """Run a cell, and return the value of its last line if that is an expression."""
     body = ast.parse(source).body
     last = body.pop() if isinstance(body[-1], ast.Expr) else None
     exec(compile(ast.Module(body, []), str(PATH), "exec"), names)

@@ -1,6 +1,6 @@
-"""Commands of the workshop, typed as they are printed: `bench`, `sim`, `profile` and `record`.
+"""Run the documented `bench`, `sim`, `profile` and `record` commands verbatim.
 
-Each page has a folder of its own, with the files that its lines name. Models of SmolLM2's large names have two layers.
+Each docs page gets a folder with the files that its commands use. Two-layer models replace the large SmolLM2 models.
 """
 
 from __future__ import annotations
@@ -22,25 +22,24 @@ from tests.support.printed import ROOT, Printed, all_lines
 pytestmark = [pytest.mark.slow, pytest.mark.model]
 
 GAP = re.compile(r"\b[A-Z]{2,}\b|\.\.\.")
-"""In a sentence a command may have one."""
+"""A placeholder, which a command quoted in a sentence may contain."""
 AN_HOUR = re.compile(r"sim paper(?! --quick)")
-"""Its tables, which say nothing before the first cell is through. `--quick` makes the same."""
+"""The full run prints nothing until its first cell finishes. `--quick` produces the same tables."""
 LINES = [
     each
     for each in sorted(all_lines(messages=False), key=lambda each: each.line)
     if runner_of(each.line) == LAB and (each.whole or (each.where.endswith(".md") and not GAP.search(each.line)))
     if "--cluster" not in each.line  # It needs a running cluster.
-    if not AN_HOUR.search(each.line) and len(each.line.split()) > 2  # else a sentence speaks of all commands of a kind
+    if not AN_HOUR.search(each.line) and len(each.line.split()) > 2  # shorter ones refer to a command group
 ]
 LONG = re.compile(r"dsdp (bench|profile|sim (swarm|explore|mutants))\b|times=1,10,100")
-"""These measure for minutes. They are ended by Ctrl-C once they have begun; tests of their own run them to the end, in
-short."""
+"""These take minutes, so they get Ctrl-C after starting. Other tests run short versions to completion."""
 LACKS = "this benchmark needs"
-"""It ends by itself then."""
+"""The error with which a benchmark exits when a requirement is missing."""
 WRITTEN = r"(?:-o|--out|--rows|--over-time|>) "
 QUESTIONS = '{"prompt": "Why is the sky blue?"}\n{"prompt": "Name three kinds of fruit."}\n'
 ALSO = [Printed(f"dsdp sim run lan-laptops --json > {name}.json", "") for name in ("before", "after")]
-"""Files that people have from earlier."""
+"""Commands that create files that the docs assume to exist."""
 
 
 def page_of(printed: Printed) -> str:
@@ -48,7 +47,7 @@ def page_of(printed: Printed) -> str:
 
 
 class Desk:
-    """Where commands are typed."""
+    """The folders and environment in which documented commands run."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -72,9 +71,9 @@ class Desk:
         return folder
 
     def type(self, printed: Printed, page: str, whole: bool = False) -> tuple[int, str]:
-        """Its exit status and what it said. What it reads is written first, by the printed line that does so.
+        """Run a command after the documented commands that create its inputs. Return its exit status and output.
 
-        :param whole: also a long one is waited for.
+        :param whole: wait for completion even if the command is long-running.
         """
         line, folder = printed.line, self._page(page)
         for name in re.findall(r"[\w-]+\.(?:jsonl?|csv)\b", re.sub(WRITTEN + r"\S+", "", line)):
@@ -100,7 +99,7 @@ class Desk:
 
 
 def _hear_ctrl_c() -> None:
-    """Also where these tests run in the background: there it is ignored, by them and by whatever they start."""
+    """Restore SIGINT handling, which background jobs and their children ignore."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 

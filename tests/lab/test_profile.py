@@ -1,4 +1,4 @@
-"""Profiles of backends: what a step really asks of a backend, the grid, the file and the command."""
+"""Backend profiling: the work in each step, the grid, the file format and the command."""
 
 import json
 import math
@@ -28,7 +28,7 @@ SMALL = Grid(rows=(1, 2, 5), sessions=(1, 2), contexts=(8, 24), positions=(4,), 
 
 
 class Spy:
-    """An executor that notes what it was asked for."""
+    """An executor that records its jobs."""
 
     def __init__(self, inner):
         self.inner, self.backend, self.works = inner, inner.backend, []
@@ -97,7 +97,7 @@ def test_steps_of_a_long_measurement_begin_anew_and_never_run_out():
 
 @pytest.mark.parametrize("role", ["verifier", "drafter"])
 def test_a_step_computes_neither_more_nor_fewer_rows_than_it_says(role, tmp_path):
-    """On a backend that keeps what it has computed, also what a rollback took off, and goes on where a text repeats."""
+    """This backend caches rolled-back rows, and reuses them if the tokens repeat."""
     files = locate(str(write_model(tmp_path / "model", SMALL_MODEL)))
     backend = load_target(files) if role == "verifier" else load_draft(files)
     make, run = (VerifyStepper, VerifyExecutor) if role == "verifier" else (DraftStepper, DraftExecutor)
@@ -108,7 +108,7 @@ def test_a_step_computes_neither_more_nor_fewer_rows_than_it_says(role, tmp_path
         stepper.executor = Around(stepper.executor, backend.counters, spans)
         stepper.step(rows, sessions, 16)
         stepper.executor = stepper.executor.inner
-        assert spans[-1] == rows  # those before prepared it, and were not timed
+        assert spans[-1] == rows  # earlier passes were untimed setup
 
 
 class Around:
@@ -169,7 +169,7 @@ def test_a_grid_that_makes_no_sense_is_refused(change, text):
 
 
 class Counting:
-    """A stepper whose times are made up: 10 ms for a row, twice that beside the other."""
+    """A stepper with synthetic times: 10 ms per row, doubled while the other model runs."""
 
     role, model = "verifier", "made-up"
 
@@ -228,7 +228,7 @@ def test_the_machine_is_named(tmp_path):
 
 @pytest.mark.parametrize("draft", [DRAFT, "ngram"])
 def test_the_node_itself_takes_some_time(draft):
-    # How much depends on what else the machine does; how it is told apart is tested with made-up traces.
+    # The amount depends on machine load, so synthetic traces test the calculation.
     said = []
     costs = trio.run(pair_costs, TARGET, draft, said.append)
     assert set(costs.verifier) == {"verify_overhead_s", "verify_session_s", "verify_message_s"}

@@ -1,5 +1,4 @@
-"""The Promela model of `quorum`: Spin finds the right rules right and the broken ones broken, and simulated runs of the
-real machines are runs of the model."""
+"""The Promela model of `quorum`: Spin verifies it, rejects broken variants, and accepts simulator traces."""
 
 from __future__ import annotations
 
@@ -31,11 +30,11 @@ BROKEN = [
     pytest.param("SERVES_UNCOMMITTED", 2, "stream", marks=slow),
     pytest.param("NO_DIGEST", 2, "stream", marks=slow),
 ]
-"""Each broken rule, with how many views it shows, and the invariant that falls."""
+"""Each broken rule, the number of views needed to expose it, and the invariant that fails."""
 
 
 def search(folder: Path, views: int, broken: str = "0") -> str:
-    """What Spin says. A small search takes less time than optimising its program would."""
+    """Return Spin's output. For a small search, compiler optimization costs more than it saves."""
     for name in ("quorum.pml", "search.pml"):
         shutil.copy(MODEL.with_name(name), folder)
     optimise = "-O2" if (views, broken) == (4, "0") else "-O0"

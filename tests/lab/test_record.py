@@ -1,4 +1,4 @@
-"""Records of acceptance: what a drafter would have got right of a target's stream."""
+"""Acceptance records: which tokens of a target's stream a drafter would have predicted."""
 
 import json
 
@@ -53,7 +53,7 @@ def test_ranks_are_where_the_target_s_tokens_stand(temperature):
 
 
 def test_a_record_is_of_the_target_s_own_stream():
-    """The drafter is asked below the true prefix: its first choices where it is right are the stream's tokens."""
+    """The drafter always sees the true prefix, so its correct top choices are the stream's tokens."""
     from dsdplab.simulator.tables import TableDrafter
     from dsdproto.roles.work import DraftWork, ExpandItem
 

@@ -1,4 +1,4 @@
-"""Ctrl-C ends the simulator's processes, whenever it comes."""
+"""Ctrl-C stops the simulator's worker processes at any point."""
 
 from __future__ import annotations
 
@@ -18,16 +18,14 @@ from dsdplab.simulator.pool import side_by_side
 
 @pytest.fixture(autouse=True)
 def ctrl_c_is_heard() -> Iterator[None]:
-    """Where tests run in the background, it is ignored."""
+    """Restore SIGINT handling, which is disabled when tests run in the background."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
 
 
 def test_ctrl_c_while_processes_start_leaves_none_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that is left half started prints a traceback. No signal mask prevents it, since another thread may take the
-    signal.
-    """
+    """A half-started worker prints a traceback. A signal mask cannot help, as another thread may get the signal."""
     resource_tracker.ensure_running()
     spawn, started = multiprocessing.util.spawnv_passfds, []
 

@@ -1,4 +1,4 @@
-"""The simulator's own parts: disks, clocks, roads, connections, charts. What they promise is what a run stands on."""
+"""The fault simulator's components: disks, clocks, network paths ("roads"), connections and sequence charts."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ DELAY = 0.01
 
 @dataclass
 class Recorder:
-    """A role machine that notes what it is given, and does what a test says."""
+    """A role state machine that records its events and returns scripted effects."""
 
     seen: list[Any] = field(default_factory=list)
     links: dict[bytes, int] = field(default_factory=dict)
@@ -71,7 +71,7 @@ def pair(world: FaultyWorld, jitter: float = 0.0) -> tuple[Recorder, Recorder]:
 
 
 def say(world: FaultyWorld, sender: str, recorder: Recorder, receiver: bytes, height: int) -> None:
-    """A message in a channel that exists for both ends."""
+    """Send a message on a channel that is open at both ends."""
     node = world.nodes[sender]
     link = recorder.links[receiver]
     for each in world.nodes.values():
@@ -90,7 +90,7 @@ def heights(recorder: Recorder) -> list[int]:
     return [event.message.height for event in recorder.got(Received)]
 
 
-# ---------------------------------------------------------------- roads and connections
+# ---------------------------------------------------------------- network paths and connections
 
 
 def test_jitter_does_not_reorder_within_a_connection(world: FaultyWorld) -> None:
@@ -124,7 +124,7 @@ def test_silence_breaks_the_receiving_end_and_the_word_goes_the_other_way(world:
     assert a.got(LinkDown)[0].reason == "nothing received" and not b.got(LinkDown)
     until(world, 1.0 + DELAY)
     assert b.got(LinkDown)
-    # The dialer tries again and again, and gets through once the road is free.
+    # The dialer keeps retrying, and connects once the path is restored.
     until(world, 5.0)
     assert len(a.got(LinkUp)) == 1
     world.unblock("b", "a")
@@ -247,7 +247,7 @@ def test_an_effect_that_nobody_performs_is_an_error(world: FaultyWorld) -> None:
     world.nodes["a"].perform([Send(99, 1, Release())])  # a link that is gone: nothing happens
 
 
-# ---------------------------------------------------------------- the test model, remembered
+# ---------------------------------------------------------------- the memoized test model
 
 
 def sampling(rng: random.Random) -> Sampling:
@@ -342,6 +342,6 @@ def test_the_charts_of_the_specification_show_what_they_say(name: str) -> None:
 
 
 def test_the_page_of_charts_is_what_the_machines_do() -> None:
-    """If this fails, the protocol's course has changed: look whether it should have, then make the page again."""
+    """A failure means that the message flow changed. If that is intended, regenerate the page."""
     written = Path(__file__).resolve().parents[2] / "dsdplab" / "simulator" / "charts.md"
     assert written.read_text() == page(), "dsdp sim chart all > dsdplab/simulator/charts.md"

@@ -1,4 +1,4 @@
-"""The swarm whose machines join, die, come back and change their speed. And that it notices a broken plan."""
+"""Swarm testing of placement: machines join, crash, return and change speed, and injected bugs are detected."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ CAUGHT = {
 def test_a_sample() -> None:
     swarm = sweep(range(1, 41), machines=True)
     assert not swarm.found
-    # Else nothing was tested.
+    # Otherwise the test is vacuous.
     kinds = ("joins", "deaths", "returns", "changes of speed", "partitions and their ends", "changes")
     for kind in (*kinds, "deaths in mid-answer", "answers across a change", "reports of limited nodes"):
         assert swarm.totals[kind] > 2, kind

@@ -1,4 +1,4 @@
-"""Machines that have nothing but this program, and a hub to fetch from; some have little memory."""
+"""Test machines with a fresh install, a mock Hugging Face hub and optional memory limits."""
 
 from __future__ import annotations
 
@@ -17,17 +17,18 @@ from tests.lan.terminals import Machines
 
 ROOT = Path(__file__).resolve().parents[2]
 LIMITS = ("memory.max", "memory.limit_in_bytes")
-"""Files of a control group, of version 2 and 1."""
+"""The memory limit files of cgroup v2 and v1."""
 
 
 class Beginners(Machines):
-    """Each has a hub on its loopback, and caches of its own."""
+    """Freshly installed machines, each with its own caches and a mock hub on loopback."""
 
     def __init__(
         self, lan: NamespaceLan, folder: Path, stack: contextlib.ExitStack, memory: Mapping[str, int] | None = None
     ) -> None:
-        """`memory`: bytes that all processes of a machine may have together. Those that want more are killed, as on a
-        small machine; where no control groups can be made, they are only told that there is no more.
+        """`memory` limits the total bytes of each machine's processes, which are killed if they exceed it.
+
+        Without cgroups, the limit is reported to the processes but not enforced.
         """
         super().__init__(lan, folder, stack)
         self._small = {
@@ -40,7 +41,7 @@ class Beginners(Machines):
         if machine not in self._small:
             return command
         size, group = self._small[machine]
-        if group is not None:  # which is seen in the mounts of the host alone
+        if group is not None:  # the cgroup is visible only in the host's mount namespace
             enter = ["nsenter", f"--net=/run/netns/{self.lan.namespace(machine)}"]
             return ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs"), *enter]
         told = self.folder / f"meminfo-{machine}"
@@ -63,7 +64,7 @@ class Beginners(Machines):
             }  # fmt: skip
 
     def run(self, machine: str, *words: str, text: str = "") -> str:
-        """Any program; what it printed."""
+        """Run any program, and return its output."""
         environment = {**os.environ, **self.environment[machine], "PYTHONPATH": str(ROOT)}
         done = subprocess.run(
             [*self.command(machine), *words], env=environment, input=text, capture_output=True, text=True, timeout=HANG
@@ -72,7 +73,7 @@ class Beginners(Machines):
         return done.stdout
 
     def ask(self, machine: str, api: str, model: str, tokens: int) -> tuple[str, int]:
-        """Over HTTP, for an explanation: the answer, and how many of its tokens were drafted."""
+        """Request an explanation over HTTP. Return the response and its number of drafted tokens."""
         question = {"role": "user", "content": "Explain in a few sentences why the sky is blue."}
         body = json.dumps({"model": model, "max_tokens": tokens, "temperature": 0, "messages": [question]})
         words = ["curl", "-sS", f"{api}/chat/completions", "-H", "Content-Type: application/json", "-d", body]
@@ -84,7 +85,7 @@ class Beginners(Machines):
 
 @contextlib.contextmanager
 def limited(name: str, size: int) -> Iterator[Path | None]:
-    """A control group whose processes have so many bytes together; None: no group can be made here."""
+    """Yield a cgroup limited to ``size`` bytes, or None if cgroups cannot be created."""
     group = next(filter(None, (_group(around / name, size) for around in folders("memory"))), None)
     try:
         yield group

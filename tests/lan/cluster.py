@@ -23,18 +23,18 @@ READER = "r"
 MACHINES = (*NODES, *DRAFTERS, READER)
 REDIAL = {"first": 0.05, "longest": 0.5}
 HEARTBEAT_MS = 500
-"""of the nodes and the client: a silent peer is given up after four of these"""
+"""for the nodes and the client; a peer times out after four intervals"""
 AGREEMENT = 0.7
-"""of the drafters with the target, token by token"""
+"""per-token probability that a drafter matches the target"""
 FORWARD = 0.02
-"""Seconds of a forward of the target, which is what SmolLM2 takes on a processor: drafts have time to arrive."""
+"""Seconds per target forward pass, like SmolLM2 on a CPU, so that drafts arrive in time."""
 SLOW = 1.5
-"""The same while a test waits for something else than tokens."""
+"""Seconds per forward pass while a test waits for something other than tokens."""
 
 
 @functools.cache
 def plain(seed: int, tokens: int, temperature: float) -> tuple[int, ...]:
-    """What the target alone says."""
+    """Return the target-only output."""
     return alone(contract_of(contract(seed, tokens, temperature)))
 
 
@@ -62,9 +62,9 @@ class Town(Protocol):
 
 
 class Stream:
-    """One session as the client sees it: each reading checks that what came is a prefix of the right stream.
+    """The client's view of one session. Each read checks that it is a prefix of the expected stream.
 
-    :param first: its first position, behind the prompt.
+    :param first: the first position after the prompt.
     """
 
     def __init__(self, cluster: Town, name: str, expected: tuple[int, ...], first: int = len(PROMPT)) -> None:
@@ -74,10 +74,10 @@ class Stream:
         self.expected = expected
         self.tokens: list[int] = []
         self.events: list[dict[str, Any]] = []
-        """what came besides tokens"""
+        """events other than tokens"""
 
     def look(self) -> None:
-        """Take what has come. Raises AssertionError for a gap, a repetition, another token, or a failed session."""
+        """Process new events. Raise AssertionError for a gap, a duplicate, a wrong token or a failed session."""
         lines = self._cluster.reader.lines
         new, self._since = lines[self._since :], len(lines)
         for line in new:
@@ -97,25 +97,25 @@ class Stream:
 
     @property
     def view(self) -> int:
-        """The last that the client was told of."""
+        """The latest view reported to the client."""
         return next((line["view"] for line in reversed(self.events) if line["event"] == "Resumed"), 0)
 
     def until(self, tokens: int) -> None:
-        """Until this many have come in all."""
+        """Wait until this many tokens have arrived in total."""
         assert tokens <= len(self.expected), "the stream is too short for this"
         self._until(lambda: len(self.tokens) >= tokens, f"{tokens} tokens have come")
 
     def more(self, tokens: int) -> None:
-        """Until this many more have come, or all."""
+        """Wait for this many more tokens, or the end of the stream."""
         self.look()
         self.until(min(len(self.tokens) + tokens, len(self.expected)))
 
     def until_event(self, event: str) -> None:
-        """Until the first of these events."""
+        """Wait for the first event of this type."""
         self._until(lambda: self.count(event), f"{event} comes")
 
     def finish(self) -> None:
-        """Until its end; all of it must be there."""
+        """Wait for the end of the stream, and assert that it is complete."""
         self._until(lambda: self.count("Completed"), "the stream ends")
         assert tuple(self.tokens) == self.expected
 
@@ -155,7 +155,7 @@ class Cluster:
     def tails(self) -> str:
         return tails(list(self.processes.values()))
 
-    # ------------------------------------------------------------ life
+    # ------------------------------------------------------------ lifecycle
 
     def start(self, machine: str) -> None:
         """Start the node of a machine, with what it stored before."""
@@ -169,7 +169,7 @@ class Cluster:
         )
 
     def ready(self, machine: str) -> None:
-        """Until it runs, and can be reached."""
+        """Wait until the node is running and reachable."""
         line = self.processes[machine].expect("ready")
         self.ids[machine] = line["node"]
         if machine in NODES:
@@ -221,7 +221,7 @@ class Cluster:
 
     @contextmanager
     def slow(self) -> Iterator[None]:
-        """A stream creeps for the time of the block, so that it is not over before a fault was noticed."""
+        """Slow down generation within the block, so that the stream outlasts fault detection."""
         for seconds in (SLOW, FORWARD):
             for machine in NODES:
                 if not self.processes[machine].ended:
@@ -239,7 +239,7 @@ class Cluster:
         return {known[node] for node in last["nodes"]}
 
     def all_linked(self) -> None:
-        """Until every node is linked to all others, and they to it."""
+        """Wait until all nodes report links to each other."""
 
         def whole() -> bool:
             for process in self.processes.values():
@@ -256,7 +256,7 @@ class Cluster:
             raise AssertionError(f"{error}: {missing}\n{self.tails()}") from None
 
     def until_apart(self, one: str, other: str) -> None:
-        """Until ``one`` has noticed that it has no link to ``other``."""
+        """Wait until ``one`` has noticed that it has no link to ``other``."""
         self.watch.until(lambda: other not in self.links(one), f"{one} notices that {other} is gone")
 
     # ------------------------------------------------------------ sessions
@@ -290,7 +290,7 @@ class Cluster:
 
 @contextmanager
 def open_cluster(kind: str, home: Path, *, delay: Delay | None = None) -> Iterator[Cluster]:
-    """A cluster that is up and linked, of an authority of its own; all of it ends with the block."""
+    """Yield a running, connected cluster with its own certificate authority."""
     authority = init_cluster(home / "cluster", "lan")
     for machine in MACHINES:
         create_identity(authority, home, machine)

@@ -1,4 +1,4 @@
-"""Says once why namespaces are not used, where they are not."""
+"""Fixtures for the LAN tests. Reports once if network namespaces are unavailable, and why."""
 
 from __future__ import annotations
 
@@ -30,6 +30,6 @@ def why() -> str:
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[Machines]:
-    """Two, with nothing but this program."""
+    """Two machines with a fresh install."""
     with open_namespaces(("one", "two"), None) as lan, contextlib.ExitStack() as stack:
         yield Machines(lan, tmp_path, stack)

@@ -1,4 +1,4 @@
-"""A headless Firefox on a machine of a LAN, with as much of Chromium's driver as a :class:`Person` needs."""
+"""Headless Firefox on a LAN machine, with the subset of the Chromium driver's API that :class:`Person` uses."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from dsdplab.bench.chromium import Browser
 from tests.lan.processes import HANG, LEASH
 
 RELAY = "until exec 3<>/dev/tcp/127.0.0.1/2828; do sleep 0.2; done 2>/dev/null; cat <&3 & exec cat >&3"
-"""To Marionette, which listens in the machine's namespace."""
+"""Relays stdin and stdout to Marionette, which listens in the machine's namespace."""
 
 
 class Firefox(contextlib.ExitStack):
-    """A context manager. ``command``: what runs a program on that machine."""
+    """A context manager for Firefox. ``command`` is the prefix that runs a program on its machine."""
 
     def __init__(self, command: Sequence[str], profile: Path) -> None:
         super().__init__()
@@ -38,7 +38,7 @@ class Firefox(contextlib.ExitStack):
         return process
 
     def call(self, method: str, **parameters: Any) -> Any:
-        """Raises RuntimeError when it is refused."""
+        """Send a Marionette command. Raise RuntimeError if it fails."""
         message = json.dumps([0, 1, method, parameters]).encode()
         self._relay.stdin.write(b"%d:%b" % (len(message), message))
         self._relay.stdin.flush()

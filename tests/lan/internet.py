@@ -19,7 +19,7 @@ from tests.lan.terminals import Machines
 
 ROUND_TRIP = 0.04
 SITES = {"laptop": ("home", "192.168.1", "203.0.113.77"), "cloud": ("provider", "172.31.0", "203.0.113.5")}
-"""Of each machine: its router, their network, and the router's public address."""
+"""For each machine: its router, its subnet and the router's public address."""
 HOSTS = "127.0.0.1 localhost\n203.0.113.5 llm.example.com\n192.168.1.1 proxy.example.com\n"
 NAT = """table ip router {
     chain arriving { type nat hook prerouting priority dstnat; }
@@ -35,32 +35,32 @@ def load_target(*_, **__):
 
 loading.load_target = load_target
 """
-"""TM-1 takes no memory and no time, so any laptop would compute it itself. One that begins with this does not."""
+"""Startup code that keeps a laptop from loading TM-1, which is so cheap that it would otherwise run locally."""
 
 
 class Internet(Machines):
     """No connection from outside passes a router until a port is forwarded."""
 
     def command(self, machine: str) -> list[str]:
-        """With the names of :data:`HOSTS`, and a /run of its own for the socket of WireGuard."""
+        """Return a command prefix that resolves :data:`HOSTS` and has a private /run for WireGuard's socket."""
         own = 'mount --bind "$0" /etc/hosts && mount -t tmpfs none /run && exec "$@"'
         return [*super().command(machine), "sh", "-c", own, str(self.folder / "hosts")]
 
     def begun(self, terminal: Any) -> Any:
-        """What it has said is printed at the end, for a test that fails."""
+        """Register a terminal, and print its output at teardown to help debug failures."""
         self._stack.callback(lambda: print(f"{self.folder.name}$ {terminal.line}\n{''.join(terminal.lines)}"))
         return super().begun(terminal)
 
     def forward(self, protocol: str, port: int) -> None:
-        """From the provider's public address to the rented machine."""
+        """Forward a port from the provider's public address to the rented machine."""
         self._nft("provider", f"add rule router arriving iifname eth0 {protocol} dport {port} dnat to 172.31.0.2")
 
     def lock_in(self) -> None:
-        """The laptop reaches its router, and nothing beyond."""
+        """Block the laptop's traffic beyond its router."""
         self._nft("home", "add rule router passing drop")
 
     def shrink(self) -> None:
-        """The laptop can load no target."""
+        """Prevent the laptop from loading any target."""
         (self.folder / "sitecustomize.py").write_text(SMALL)
         self.environment["laptop"]["PYTHONPATH"] = f"{self.folder}:{ROOT}"
 
@@ -88,7 +88,7 @@ class Internet(Machines):
 
 @contextlib.contextmanager
 def open_internet(folder: Path) -> Iterator[Internet]:
-    """With empty homes in ``folder``. What was typed ends with the block."""
+    """Yield the network, with empty data directories in ``folder``. All commands are stopped on exit."""
     names = ("home", "provider", *SITES)
     with open_namespaces(names, Delay(ROUND_TRIP / 2)) as lan, contextlib.ExitStack() as stack:
         internet = Internet(lan, folder, stack)

@@ -1,6 +1,6 @@
-"""Plays Kubernetes for the manifests: pods are sandboxes in network namespaces, and dnsmasq names the services.
+"""A mock kubelet for the manifests: pods are sandboxes in network namespaces, and dnsmasq resolves services.
 
-There is no kube-proxy, so a service with an address of its own resolves to its pods like a headless one.
+There is no kube-proxy, so a service with a cluster IP resolves to its pods like a headless one.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from tests.support.manifests import (
 )
 
 HOST = "host"
-"""The machine of the name server, from which the test asks. Each of the others is the network of one pod."""
+"""The machine that runs the name server and the test. Every other machine is one pod's network."""
 DOMAIN = f"{KUSTOMIZATION['namespace']}.svc.cluster.local"
 IMAGE = of_container()
 LOOK_EVERY = 0.2
@@ -44,7 +44,7 @@ LOOK_EVERY = 0.2
 
 @contextlib.contextmanager
 def inside(namespace: str) -> Iterator[None]:
-    """The sockets of this thread are in that network namespace for the time of the block."""
+    """Move this thread into the network namespace within the block."""
     setns = ctypes.CDLL(None).setns
     with open("/proc/thread-self/ns/net") as own, open(f"/run/netns/{namespace}") as other:
         assert setns(other.fileno(), 0) == 0
@@ -55,7 +55,7 @@ def inside(namespace: str) -> Iterator[None]:
 
 
 def until(condition: Callable[[], Any], what: str) -> None:
-    """Probes tell of no change, so they are asked again."""
+    """Poll a condition, because probes have no change notifications."""
     for _ in range(round(HANG / LOOK_EVERY)):
         if condition():
             return
@@ -78,11 +78,11 @@ class Pod:
 
     @property
     def pid(self) -> int:
-        """Of the container's first process, as this machine counts."""
+        """The host PID of the container's first process."""
         return int(Path(f"/proc/{self.terminal.pid}/task/{self.terminal.pid}/children").read_text())
 
     def passes(self, probe: str, seconds: float = HANG) -> bool:
-        """A probe that the container has not is passed."""
+        """Run a probe. One that the container does not define passes."""
         assert not self.terminal.over, f"{self.name} has ended:\n{''.join(self.terminal.lines)}"
         if (asked := self.container.get(probe)) is None:
             return True
@@ -96,7 +96,7 @@ class Pod:
         return True
 
     def entering(self) -> list[str]:
-        """Before a program's own words, to run it in the container."""
+        """Return the command prefix that runs a program in the container."""
         user = str(self.sandbox.user)
         spaces = ("--mount", "--net", "--pid", "--uts", "--root", "--wd")
         variables = (f"{name}={value}" for name, value in self.sandbox.environment.items())
@@ -115,19 +115,19 @@ class Kubelet:
         self._hosts.touch()
         self._resolver.write_text(f"nameserver {machines.lan.ip(HOST)}\nsearch {DOMAIN}\noptions ndots:5\n")
         self.outside: dict[str, str] = {}
-        """Addresses of names that are no services."""
+        """Addresses of host names that are not services."""
         options = ("--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--address=/#/")
         self._dns = self.run(HOST, "dnsmasq", *options, f"--addn-hosts={self._hosts}")
         self._dns.shows("started")
 
     def run(self, machine: str, *command: str) -> Terminal:
-        """A program on a machine that has this name server and its own name."""
+        """Run a program on a machine, with this name server and its own host name."""
         setup = 'mount --bind "$0" /etc/resolv.conf && hostname "$1" && shift && exec "$@"'
         apart = ("unshare", "--mount", "--uts", "sh", "-c", setup, str(self._resolver), machine)
         return self._machines.begun(Terminal([*self._machines.command(machine), *apart, *command], {}, machine))
 
     def create(self, workload: str, name: str) -> Pod:
-        """Start a pod at a new address. One of a StatefulSet gets the volume that its name had."""
+        """Start a pod at a new address. A StatefulSet pod reuses the volume for its name."""
         spec, container = WORKLOADS[workload]["template"]["spec"], container_of(workload)
         machine = next(self._free)
         (volume,) = (mount["name"] for mount in container["volumeMounts"] if mount["mountPath"] == IMAGE.place)
@@ -166,7 +166,7 @@ class Kubelet:
             self.publish()
 
     def delete(self, pod: Pod) -> str:
-        """Gives all that it said. Its hook has to end it, so the signal that would follow is left out."""
+        """Delete a pod, and return its output. No signal is sent, because its hook must stop it."""
         pod.ready = False
         self.publish()
         hook = pod.container["lifecycle"]["preStop"]["exec"]["command"]

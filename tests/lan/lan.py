@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Delay:
-    """Of each direction between two machines: ``seconds`` +- ``jitter``. Order is kept."""
+    """One-way delay between two machines: ``seconds`` +- ``jitter``, without reordering."""
 
     seconds: float
     jitter: float = 0.0
@@ -42,19 +42,21 @@ class Lan(abc.ABC):
 
     @abc.abstractmethod
     def command(self, machine: str) -> list[str]:
-        """What to put before a command so that it runs on ``machine``."""
+        """Return the command prefix that runs a program on ``machine``."""
 
     @abc.abstractmethod
     def listen(self, machine: str) -> tuple[str, int]:
-        """(address, port) for the server of a machine; it has one. Port 0: any, to be told to :meth:`listening`."""
+        """Return (address, port) for a machine's only server. If the port is 0, pass the bound one to
+        :meth:`listening`.
+        """
 
     @abc.abstractmethod
     def listening(self, machine: str, port: int) -> None:
-        """The server of ``machine`` listens, perhaps once more and elsewhere."""
+        """Record the port of the server on ``machine``, which may change after a restart."""
 
     @abc.abstractmethod
     def address(self, source: str, target: str) -> str:
-        """HOST:PORT where ``source`` finds the server of ``target``: known before that listens, never changing."""
+        """Return the HOST:PORT at which ``source`` reaches ``target``. It is fixed before the server starts."""
 
     # ------------------------------------------------------------ faults
 
@@ -81,7 +83,7 @@ class Lan(abc.ABC):
 
     @abc.abstractmethod
     def lost(self) -> int:
-        """Packets that :meth:`lose` has lost, since it was called or another fault began."""
+        """Return the packets dropped by :meth:`lose` since it was called or another fault began."""
 
     @abc.abstractmethod
     def heal(self) -> None:
@@ -90,7 +92,7 @@ class Lan(abc.ABC):
 
 @functools.cache
 def namespaces_fault() -> str:
-    """Empty if network namespaces can be used here, else why not."""
+    """Return why network namespaces are unavailable, or an empty string."""
     from tests.lan.namespaces import fault
 
     return fault()
@@ -108,7 +110,7 @@ def kinds() -> tuple[str, ...]:
 
 @contextmanager
 def open_lan(kind: str, machines: Sequence[str], *, delay: Delay | None = None) -> Iterator[Lan]:
-    """A network of this kind for the time of the block. Whatever it made is gone after that, however the block ends."""
+    """Yield a network of this kind, and remove it on exit, even after an error."""
     if kind == "namespaces":
         from tests.lan.namespaces import open_namespaces
 

@@ -1,8 +1,8 @@
-"""The LAN where nothing is permitted: machines are processes on loopback, and each connection passes through a proxy.
+"""An unprivileged LAN: machines are processes on loopback, and each connection passes through a proxy.
 
-A proxy cannot drop packets, so faults look as TCP shows them to a program: what is cut stalls and arrives after the
-heal, unless somebody hung up before; what is lost arrives one retransmission later. One listener for each pair of
-machines, on a port that it keeps; servers may come back on another.
+A proxy cannot drop packets, so it emulates how faults appear through TCP. Data on a cut link stalls until the link is
+restored or closed, and lost data arrives one retransmission later. Each pair of machines has a listener on a stable
+port, so servers may restart on another.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from tests.lan.lan import Delay, Lan
 HOST = "127.0.0.1"
 CHUNK = 1 << 16
 BUFFER = 64
-"""chunks on their way in one direction"""
+"""chunks in flight per direction"""
 PACKET = 1448
-"""bytes, of those that are lost"""
+"""bytes per packet, for simulating loss"""
 RETRANSMISSION = 0.2
-"""Seconds until a lost packet is sent again: Linux' least."""
+"""Linux's minimum retransmission timeout, in seconds."""
 
 
 class _Road:
-    """What happens to bytes from one machine to another."""
+    """The delay and faults of one direction between two machines."""
 
     def __init__(self, delay: Delay, rng: random.Random) -> None:
         self._delay = delay
@@ -47,14 +47,14 @@ class _Road:
             self.open = trio.Event()
 
     def seconds(self, size: int) -> float:
-        """That a chunk of this many bytes takes, this time."""
+        """Draw the delay of a chunk of ``size`` bytes."""
         late = self._delay.seconds + self._rng.uniform(-1, 1) * self._delay.jitter
         lost = self.loss and any(self._rng.random() < self.loss for _ in range(math.ceil(size / PACKET)))
         self.lost += bool(lost)
         return late + RETRANSMISSION if lost else late
 
     def busy(self, size: int) -> float:
-        """Seconds for which nothing else gets through behind so many bytes of the same connection."""
+        """Return the seconds for which ``size`` bytes occupy their connection."""
         return size / self._delay.rate
 
 
@@ -159,12 +159,12 @@ class LoopbackLan(Lan):
     async def _connection(self, near: trio.SocketStream, source: str, target: str) -> None:
         there, back = self._roads[source, target], self._roads[target, source]
         async with near:
-            # The system has accepted already; a handshake through a cut would not have ended.
+            # The kernel has already accepted, but a real handshake would stall on a cut link.
             await _passable(there, back)
             try:
                 far = await trio.open_tcp_stream(HOST, self._servers.get(target, 0))
             except OSError:
-                near.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")  # a reset, not an end
+                near.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")  # send RST, not FIN
                 return
             async with far, trio.open_nursery() as nursery:
                 nursery.start_soon(_carry, near, far, there, nursery.cancel_scope)
@@ -178,7 +178,7 @@ async def _passable(*roads: _Road) -> None:
 
 
 async def _carry(source: trio.SocketStream, sink: trio.SocketStream, road: _Road, both: trio.CancelScope) -> None:
-    """One direction of one connection, up to its end; a broken connection takes the other direction along."""
+    """Relay one direction until EOF. A broken connection also cancels the other direction."""
     send, receive = trio.open_memory_channel[tuple[float, bytes | None]](BUFFER)
 
     async def read() -> None:

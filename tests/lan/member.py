@@ -1,11 +1,15 @@
-"""``python -m tests.lan.member JSON``: a node, as ``dsdp serve`` runs it, that takes its time and reports its links.
+"""``python -m tests.lan.member JSON``: a node like ``dsdp serve``, with simulated latency and link reports.
 
-``config`` holds the fields of NodeConfig (see :func:`reference_nodes.node.config_of`), ``forward`` the seconds that a
-forward of its target takes: TM-1 needs microseconds, and a stream would be over before anything could happen to it.
-Optional: ``reads``, the seconds that it takes to read 64 positions of a prefix, and ``errs``: it gives out wrong state.
-With ``deferred``, it reports ``imported`` and starts the node only at the first command.
-Commands: ``forward`` (``seconds``), for the next ones; ``drain``: others are to have its sessions. Events: ``ready``
-(``port``, ``node``), ``links`` (``nodes``: all that it is linked to), at each change, and ``drained``.
+JSON fields:
+
+- ``config``: the fields of NodeConfig (see :func:`reference_nodes.node.config_of`).
+- ``forward``: seconds per forward pass. TM-1 takes microseconds, which leaves no time to inject a fault.
+- ``reads`` (optional): seconds to prefill 64 positions.
+- ``errs`` (optional): export corrupted KV state.
+- ``deferred`` (optional): report ``imported``, and start the node only at the first command.
+
+Commands: ``forward`` (``seconds``) changes the latency, and ``drain`` hands sessions over to other nodes.
+Events: ``ready`` (``port``, ``node``), ``links`` (``nodes``: all connected peers) on each change, and ``drained``.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ from tests.lan.probe import commands, say
 
 
 class Slow:
-    """An executor whose model is as slow as a real one, without taking the processor from anybody."""
+    """An executor that simulates a real model's latency without using the CPU."""
 
     inline = False
 
@@ -47,13 +51,13 @@ class Slow:
         return self._executor.run(work)
 
     def take(self, forward: float) -> None:
-        """Seconds from now on; a forward that is under way ends at once."""
+        """Set the seconds per forward pass. A running pass finishes immediately."""
         hurry, self._hurry, self._forward = self._hurry, threading.Event(), forward
         hurry.set()
 
 
 class Reader(Slow):
-    """The same, where reading a prefix takes time as well; and it says how much it took."""
+    """An executor that also simulates prefill latency, and reports the time taken."""
 
     def __init__(self, executor: Executor, forward: float, reads: float) -> None:
         super().__init__(executor, forward)

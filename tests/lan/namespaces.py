@@ -27,18 +27,18 @@ from tests.lan.lan import Delay, Lan
 
 PREFIX = "dsdp-lan"
 PORT = 7171
-"""of every server: each machine has its ports to itself"""
+"""used by every server, since each machine has its own ports"""
 SUBNET = "10.77.0"
 CHAIN = ("bridge", "faults", "pass")
 CABLE = "tests.lan.cable"
 
 
 class LanError(RuntimeError):
-    """The system refused to build or change the network; the text is what it said."""
+    """Creating or changing the network failed. The message is the system's error."""
 
 
 def run(*command: str, text: str | None = None) -> str:
-    """Run a tool of the system. Raises :class:`LanError` with its words."""
+    """Run a system tool. Raise :class:`LanError` with its output if it fails."""
     try:
         done = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
     except OSError as error:
@@ -49,7 +49,7 @@ def run(*command: str, text: str | None = None) -> str:
 
 
 def fault() -> str:
-    """Empty if a LAN can be built here, else why not: found out by building the smallest one."""
+    """Try to build a minimal LAN. Return why that failed, or an empty string."""
     missing = [tool for tool in ("ip", "nft") if shutil.which(tool) is None]
     if missing:
         return f"{' and '.join(missing)} not installed (.ci/install does it, as root)"
@@ -185,7 +185,7 @@ def open_namespaces(machines: Sequence[str], delay: Delay | None) -> Iterator[Na
 
 
 def sweep() -> None:
-    """Remove what runs that were killed have left behind: their names hold the number of a process that is gone."""
+    """Remove namespaces left by killed runs, whose names contain the PID of a dead process."""
     for line in run("ip", "netns", "list").splitlines():
         name = line.split()[0]
         owner = name.removeprefix(f"{PREFIX}-").split("-")[0]
@@ -194,7 +194,7 @@ def sweep() -> None:
 
 
 def _remove(namespace: str) -> None:
-    """Without an error: another run may be sweeping as well."""
+    """Ignore errors, because another run may be cleaning up too."""
     with contextlib.suppress(LanError):
         for pid in run("ip", "netns", "pids", namespace).split():
             with contextlib.suppress(ProcessLookupError):

@@ -1,4 +1,4 @@
-"""A machine with `dsdp up` and its owner's browser, and beside it a phone that has nothing but a browser."""
+"""A test network: a machine with `dsdp up` and its owner's browser, and a phone with only a browser."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ for word; do [[ $word = --user-data-dir=* ]] && profile=${{word#*=}}/Default; do
 mkdir "$profile" && echo {preferences} > "$profile/Preferences"
 exec {command} "$@"
 """
-"""Stands in for Chromium's own command: it lays a user's settings into the profile that the driver has made."""
+"""A Chromium wrapper script that writes user preferences into the driver's profile."""
 LOADED = 600.0
-"""Seconds within which a model is fetched and loaded."""
+"""Timeout in seconds for downloading and loading a model."""
 
 
 class Home(Beginners):
@@ -42,12 +42,12 @@ class Home(Beginners):
         self.owner.sees("runs the model", LOADED)
 
     def code(self) -> str:
-        """A new one, read off the owner's screen."""
+        """Create a QR code, and read it from the owner's screen."""
         self.owner.browser.js("document.getElementById('phone').close()")
         return self.owner.show_code(self.folder / "screen.png")
 
     def alone(self, question: str, tokens: int = 40, **settings: Any) -> str:
-        """What the target says without drafts, on the owner's page."""
+        """Return the response without drafts, from the owner's page."""
         self.owner.browser.js("document.getElementById('phone').close()")
         self.owner.ask(question, tokens, drafts=False, **settings)
         text, _ = self.owner.answer()
@@ -56,7 +56,7 @@ class Home(Beginners):
 
     @contextlib.contextmanager
     def browser(self, machine: str, *flags: str, preferences: Any = None) -> Iterator[Person]:
-        """A Chromium there, which has seen nothing yet."""
+        """Start Chromium on a machine, with a fresh profile."""
         command = shlex.join([*self.command(machine), str(found()), "--no-proxy-server", *flags])
         script = Path(tempfile.mkdtemp(dir=self.folder)) / "start"
         script.write_text(START.format(command=command, preferences=shlex.quote(json.dumps(preferences or {}))))
@@ -64,16 +64,16 @@ class Home(Beginners):
         with Browser(str(script)) as browser:
             yield Person(browser)
 
-    # ------------------------------------------------------------ what befalls the phone
+    # ------------------------------------------------------------ phone faults
 
     def received(self) -> int:
-        """Bytes that have come to it."""
+        """Return the bytes that the phone has received."""
         (device,) = json.loads(run(*self.command("phone"), "ip", "-s", "-j", "link", "show", "eth0"))
         return int(device["stats64"]["rx"]["bytes"])
 
     @contextlib.contextmanager
     def deaf_after(self, size: int) -> Iterator[None]:
-        """So many more bytes reach it, and then none."""
+        """Drop all traffic to the phone after ``size`` more bytes."""
         chain = f"chain in {{ type filter hook input priority 0; quota over {size} bytes drop; }}"
         rules = f"table inet deaf {{ {chain}; }}"
         run(*self.command("phone"), "nft", "-f", "-", text=rules)
@@ -84,7 +84,7 @@ class Home(Beginners):
 
     @contextlib.contextmanager
     def off_the_wifi(self) -> Iterator[None]:
-        """It loses its address, and with that its connections."""
+        """Remove the phone's address, which breaks its connections."""
         address = (f"{self.lan.ip('phone')}/24", "dev", "eth0")
         run(*self.command("phone"), "ip", "address", "delete", *address)
         try:
@@ -94,7 +94,7 @@ class Home(Beginners):
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """Its processes stand still, without a word to the page."""
+        """Suspend the phone's processes without notifying the page."""
         self._signal(signal.SIGSTOP)
         try:
             yield

@@ -21,7 +21,7 @@ def say(event: str, **fields: Any) -> None:
 
 
 async def commands() -> AsyncIterator[dict[str, Any]]:
-    """What comes on stdin, one JSON document a line, until that ends."""
+    """Yield one JSON document per line of stdin."""
     rest = b""
     async with trio.lowlevel.FdStream(os.dup(sys.stdin.fileno())) as stdin:
         async for data in stdin:
@@ -43,7 +43,7 @@ async def hear(stream: trio.abc.Stream) -> None:
 
 
 async def deliver(words: trio.MemoryReceiveChannel[str], address: str) -> None:
-    """One peer's lines, one after another: a connection that hangs is waited for, one that is refused tried again."""
+    """Send lines to one peer in order. Wait for a stalled connection, and retry a refused one."""
     stream = None
     async for text in words:
         while stream is None:

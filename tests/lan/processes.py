@@ -1,4 +1,4 @@
-"""Processes on the machines of a LAN: what they say in JSON lines, and how they are struck."""
+"""Child processes on LAN machines: their JSON-lines events, and fault injection with signals."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from typing import Any
 from tests.lan.lan import Lan
 
 HANG = 180.0
-"""Seconds after which something counts as hung; nothing is timed against it."""
+"""Timeout in seconds for detecting hangs. It is not a performance bound."""
 TAIL_LINES = 20
 LEASH = ("setpriv", "--pdeathsig", "KILL") if shutil.which("setpriv") else ()
-"""One that is stopped does not see the end of its stdin."""
+"""Kill children when the parent dies, because a stopped process cannot see EOF on stdin."""
 
 
 class Died(AssertionError):
-    """A process ended though nobody told it to."""
+    """A process exited unexpectedly."""
 
 
 class Watch:
-    """Wakes whoever waits for something that a process says."""
+    """Wakes waiters when a process prints a line."""
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
 
     def until(self, condition: Callable[[], Any], what: str, seconds: float = HANG) -> Any:
-        """Wait until ``condition`` holds, looked at after each line of any process; gives what it gave."""
+        """Wait until ``condition`` is truthy, and return its value. It is checked after each line of output."""
         with self.changed:
             found = self.changed.wait_for(condition, seconds)
         assert found, f"not within {seconds:g} s: {what}"
@@ -41,9 +41,10 @@ class Watch:
 
 
 class Process:
-    """One process on one machine. It reads commands from stdin, and ends when that ends, so also when we are killed.
+    """A process on one machine. It reads commands from stdin and exits at EOF, so also if the test is killed.
 
-    :param module: what to run, as ``python -m``; :param document: its one argument, as JSON.
+    :param module: the module to run with ``python -m``.
+    :param document: its only argument, passed as JSON.
     """
 
     def __init__(self, lan: Lan, machine: str, module: str, document: dict[str, Any], watch: Watch, log: Path) -> None:
@@ -51,7 +52,7 @@ class Process:
         self.watch = watch
         self.log = log
         self.lines: list[dict[str, Any]] = []
-        """what it said so far"""
+        """events printed so far"""
         self.ended = False
         command = [*LEASH, *lan.command(machine), sys.executable, "-m", module, json.dumps(document)]
         with log.open("ab") as file:
@@ -66,7 +67,7 @@ class Process:
         return self._process.pid
 
     def said(self, event: str, since: int = 0) -> dict[str, Any] | None:
-        """The first line with this event among those from number ``since`` on."""
+        """Return the first line with this event, starting at index ``since``."""
         return next((line for line in self.lines[since:] if line["event"] == event), None)
 
     def expect(self, event: str, since: int = 0) -> dict[str, Any]:
@@ -92,7 +93,7 @@ class Process:
         self._reader.join(HANG)
 
     def leave(self) -> None:
-        """Let it end in good order."""
+        """Shut down gracefully."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         self._process.wait(HANG)
@@ -107,7 +108,7 @@ class Process:
         self._process.send_signal(signal.SIGCONT)
 
     def close(self) -> None:
-        """At the end of a test, in whatever state the process is."""
+        """Clean up after a test, whatever the state of the process."""
         self.kill()
         for stream in (self._process.stdin, self._process.stdout):
             with contextlib.suppress(OSError):

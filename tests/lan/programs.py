@@ -1,4 +1,4 @@
-"""Other people's programs in tests: whether they are installed, and a certificate for their TLS."""
+"""Helpers for third-party programs: installation checks and TLS certificates."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def needs(*programs: str) -> pytest.MarkDecorator:
 
 
 def certificate(folder: Path, name: str) -> tuple[Path, Path]:
-    """One that signs itself, and its key."""
+    """Create a self-signed certificate and its key."""
     made, key = folder / "tls.pem", folder / "tls.key"
     subject = ("-subj", "/CN=test", "-addext", f"subjectAltName={name}")
     run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", *subject, "-out", str(made), "-keyout", str(key))

@@ -1,10 +1,13 @@
-"""``python -m tests.lan.reader JSON``: a client node that opens sessions when told to and reports what it receives.
+"""``python -m tests.lan.reader JSON``: a client node that opens sessions on command and reports their events.
 
-``config`` as in :mod:`tests.lan.member`. Commands: ``open`` (``name``, ``contract``: arguments of
-:func:`reference_nodes.client.make_contract`, ``leader``: node id, ``followers``: how many may read along),
-``status`` (``name``: of the answer). Events:
-``ready``, ``links``, and with the ``name`` of a session each item of its stream, by the name of its class; ``status``
-with the document of each node that answered.
+``config`` is as in :mod:`tests.lan.member`. Commands:
+
+- ``open``: ``name``, ``contract`` (arguments of :func:`reference_nodes.client.make_contract`), ``leader`` (a node id)
+  and ``followers`` (the maximum number).
+- ``status``: ``name`` identifies the reply.
+
+Events: ``ready``, ``links``, ``status`` (the document of each node that replied), and each stream item under its class
+name, with the session's ``name``.
 """
 
 from __future__ import annotations

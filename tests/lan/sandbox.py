@@ -1,7 +1,7 @@
-"""A file system and processes of its own for one program, as a container or a service manager gives it.
+"""Isolate a program's file system and processes as a container or service manager would.
 
-``unshare`` and mounts take the place of Docker and systemd: the program sees the system, this checkout and one folder
-that is kept, all else is read-only or absent, and in a container it is process 1.
+``unshare`` and mounts replace Docker and systemd. The program sees the system, this checkout and one persistent folder.
+Everything else is read-only or absent. In a container, the program is PID 1.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 SEEN = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc", sys.base_prefix, sys.prefix, str(ROOT))
-"""What the program sees of this machine, at the same place, and cannot write."""
+"""Host paths that are mounted read-only at the same location."""
 BUILD = r"""
 set -e
 root=$1 kept=$2 place=$3 user=$4; shift 4
@@ -41,10 +41,12 @@ exec chroot "$root" setpriv --reuid "$user" --regid "$user" --clear-groups --no-
 
 @dataclass(frozen=True)
 class Sandbox:
-    """How programs are started in it.
+    """The configuration of a sandbox.
 
-    :param root: an empty folder; :param kept: the one that stays, and :param place: where the program sees it.
-    :param user: its number, which has no name.
+    :param root: an empty folder.
+    :param kept: the persistent folder.
+    :param place: its mount point in the sandbox.
+    :param user: a numeric user id without a name.
     """
 
     root: Path
@@ -54,7 +56,7 @@ class Sandbox:
     environment: Mapping[str, str]
 
     def command(self) -> Sequence[str]:
-        """Before a program's own words. Needs the rights of root, or of a user namespace with its own mounts."""
+        """Return the command prefix. It needs root, or a user namespace with its own mounts."""
         variables = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1", **self.environment}
         clean = ("env", "-i", *(f"{name}={value}" for name, value in variables.items()))
         seen = dict.fromkeys(SEEN)

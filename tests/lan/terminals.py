@@ -1,4 +1,4 @@
-"""Commands as people type them, each on a machine of a LAN, and what they show."""
+"""Run command lines on LAN machines as a user would, and inspect their output."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Terminal:
     """One command on one machine, as a person sees it."""
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], line: str, typed: str = "") -> None:
-        """``line``: for messages; ``typed``: what is written into its stdin, which ends with that."""
+        """``line`` labels error messages. ``typed`` is written to stdin, which is then closed."""
         self.line = line
         self.lines: list[str] = []
         self.over = False
@@ -38,7 +38,7 @@ class Terminal:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            start_new_session=True,  # a shell's programs are ended with it
+            start_new_session=True,  # so that a shell's children are stopped with it
         )
         assert self._process.stdin is not None
         with self._process.stdin as stdin, contextlib.suppress(BrokenPipeError):
@@ -48,7 +48,7 @@ class Terminal:
 
     @property
     def pid(self) -> int:
-        """Of whatever was started first."""
+        """The PID of the top-level process."""
         return self._process.pid
 
     def _read(self) -> None:
@@ -65,7 +65,7 @@ class Terminal:
             self.watch.changed.notify_all()
 
     def shows(self, pattern: str, seconds: float = HANG) -> str:
-        """Wait for a line with this; gives the match, or its first group."""
+        """Wait for output that matches ``pattern``. Return the match, or its first group."""
 
         def look() -> str | None:
             found = re.search(pattern, "".join(self.lines))
@@ -78,7 +78,7 @@ class Terminal:
             raise AssertionError(f"{error}; `{self.line}` said:\n{''.join(self.lines)}") from None
 
     def ends(self, right: int = 0) -> str:
-        """Wait for its end; all that it said. The exit code must be the right one."""
+        """Wait for exit, assert that the exit code is ``right``, and return all output."""
         code = self._wait()
         self._reader.join(HANG)
         text = "".join(self.lines)
@@ -103,7 +103,7 @@ class Terminal:
 
 
 class Streaming(Terminal):
-    """Shows words before their line has ended."""
+    """A terminal that exposes partial lines."""
 
     def _read(self) -> None:
         assert self._process.stdout is not None
@@ -111,31 +111,31 @@ class Streaming(Terminal):
 
 
 class Machines:
-    """Two machines, and what was typed on them."""
+    """Two machines and the commands running on them."""
 
     def __init__(self, lan: NamespaceLan, folder: Path, stack: contextlib.ExitStack) -> None:
         self.lan, self.folder, self._stack = lan, folder, stack
         self.environment = {machine: {"DSDP_HOME": str(folder / machine)} for machine in lan.machines}
 
     def command(self, machine: str) -> list[str]:
-        """Before a program's own words, to run it there."""
+        """Return the command prefix that runs a program on ``machine``."""
         return self.lan.command(machine)
 
     def type(self, machine: str, line: str) -> Terminal:
         return self.start(self.command(machine), line, self.environment[machine])
 
     def start(self, command: Sequence[str], line: str, environment: Mapping[str, str] | None = None) -> Terminal:
-        """The same, with other words before the program's own. It ends with the test at the latest."""
+        """Run a command line with a custom prefix. It is stopped at teardown."""
         (program, *words) = shlex.split(line, comments=True)
         assert program == "dsdp"
         return self.begun(Terminal([*command, *DSDP, *words], environment or {}, line))
 
     def shell(self, machine: str, line: str, environment: Mapping[str, str], typed: str = "") -> Terminal:
-        """The whole line, as a shell reads it."""
+        """Run a command line in a shell."""
         command = [*self.command(machine), "sh", "-c", line]
         return self.begun(Terminal(command, self.environment[machine] | dict(environment), line, typed))
 
     def begun(self, terminal: Any) -> Any:
-        """It ends with the test at the latest."""
+        """Register a terminal to be stopped at teardown."""
         self._stack.callback(terminal.close)
         return terminal

@@ -1,4 +1,4 @@
-"""The container file and the service file, with what this machine has: the program runs as they say, shut in alike."""
+"""Run the program as the container file and the systemd unit specify, in an equivalent sandbox."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network
 
 @dataclass(frozen=True)
 class Way:
-    """How one of the files has the program run."""
+    """How one deployment file runs the program."""
 
     words: Sequence[str]
     environment: Mapping[str, str]
@@ -57,7 +57,7 @@ def of_service() -> Way:
 
 
 def end(terminal: Terminal, number: signal.Signals) -> str:
-    """As Docker and systemd end it: the signal goes to the program itself, the only child of ``unshare``."""
+    """Stop the program as Docker and systemd do: signal it directly. It is the only child of ``unshare``."""
     pid = terminal.pid
     while children := Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
         (pid,) = map(int, children)

@@ -1,7 +1,7 @@
-"""The first start with a model of the hub: two machines that have nothing but this program, and a hub to fetch from.
+"""The first start of two freshly installed machines, which download a model from a mock hub.
 
-``make slow ARGS=tests/lan/test_first_start.py`` runs it with a small model, and with SmolLM2-1.7B-Instruct out of this
-machine's own cache.
+``make slow ARGS=tests/lan/test_first_start.py`` runs it with a small model, and with SmolLM2-1.7B-Instruct from the
+local cache.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ PIECES = [f" word{number}" for number in range(9)]
 TOKENS = 60
 SAID = " ".join(f"word{number % 9}" for number in range(TOKENS))
 LOADED = 1200.0
-"""Seconds within which gigabytes are fetched and loaded."""
+"""Timeout in seconds for downloading and loading several gigabytes."""
 CONNECT = f"""
 import dsdp
 with dsdp.connect() as cluster:
@@ -68,7 +68,7 @@ def machines(tmp_path: Path) -> Iterator[Guests]:
 
 
 def start(machines: Guests, model: str) -> str:
-    """`dsdp up --model ORG/NAME` and `dsdp up TOKEN`, nothing else; the address of the API."""
+    """Run only `dsdp up --model ORG/NAME` and `dsdp up TOKEN`, and return the API's URL."""
     first = machines.type("one", f"dsdp up --model {model}")
     first.shows(f"downloading {model}, which takes .* left")
     line = first.shows(r"dsdp up dsdp-join-\S+", LOADED)
@@ -86,7 +86,7 @@ def start(machines: Guests, model: str) -> str:
 @pytest.mark.slow
 def test_a_model_of_the_hub_and_nothing_else(machines: Guests, tmp_path: Path) -> None:
     write_parrot(tmp_path / "hub" / ECHO, PIECES, endless=True)
-    make_heavy(tmp_path / "hub" / ECHO, 2, 160_000)  # so that drafts pay, also on a busy machine
+    make_heavy(tmp_path / "hub" / ECHO, 2, 160_000)  # so that drafting helps even on a busy machine
     with contextlib.ExitStack() as stack:
         machines.serve_hub(tmp_path / "hub", stack)
         machines.little = "two"
@@ -119,6 +119,6 @@ def test_the_same_with_a_model_that_gives_useful_answers(machines: Guests, tmp_p
 
 
 def remove(folders: Sequence[Path]) -> None:
-    """Gigabytes; pytest would keep them for three runs."""
+    """Delete gigabytes of files that pytest would keep for three runs."""
     for folder in folders:
         shutil.rmtree(folder, ignore_errors=True)

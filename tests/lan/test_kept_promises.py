@@ -1,5 +1,6 @@
-"""What the README says of machines that die and of other models, typed in network namespaces with no option but the
-model. ``make slow ARGS=tests/lan/test_kept_promises.py`` does it with SmolLM2-360M out of this machine's own cache.
+"""Check the README's claims about failover and other models, in network namespaces with no option but the model.
+
+``make slow ARGS=tests/lan/test_kept_promises.py`` runs it with SmolLM2-360M from the local cache.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network
 MACHINES = ("one", "two", "three")
 REAL, SMALL = "HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct"
 HEAVY, PIECES = "acme/heavy", [f" word{number}" for number in range(9)]
-"""TM-1 takes no memory, so it never lies on several machines. This one has six layers of 61 MB."""
+"""A model with six layers of 61 MB. TM-1 needs no memory, so it would never be split."""
 LOADED = 600.0
-"""Seconds within which a model is fetched and loaded, and machines have measured themselves."""
+"""Timeout in seconds for downloading, loading and benchmarking a model."""
 API = "http://127.0.0.1:7180/v1"
 NO_MULTICAST = "table bridge quiet { chain pass { type filter hook forward priority 0; udp dport 5353 drop; }; }"
 JOIN = r"(dsdp up dsdp-join-\S+)"
@@ -51,7 +52,7 @@ class Typed:
     first: Terminal
 
     def join(self, machine: str, options: str = "") -> Terminal:
-        """With the latest token."""
+        """Join with the latest token."""
         count = MACHINES.index(machine)
         line = self.first.shows(rf"(?s)(?:.*?dsdp up dsdp-join-\S+){{{count - 1}}}.*?(dsdp up dsdp-join-\S+)", LOADED)
         terminal = self.machines.type(machine, line + options)
@@ -148,7 +149,7 @@ def test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one(tmp_path:
     with begun(tmp_path, model) as typed:
 
         def ask(first: int) -> str:
-            """Each prompt begins otherwise, so none is in the cache."""
+            """Each prompt has a different prefix, so none is cached."""
             numbers = " ".join(str(number) for number in range(first, first + 90))
             return typed.machines.type("one", f'dsdp run "{numbers}" -t 0 -n 8 --quiet --raw').ends()
 
@@ -182,7 +183,7 @@ def test_a_machine_that_drafts_takes_the_layers_of_one_that_dies(tmp_path: Path,
     with begun(tmp_path, model, dict.fromkeys(MACHINES, memory)) as typed:
 
         def ask() -> str:
-            """By curl: these machines have no room for a second Python."""
+            """Use curl, because these machines lack the memory for a second Python process."""
             return typed.machines.ask("three", API, model, 16)[0]
 
         second = typed.join("two")

@@ -39,7 +39,7 @@ LONG = 1500
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[Machines]:
-    """The test itself is on the first, so that it reaches nothing else."""
+    """The test runs in the first machine's namespace, so it cannot reach other networks."""
     names = (HOST, *(f"pod{number}" for number in range(9)), "laptop")
     with open_namespaces(names, None) as lan, contextlib.ExitStack() as stack, inside(lan.namespace(HOST)):
         yield Machines(lan, tmp_path, stack)
@@ -61,7 +61,7 @@ def shell(script: str, **environment: str) -> str:
 
 
 def control_plane(machines: Machines) -> str:
-    """Start etcd, the API server and the controllers; gives the path of a kubeconfig."""
+    """Start etcd, the API server and the controllers. Return the path of a kubeconfig."""
     folder, server = machines.folder, "https://127.0.0.1:6443"
     made, key = certificate(folder, "IP:127.0.0.1")
     (folder / "users.csv").write_text("secret,admin,admin,system:masters\n")
@@ -104,7 +104,7 @@ def test_the_api_server_takes_them_and_admits_their_pods(machines: Machines) -> 
     with pytest.raises(AssertionError, match=r'violates PodSecurity "restricted'):
         shell("kubectl -n dsdp run careless --image dsdp", **environment)
 
-    # No container runs here, so the test says that one has started, and answers in its place.
+    # No container runs here, so the test reports one as started and responds in its place.
     status = {"status": {"containerStatuses": [{"name": "node", "started": True}]}}
     shell(f"kubectl -n dsdp patch pod dsdp-leader-0 --subresource status -p '{json.dumps(status)}'", **environment)
     shell(waiting + "\n" + re.sub(r"kubectl -n dsdp exec \S+ --", "echo", POD_TOKENS), **environment)
@@ -127,7 +127,7 @@ def test_the_api_server_takes_them_and_admits_their_pods(machines: Machines) -> 
 
 
 def in_any_order(value: Any) -> Any:
-    """Lists of named items as dictionaries."""
+    """Convert lists of named items to dicts, so that order is ignored."""
     if isinstance(value, list) and all(isinstance(item, dict) and "name" in item for item in value):
         value = {item["name"]: item for item in value}
     return {key: in_any_order(item) for key, item in value.items()} if isinstance(value, dict) else value
@@ -151,7 +151,7 @@ def follow(kubelet: Kubelet, script: str) -> str:
 
 
 class Api:
-    """At a leader behind the service, with the key of the secret."""
+    """An API client for a leader behind the service, with the key from the secret."""
 
     def __init__(self, kubelet: Kubelet, leader: Pod) -> None:
         assert leader in kubelet.endpoints("dsdp-api")
@@ -180,7 +180,7 @@ def links(pod: Pod, role: str) -> int:
 
 
 def set_up(kubelet: Kubelet) -> list[Pod]:
-    """As the guide does; gives the leaders, a verifier and a drafter."""
+    """Follow the guide, and return the leaders, a verifier and a drafter."""
     follow(kubelet, SET_UP.splitlines()[1])
     first = kubelet.create("dsdp-leader", "dsdp-leader-0")
     kubelet.create("dsdp-leader", "dsdp-leader-1").terminal.ends(1)
@@ -211,7 +211,7 @@ def test_the_pods_serve_and_outlive_each_other(machines: Machines, kubelet: Kube
     assert api.metric("dsdp_spec_decode_num_accepted_tokens_total") > 0
     assert "All is well" in follow(kubelet, next(line for line in GUIDE.splitlines() if "dsdp status" in line))
 
-    # The first leader finishes its answer, and comes back at another address as the node that it was.
+    # The first leader finishes its response, and restarts at another address with the same identity.
     pieces = api.pieces(LONG)
     begun = next(pieces)
     said = kubelet.delete(first)
@@ -221,7 +221,7 @@ def test_the_pods_serve_and_outlive_each_other(machines: Machines, kubelet: Kube
     kubelet.wait_until_ready(first)
     assert first.terminal.shows(r"node (\S+) \(") in said
 
-    # It still lets machines in. The new verifier takes an answer over from the old one.
+    # Machines can still join. The new verifier takes over a session from the old one.
     kubelet.wait_until_ready(new := kubelet.create("dsdp-verifier", "verifier-b"))
     until(lambda: links(second, "verifier") == 2, "the second leader has both verifiers")
     answers = [Api(kubelet, second).pieces(LONG) for _ in range(2)]
@@ -238,7 +238,7 @@ def test_the_pods_serve_and_outlive_each_other(machines: Machines, kubelet: Kube
     if shutil.which("prometheus"):
         scraped(machines, kubelet)
 
-    # Without its volume, the first leader begins no second cluster.
+    # Without its volume, the first leader must not create a second cluster.
     kubelet.delete(first)
     shutil.rmtree(first.sandbox.kept)
     assert "lost the authority" in kubelet.create("dsdp-leader", first.name).terminal.ends(1)
@@ -276,7 +276,7 @@ def from_outside(machines: Machines, kubelet: Kubelet) -> None:
 
 
 def scraped(machines: Machines, kubelet: Kubelet) -> None:
-    """Prometheus finds all leaders, and answers what the adapter would ask for the autoscalers."""
+    """Check that Prometheus finds all leaders and answers the autoscaling adapter's queries."""
     config = (FOLDER / "metrics" / "prometheus.yaml").read_text("utf-8")
     config = config.replace("/etc/dsdp", str(kubelet.secrets / "dsdp-api-key")).replace("15s", "1s")
     (file := machines.folder / "prometheus.yaml").write_text(config)

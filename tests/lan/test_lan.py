@@ -1,4 +1,4 @@
-"""The networks themselves: each fault does what its name says, and no more."""
+"""Self-tests of the test networks: each fault has exactly its intended effect."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Talk:
         return Process(self.lan, machine, "tests.lan.probe", document, self.watch, logs / f"{machine}.log")
 
     def send(self, source: str, target: str) -> str:
-        """Send a new word; gives it."""
+        """Send a unique word, and return it."""
         self._count += 1
         word = f"{source}{target}{self._count}"
         self.probes[source].tell(to=target, text=word)
@@ -48,7 +48,7 @@ class Talk:
         return self.heard(target, word)
 
     def everybody(self) -> None:
-        """Each gets through to each."""
+        """Assert that every machine reaches every other."""
         for source in MACHINES:
             for target in MACHINES:
                 if source != target:
@@ -77,7 +77,7 @@ def talk(shared: Talk) -> Iterator[Talk]:
 def test_a_cut_is_one_way_and_for_one_pair(talk: Talk) -> None:
     talk.lan.cut("a", "b")
     word = talk.send("a", "b")
-    # Whoever gets through a round later, got through while the word did not.
+    # Later messages on other paths arrive, so the word was blocked and not merely slow.
     for source, target in (("b", "c"), ("c", "b"), ("a", "c"), ("c", "a")):
         talk.arrives(source, target)
     if talk.lan.kind == "loopback":

@@ -1,4 +1,4 @@
-"""A session with a long text whose verifier dies, or hands over what it has computed: the stream stays the target's."""
+"""A long session's output is unchanged when its verifier crashes or transfers its KV state to another."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_verifier_dies_alone(kind: str, tmp_path: Path) -> None:
 
 
 def test_state_crosses_a_slow_link(kind: str, tmp_path: Path) -> None:
-    """10 Mbit/s: the taker reads from the front what has not come from the end."""
+    """At 10 Mbit/s, the receiver prefills from the start while it fetches blocks from the end."""
     with open_verifiers(kind, tmp_path, SLOW_LINK) as cluster:
         stream = cluster.open(TOKENS)
         stream.until(BEFORE)
@@ -67,7 +67,7 @@ def test_state_crosses_a_slow_link(kind: str, tmp_path: Path) -> None:
 
 @pytest.mark.alone
 def test_a_holder_errs(kind: str, tmp_path: Path) -> None:
-    """One wrong bit under the right digest: the seam shows it, and the text is read instead."""
+    """One wrong bit with a matching digest fails the seam check, so the prefix is recomputed."""
     with open_verifiers(kind, tmp_path, errs=True) as cluster:
         stream = cluster.open(TOKENS)
         stream.until(BEFORE)

@@ -1,6 +1,6 @@
-"""A phone scans the code on its owner's screen and drafts, whatever befalls it. Each has a network namespace.
+"""A phone scans the owner's QR code and drafts in its browser, under various faults, in network namespaces.
 
-The target is a tiny random model with 300 MB of zeros to read for each token, so a tab is truly quicker.
+The target is a tiny random model padded with 300 MB of zero weights, so the browser's draft model really is faster.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ pytestmark = [
 LARGE, SMALL = 400_008, 40_000
 """Widths of the MLPs. The first has no four-bit form, so the target is not its own draft model."""
 PIECE = 4 << 20
-"""The draft model has two of these, and a smaller one."""
+"""The download chunk size. The draft model has two full chunks and a partial one."""
 REAL = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
 NO_OWN_DRAFTER = "--roles leader,verifier,voter"
 """The tab shares the server's cores here, so the planner may rightly prefer a drafter of the server to it."""
 SAMPLED = {"temperature": 0.8, "seed": 7}
 LONG = 120
-"""Tokens of an answer in the middle of which something can happen."""
+"""A response length, in tokens, that leaves time to inject a fault."""
 WATCH = """window.drafted = 0;
 new MutationObserver(() => (drafted += document.getElementById("device-line").textContent.includes("is drafting")))
     .observe(document.getElementById("device-line"), { childList: true })"""
@@ -86,7 +86,7 @@ def drafts_the_targets_own_text(home: Home, phone: Person, question: str = "hell
 
 
 def linked(home: Home, count: int) -> None:
-    """Until the owner sees that so many guests draft."""
+    """Wait until the owner's page shows ``count`` drafting guests."""
     home.owner.browser.until(f"document.body.innerText.split('available to draft').length === {count + 1}")
 
 
@@ -100,7 +100,7 @@ def long_answer(home: Home) -> str:
     return home.alone("the road", LONG, **SAMPLED)
 
 
-# ---------------------------------------------------------------- the scene
+# ---------------------------------------------------------------- normal use
 
 
 def test_by_plain_http(home: Home) -> None:
@@ -191,7 +191,7 @@ def test_with_real_models(tmp_path_factory: pytest.TempPathFactory) -> None:
             drafts_the_targets_own_text(home, phone, "Why is the sky blue?")
 
 
-# ---------------------------------------------------------------- who is a guest
+# ---------------------------------------------------------------- guest identity
 
 
 def test_a_guest_has_a_name_needs_no_second_code_and_is_put_out(home: Home) -> None:
@@ -228,7 +228,7 @@ def test_a_guest_has_a_name_needs_no_second_code_and_is_put_out(home: Home) -> N
 
 
 def test_two_tabs_of_one_guest_take_turns(home: Home) -> None:
-    """The second one is the real browser of somebody who began in a scanner app."""
+    """The user starts in a QR scanner app, and then opens the real browser."""
     with drafting(home) as first:
         with home.browser("phone") as second:
             second.open(first.browser.js("document.getElementById('elsewhere').href"))
@@ -246,7 +246,7 @@ def test_two_tabs_of_one_guest_take_turns(home: Home) -> None:
         first.sees(DRAFTS)
 
 
-# ---------------------------------------------------------------- mishaps
+# ---------------------------------------------------------------- faults
 
 
 def test_a_hidden_tab_a_locked_screen_and_a_lost_wifi(home: Home, long_answer: str) -> None:
@@ -268,7 +268,7 @@ def test_a_hidden_tab_a_locked_screen_and_a_lost_wifi(home: Home, long_answer: s
 
 
 def test_a_network_that_falls_silent(home: Home, long_answer: str) -> None:
-    """No connection is told that it is dead."""
+    """Packets are dropped without closing any connection."""
     with drafting(home) as phone:
         in_mid_answer(phone)
         with home.deaf_after(0):
@@ -326,7 +326,7 @@ def test_storage_that_is_full(home: Home) -> None:
 
 
 def test_memory_that_is_refused(home: Home) -> None:
-    """The page takes all the room that its process has for WebAssembly, and gives it back."""
+    """The page exhausts its process's WebAssembly memory, and then releases it."""
     take = "window.taken = []; try { for (;;) taken.push(new WebAssembly.Memory({ initial: 1 })); } catch {}"
     with scanned(home) as phone:
         phone.browser.js(take)

@@ -1,4 +1,4 @@
-"""What `dsdp sim plan` prints, typed on machines that have nothing but this program."""
+"""Run the commands that `dsdp sim plan` prints on freshly installed machines."""
 
 from __future__ import annotations
 

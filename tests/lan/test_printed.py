@@ -1,7 +1,6 @@
-"""Commands of the guides and of ``--help``, typed as they are printed, each on a machine of its own kind.
+"""Run the commands in the guides and ``--help`` verbatim, each on a suitably prepared machine.
 
-Stand-ins take the place of what a test machine lacks: the test model that of real ones, and small programs that of a
-firewall's and of ``reboot``.
+The test model replaces real models, and stubs replace firewall tools and ``reboot``.
 """
 
 from __future__ import annotations
@@ -34,19 +33,19 @@ pytestmark = [
 PROGRAMS = {
     "sudo": 'exec "$@"',
     "reboot": "echo reboots",
-    # As firewalld: changes of one kind in one call.
+    # Like firewalld, allow only one kind of change per call.
     "firewall-cmd": 'case "$*" in --reload) ;; *--add-port*--add-service*|*--add-service*--add-port*) exit 2 ;; '
     '"--permanent --add-service="*|"--permanent --add-port="*/tcp) ;; *) exit 2 ;; esac',
     "ufw": 'case "$*" in "allow from "*" to any port "*" proto tcp"|"allow "*/udp|"allow "*/tcp) ;; *) exit 2 ;; esac',
 }
 SERVES = {"up": r"Press Ctrl-C", "serve": r"  discovery ", "token": r"for a machine to join at"}
-"""What a command says that then goes on until Ctrl-C."""
+"""The readiness message of each command that runs until Ctrl-C."""
 LAPTOP = bytes(range(1, 33))
 """The node id of examples: it begins with aebagb."""
 
 
 def known(line: str) -> str:
-    """With models and machines that there are here."""
+    """Substitute models and machines that exist in the test."""
     line = re.sub(r"(--draft-model )(smollm2\S*|\./\S+)", rf"\g<1>{drafter(1)}", line)
     line = re.sub(r"(?<![\w/])(smollm2\S*|\./Llama\S+)", TARGET, line)
     line = re.sub(r"up --roles leader,verifier$", rf"\g<0> --model {TARGET}", line)
@@ -55,7 +54,7 @@ def known(line: str) -> str:
 
 
 class Homes:
-    """What a machine has in ``$DSDP_HOME`` before a command is typed: a fresh copy for each."""
+    """Initial contents of ``$DSDP_HOME``. Each command gets a fresh copy."""
 
     def __init__(self, folder: Path, first: Path, joined: Path) -> None:
         self._folder, self._joined, self._count = folder, joined, 0
@@ -117,7 +116,7 @@ def test_they_work_as_printed(machines: Machines) -> None:
 
 
 def newest(first: Terminal) -> Callable[[], str]:
-    """The token that the first machine shows now: each is good for one newcomer."""
+    """Return a getter for the first machine's latest join token. Tokens are single-use."""
     used: list[str] = []
 
     def look() -> str:
@@ -131,7 +130,7 @@ def newest(first: Terminal) -> Callable[[], str]:
 
 
 def type_it(machines: Machines, line: str, environment: dict[str, str]) -> None:
-    """On the second machine. What serves is ended by Ctrl-C."""
+    """Run a command on the second machine. Servers are stopped with Ctrl-C."""
     for part in re.split(r" && ", line):
         words = words_of(part)
         if words[0] != "dsdp":
@@ -144,7 +143,7 @@ def type_it(machines: Machines, line: str, environment: dict[str, str]) -> None:
         terminal = fork(machines, words[1:], environment)
         if words[1] in SERVES and "--fleet" not in words:
             terminal.shows(SERVES[words[1]])
-            terminal.interrupt(130 if words[1] == "token" else 0)  # whose work is not done
+            terminal.interrupt(130 if words[1] == "token" else 0)  # `token` is interrupted before it finishes
         else:
             terminal.ends()
 

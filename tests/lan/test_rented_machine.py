@@ -1,4 +1,4 @@
-"""docs/networking.md, typed as printed on two machines behind NAT. The test model stands in for the real one."""
+"""Run the commands of docs/networking.md verbatim on two machines behind NAT, with the test model."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ pytestmark = [
 ]
 
 MODEL = f"{TARGET}@40,2,2.5 --draft-model {drafter(3, 0.3)}"
-"""Slow enough for drafts from 40 ms away to be in time. The rented machine drafts too, and here worse than the laptop:
-of two drafters that guess alike one rests, and chance decides which.
+"""Slow enough for drafts to arrive over a 40 ms link. The rented machine's drafter is worse than the laptop's, because
+either of two equal drafters could be paused.
 """
 CUT = 60.0
 TOKEN = r"dsdp (?:up|join) (dsdp-join-\S+)\n"
 
 
 class Section:
-    """One of the guide."""
+    """A section of the guide."""
 
     def __init__(self, title: str) -> None:
         self.blocks = BLOCK.findall(manual.section("networking.md", title))
 
     def line(self, machine: str, beginning: str) -> str:
-        """The one command for this machine that begins so."""
+        """Return this machine's only command that starts with ``beginning``."""
         printed = "".join(block for language, block in self.blocks if not language)
         (line,) = re.findall(rf"(?m)^(?:{machine}|both)\$ +({beginning}.*?)(?: +#.*)?$", printed)
         return str(line).replace("smollm2-1.7b", MODEL)
@@ -52,7 +52,7 @@ class Section:
 
 PORT, NGINX, VPN, LESS = map(Section, ("One forwarded port", "HTTPS only", "VPN", "Restrict the laptop"))
 Way = Callable[[Internet], tuple[Section, Terminal]]
-"""Prepares the rented machine. Gives the section that the laptop follows, and `dsdp up` there."""
+"""A connection method: sets up the rented machine, and returns the laptop's guide section and the remote `dsdp up`."""
 
 
 def forwarded_port(internet: Internet) -> tuple[Section, Terminal]:
@@ -98,14 +98,14 @@ def wireguard(internet: Internet) -> tuple[Section, Terminal]:
 
 
 def join(internet: Internet, section: Section, token: str, cloud: Terminal) -> tuple[Terminal, str]:
-    """Gives `dsdp up` on the laptop, and its node's id."""
+    """Join from the laptop, and return its `dsdp up` terminal and node id."""
     laptop = internet.type("laptop", section.line("laptop", "dsdp up").replace("TOKEN", token))
     laptop.shows(r"linked .*leader")
     return laptop, cloud.shows(r"linked +\S+ \((\w+)\) .*drafter")
 
 
 def ask(internet: Internet, question: str) -> tuple[str, dict[str, int]]:
-    """On the laptop: the text, and how many of its tokens each node has drafted."""
+    """Send a prompt from the laptop. Return the text and the number of tokens drafted by each node."""
     answer = json.loads(internet.type("laptop", f"{question} --json").ends())
     return answer["text"], {each["node"]: each["committed"] for each in answer["drafters"]}
 
@@ -148,7 +148,7 @@ def across_a_cut(internet: Internet, question: str, text: str) -> str:
 
 @needs("nginx", "openssl", "tinyproxy", "wg", "wg-quick", "wireguard-go")
 def test_an_answer_crosses_the_link_and_outlasts_a_cut(tmp_path: Path) -> None:
-    """The ways wait most of the time, so they are taken side by side."""
+    """The connection methods run concurrently, because they mostly wait."""
     ways = (forwarded_port, nginx, proxy, wireguard)
     with ThreadPoolExecutor(len(ways)) as pool:
         taken = {way.__name__: pool.submit(follow, way, tmp_path / way.__name__) for way in ways}
@@ -157,7 +157,7 @@ def test_an_answer_crosses_the_link_and_outlasts_a_cut(tmp_path: Path) -> None:
 
 
 def test_a_token_for_less(tmp_path: Path) -> None:
-    """This laptop has room for the target, and would take it with any other token."""
+    """This laptop has enough memory for the target, and would load it with any other token."""
     with open_internet(tmp_path) as internet:
         _, cloud = forwarded_port(internet)
         cloud.shows(TOKEN)

@@ -1,8 +1,8 @@
-"""Streams under the `quorum` profile on a network whose parts fail: the client gets all of it, once, unchanged.
+"""Under the `quorum` profile, the client gets every token once and unchanged despite node and network faults.
 
-Each fault strikes in the middle of a stream and stays until its effect was seen and the stream has gone on under it;
-then it ends, and the stream goes on to its end. Every token is compared with the target alone as it comes. Most
-scenarios run on the best network that there is; the others, and the other networks, with ``-m slow``.
+Each fault starts mid-stream, and lasts until its effect is observed and the stream has advanced. The stream then runs
+to completion. Every token is compared with the target-only output on arrival. Most scenarios run on the most realistic
+network available. ``-m slow`` adds the other scenarios and networks.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ LEADER, FOLLOWER, OTHER = NODES
 BEFORE = 30
 """tokens before a fault"""
 UNDER = 40
-"""tokens under it, once its effect was seen"""
+"""tokens during a fault, after its effect is observed"""
 TOKENS = 160
 BEST = kinds()[0]
 
 
 def everywhere(test: Callable[..., None]) -> Callable[..., None]:
-    """On each kind of network."""
+    """Run a test on every kind of network."""
     return pytest.mark.parametrize("kind", kinds())(test)
 
 
 def mostly(test: Callable[..., None]) -> Callable[..., None]:
-    """On the best kind of network; on the others among the slow tests."""
+    """Run a test on the preferred network, and as a slow test on the others."""
     marks = [pytest.param(kind, marks=() if kind == BEST else pytest.mark.slow) for kind in kinds()]
     return pytest.mark.parametrize("kind", marks)(test)
 
 
 @pytest.fixture(scope="module")
 def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], Cluster]]:
-    """One cluster of each kind that is asked for, for all tests."""
+    """One lazily created cluster per kind of network, shared by all tests."""
     with contextlib.ExitStack() as stack:
         made: dict[str, Cluster] = {}
 
@@ -52,21 +52,21 @@ def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str
 
 @pytest.fixture
 def cluster(clusters: Callable[[str], Cluster], kind: str) -> Cluster:
-    """Up, linked, without faults, whatever the test before has left."""
+    """A running, connected cluster, with the previous test's faults cleared."""
     found = clusters(kind)
     found.mend()
     return found
 
 
 def begin(cluster: Cluster, tokens: int = TOKENS) -> Stream:
-    """A stream of LEADER that is under way."""
+    """Open a stream at LEADER, and wait for its first tokens."""
     stream = cluster.open(LEADER, tokens=tokens)
     stream.until(BEFORE)
     return stream
 
 
 def finish(cluster: Cluster, stream: Stream) -> None:
-    """Without the fault, to the end; then the cluster is whole again."""
+    """Once the fault has ended, finish the stream and wait until all nodes are linked."""
     stream.finish()
     cluster.all_linked()
 
@@ -77,7 +77,7 @@ def finish(cluster: Cluster, stream: Stream) -> None:
 @pytest.mark.slow
 @everywhere
 def test_nothing_fails(cluster: Cluster) -> None:
-    """All other tests begin and end so. This one tells a fault of theirs from one that is always there."""
+    """A baseline that separates failures caused by an injected fault from those that always occur."""
     stream = begin(cluster)
     finish(cluster, stream)
 
@@ -129,7 +129,7 @@ def test_a_follower_hangs(cluster: Cluster) -> None:
 @pytest.mark.slow
 @mostly
 def test_both_followers_hang(cluster: Cluster) -> None:
-    """Without a majority nobody goes on; with one again, somebody does."""
+    """The stream stalls without a majority, and resumes when one returns."""
     stream = begin(cluster)
     for machine in (FOLLOWER, OTHER):
         cluster.processes[machine].stop()
@@ -143,7 +143,7 @@ def test_both_followers_hang(cluster: Cluster) -> None:
 @pytest.mark.slow
 @mostly
 def test_rolling_restarts(cluster: Cluster) -> None:
-    """Each node leaves in good order and comes back; one of them led, so somebody else does now."""
+    """Each node restarts gracefully. One of them was the leader, so leadership must change."""
     stream = begin(cluster, 2 * TOKENS)
     for machine in NODES:
         with cluster.slow():
@@ -232,7 +232,7 @@ def test_leader_and_follower_are_parted(cluster: Cluster) -> None:
 @pytest.mark.slow
 @everywhere
 def test_the_leader_is_parted_from_both_followers(cluster: Cluster) -> None:
-    """The client still hears it, but it may not commit (clause Q-43)."""
+    """The leader can still reach the client, but must not commit (clause Q-43)."""
     stream = begin(cluster)
     cluster.lan.part(LEADER, FOLLOWER)
     cluster.lan.part(LEADER, OTHER)
@@ -293,7 +293,7 @@ def test_a_delay_and_the_leader_is_killed(kind: str, tmp_path_factory: pytest.Te
 
 
 def strike(cluster: Cluster, rng: random.Random) -> str:
-    """Some fault that leaves a majority of nodes; says which."""
+    """Inject a random fault that leaves a majority, and return its description."""
     machine, other = rng.sample(NODES, 2)
     end = rng.choice((other, READER))
     match rng.choice(("kill", "stop", "unplug", "cut to", "cut from", "part")):
@@ -326,7 +326,7 @@ def test_storm(cluster: Cluster, seed: int) -> None:
     for number in range(10):
         if number == 9:
             cluster.lan.lose(0.03)
-        # A creeping stream gives nodes the time to notice; a quick one catches them before they do.
+        # A slow stream lets nodes detect the fault. A fast one exercises them before they do.
         with cluster.slow() if rng.random() < 0.5 else contextlib.nullcontext():
             print(f"seed {seed}, after {len(stream.tokens)} tokens: {strike(cluster, rng)}")
             stream.more(rng.randrange(10, UNDER // 2))

@@ -1,4 +1,4 @@
-"""Commands as they are printed, typed on machines that have nothing but this program."""
+"""Run documented commands verbatim on freshly installed machines."""
 
 from __future__ import annotations
 

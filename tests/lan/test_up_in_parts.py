@@ -1,7 +1,7 @@
-"""A model that fits into none of three machines: what `dsdp up` says on each of them, and an answer over HTTP.
+"""Splitting a model that is too large for each of three machines: the output of `dsdp up`, and an HTTP response.
 
-``make slow ARGS=tests/lan/test_up_in_parts.py`` runs it with a small model, and with SmolLM2-1.7B-Instruct out of this
-machine's own cache. Each machine has a control group with memory for half of the model, where one can be made.
+``make slow ARGS=tests/lan/test_up_in_parts.py`` runs it with a small model, and with SmolLM2-1.7B-Instruct from the
+local cache. Where possible, a cgroup limits each machine's memory to half of the model.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ HEAVY, LAYERS, WIDE = "acme/heavy", 6, 160_000
 LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 RELATIVES = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
 PIECES = [f" word{number}" for number in range(40)]
-"""More than `dsdp up` asks for when it tries draft models: none comes twice, and `ngram` guesses none."""
+"""More tokens than `dsdp up` generates to evaluate draft models, so none repeats and `ngram` predicts none."""
 TOKENS = 30
 LOADED = 1200.0
-"""Seconds within which gigabytes are fetched and loaded."""
+"""Timeout in seconds for downloading and loading several gigabytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,15 +46,18 @@ class Joined:
     model: str
 
     def ask(self) -> str:
-        """Over HTTP."""
+        """Request a response over HTTP."""
         api = self.terminals[0].shows(r"API +(http\S+)")
         return self.machines.ask("one", api, self.model, TOKENS)[0]
 
 
 @contextlib.contextmanager
 def joined(folder: Path, model: str, served: str, memory: int, last: str = "") -> Iterator[Joined]:
-    """The first machine begins, and two more join with the line that it prints. `served`: what the model is called
-    then; `memory`: bytes that each machine has; `last`: options of the third one.
+    """Start one machine, and join two more with the command that it prints.
+
+    :param served: the name under which the model is served.
+    :param memory: bytes per machine.
+    :param last: options for the third machine.
     """
     with contextlib.ExitStack() as stack:
         stack.callback(shutil.rmtree, folder, ignore_errors=True)  # gigabytes; pytest would keep them for three runs

@@ -1,6 +1,6 @@
-"""Types many commands on a machine of a LAN without a new interpreter for each: ``dsdp`` begins in a warm copy.
+"""Run many ``dsdp`` commands on a LAN machine without starting an interpreter for each.
 
-A server of :mod:`multiprocessing` has read the program once, and forks for each command.
+A :mod:`multiprocessing` fork server imports the program once, and forks for each command.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from tests.lan.terminals import Terminal
 PRELOADED = ("reference_nodes.cli.main", "reference_nodes.cli.up_command", "reference_nodes.cli.serve_command",
              "reference_nodes.node", "reference_nodes.http", "dsdpmodels.loading", "dsdpmodels.tm1")  # fmt: skip
 NEW_NETWORK, NEW_MOUNTS, DETACH, SLAVES = 0x4000_0000, 0x2_0000, 2, 1 << 14 | 1 << 19
-"""Of Linux's setns, unshare, umount2 and mount."""
+"""Flags for Linux's setns, unshare, umount2 and mount."""
 
 context = multiprocessing.get_context("forkserver")
 
 
 def enter(namespace: str) -> None:
-    """As ``ip netns exec`` does: the network, and the system's files about it. Raises OSError."""
+    """Enter a network namespace and mount its system files, like ``ip netns exec``. Raises OSError."""
     libc = ctypes.CDLL(None, use_errno=True)
 
     def check(code: int) -> None:
@@ -42,7 +42,7 @@ def enter(namespace: str) -> None:
 
 
 def begin(namespace: str, words: Sequence[str], environment: Mapping[str, str], typed: str, out: str) -> None:
-    """The program itself, in a process of its own."""
+    """Run ``dsdp`` in the forked process."""
     os.setsid()
     signal.signal(signal.SIGINT, signal.default_int_handler)  # tests that run in the background ignore Ctrl-C
     told = os.open(out, os.O_WRONLY)
@@ -61,7 +61,7 @@ def begin(namespace: str, words: Sequence[str], environment: Mapping[str, str], 
 
 
 class Forked(Terminal):
-    """One command, as :class:`~tests.lan.terminals.Terminal` shows it."""
+    """A forked command with the interface of :class:`~tests.lan.terminals.Terminal`."""
 
     def __init__(
         self, namespace: str, words: Sequence[str], environment: Mapping[str, str], typed: str, out: Path

@@ -20,7 +20,7 @@ ROLES = {LEADER: "leader", FIRST: "verifier", SECOND: "verifier", READER: "clien
 PROMPT = [token % 500 for token in range(7, 4007)]
 FORWARD = 0.02
 READS = 0.01
-"""Seconds for 64 positions: a CPU takes ten times as long with a small model."""
+"""Seconds to prefill 64 positions. A small model on a CPU takes ten times as long."""
 
 
 class Verifiers:
@@ -40,7 +40,7 @@ class Verifiers:
         return tails(list(self.processes.values()))
 
     def spawn(self, machine: str, *, errs: bool = False) -> None:
-        """Start a machine's process. ``errs``: its target gives out wrong state."""
+        """Start a machine's process. With ``errs``, it exports corrupted KV state."""
         config: dict[str, Any] = {
             "home": str(self.home),
             "identity": machine,
@@ -82,7 +82,7 @@ class Verifiers:
         return stream
 
     def status(self, machine: str) -> dict[str, Any]:
-        """The status document of a machine that lives."""
+        """Return the status document of a running machine."""
 
         def answer() -> dict[str, Any] | None:
             lines = self.reader.lines[since:]
@@ -99,7 +99,7 @@ class Verifiers:
 
 @contextmanager
 def open_verifiers(kind: str, home: Path, delay: Delay | None = None, *, errs: bool = False) -> Iterator[Verifiers]:
-    """All but the second verifier run. ``errs``: the first gives out wrong state."""
+    """Start all nodes except the second verifier. With ``errs``, the first exports corrupted KV state."""
     authority = init_cluster(home / "cluster", "lan")
     for machine in MACHINES:
         create_identity(authority, home, machine)

@@ -1,4 +1,4 @@
-"""Calls of the page's draft engine in Node.js, in JavaScriptCore's shell and in Firefox."""
+"""Run the browser's draft engine in Node.js, the JavaScriptCore shell and Firefox."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from dsdpmodels.browser import KINDS, Image
 
 Call = tuple[Any, ...]
 """A method of `engine_calls.js`, and its arguments."""
-SECONDS = 150  # after which a program hangs
+SECONDS = 150  # timeout for a hung program
 OFFLINE = {"network.dns.disabled": True, "network.captive-portal-service.enabled": False, "network.proxy.type": 0}
 
 
 def lay_out(folder: Path, image: Image) -> list[Call]:
-    """Write what a tab would fetch. Returns the calls that put all pieces, last first."""
+    """Write the files that a browser would download. Return the calls that load all chunks, in reverse order."""
     folder.mkdir(exist_ok=True)
     shutil.copy(str(resources.files("reference_nodes.http") / "page" / "draft-engine.js"), folder)
     shutil.copy(Path(__file__).with_name("engine_calls.js"), folder)
@@ -64,19 +64,19 @@ def _node() -> tuple[str, ...]:
 
 
 def in_node(folder: Path) -> Any:
-    """What `play` reports of the folder's job."""
+    """Run the folder's job in Node.js, and return the report of `play`."""
     script = 'import { readFile } from "node:fs/promises";\nconsole.log(JSON.stringify(await play(readFile)));'
     return _printed(folder, script, *_node())
 
 
 def in_jsc(folder: Path, *options: str) -> Any:
-    """The same in Safari's engine."""
+    """Run the folder's job in JavaScriptCore, Safari's engine."""
     script = 'print(JSON.stringify(await play(async (name) => readFile(name, "binary"))));'
     return _printed(folder, script, _program("jsc"), *options, "-m")
 
 
 def in_firefox(folder: Path) -> Any:
-    """The same in a worker of Firefox."""
+    """Run the folder's job in a Firefox worker."""
     firefox, reports = _program("firefox", "firefox-esr"), queue.Queue[bytes]()
 
     class Handler(SimpleHTTPRequestHandler):

@@ -1,4 +1,4 @@
-"""All that may happen to the sessions of a target, drawn by a seed; every row is held against the target alone."""
+"""Seeded random scenarios for a target's sessions. Every row of logits is compared with plain decoding."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dsdpmodels.base import TreeRequest
 
 
 class Plain:
-    """A target that sees no draft and never goes back: a text that has not just grown is read anew."""
+    """A reference target without drafts or rollbacks. It recomputes any sequence that is not a pure extension."""
 
     def __init__(self, target: Any) -> None:
         self._target, self._last = target, dict[str, tuple[list[int], bytes]]()
@@ -27,7 +27,7 @@ class Plain:
 
 
 def read(target: Any, key: str, text: Sequence[int], piece: int) -> None:
-    """As a verifier reads a prompt, or a follower what another one has verified."""
+    """Prefill in chunks, as a verifier does for a prompt or a follower for verified tokens."""
     while text and target.prefill(key, text, piece) < len(text):
         pass
 
@@ -41,8 +41,9 @@ def live(
     meanwhile: Callable[[], None] = tuple,
     sessions: str = "abc",
 ) -> int:
-    """The `sessions` get chains and trees, jump back, begin from one another, and are followed and taken over by the
-    other `targets`, until so many rows are compared. Returns their number; none differs.
+    """Run a random scenario, assert that all rows match, and return the number of rows compared.
+
+    The `sessions` verify chains and trees, roll back and fork. The other `targets` follow them and take them over.
     """
     rng, plain, compared = np.random.default_rng(seed), Plain(alone), 0
 
@@ -60,7 +61,7 @@ def live(
             length = int(rng.integers(1, len(texts[other]) + 1))
             target.share(key, other, length)
             texts[key] = texts[other][:length] + words(3)
-        elif what < 0.12:  # the next turn of a chat, whose template has changed the last one's end
+        elif what < 0.12:  # a new chat turn, whose template rewrote the end of the previous one
             target.rename(key, "over")
             target.rename("over", key)
             texts[key] = texts[key][: max(1, len(texts[key]) - rng.integers(0, 12))] + words(rng.integers(1, 30))

@@ -1,4 +1,4 @@
-"""Tiny random models of the architectures that people run, as folders in the form that their makers publish."""
+"""Tiny random models of popular architectures, in their published Hugging Face folder layouts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SHAPE = {
     "bos_token_id": 1, "eos_token_id": VOCABULARY - 1, "pad_token_id": 0,
 }  # fmt: skip
 WINDOWS = {"sliding_window": 32, "layer_types": ["sliding_attention", "full_attention"] * 2}
-# Gates of three and six numbers a row leave some over behind the last whole vector, as real ones of 48 do.
+# Gates with three or six values per row leave a remainder after the last full vector, like real ones with 48.
 DELTA = {
     "layer_types": ["linear_attention", "full_attention"] * 2, "linear_key_head_dim": 16, "linear_value_head_dim": 24,
     "linear_num_key_heads": 3, "linear_num_value_heads": 6,
@@ -42,11 +42,11 @@ TOWER = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "nu
 QWEN_TOWER = {"hidden_size": 32, "intermediate_size": 32, "depth": 1, "num_heads": 2, "out_hidden_size": WIDTH}
 GEMMA_TOWER = TOWER | {"num_key_value_heads": 2, "head_dim": 16, "position_embedding_size": 16}
 E2M1 = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6, -0.0, -0.5, -1, -1.5, -2, -3, -4, -6])
-"""The numbers of MXFP4, by their four bits."""
+"""MXFP4 values, indexed by their four-bit code."""
 
 
 def mxfp4(tensors: Tensors) -> tuple[Tensors, dict[str, Any]]:
-    """As gpt-oss: experts of four bits, with a power of two for every 32. Changes `tensors` to what that means."""
+    """Quantize experts like gpt-oss: four bits, with a power-of-two scale per 32. Rounds `tensors` to match."""
     stored = dict(tensors)
     for name in [name for name in tensors if name.endswith(("experts.gate_up_proj", "experts.down_proj"))]:
         experts, columns, rows = stored.pop(name).shape
@@ -59,7 +59,7 @@ def mxfp4(tensors: Tensors) -> tuple[Tensors, dict[str, Any]]:
 
 
 def fp8(block: int | None) -> Callable[[Tensors], tuple[Tensors, dict[str, Any]]]:
-    """Eight bits with a scale for each square block, as Qwen has it, or for each matrix, as Devstral has."""
+    """Return an FP8 quantizer with a scale per square block (like Qwen) or per matrix (like Devstral)."""
 
     def quantise(tensors: Tensors) -> tuple[Tensors, dict[str, Any]]:
         stored = dict(tensors)
@@ -81,9 +81,9 @@ def fp8(block: int | None) -> Callable[[Tensors], tuple[Tensors, dict[str, Any]]
 class Kind:
     family: str
     text: dict[str, Any] = field(default_factory=dict)
-    """what its text part has beside `SHAPE`"""
+    """text config fields in addition to `SHAPE`"""
     around: dict[str, Any] | None = None
-    """the rest of its configuration, where it sees pictures"""
+    """the outer config of a vision model"""
     quantise: Callable[[Tensors], tuple[Tensors, dict[str, Any]]] | None = None
 
 
@@ -116,7 +116,7 @@ OTHERS = {
         "enable_moe_block": True, "num_experts": 5, "top_k_experts": 2, "moe_intermediate_size": 32,
     }, {"vision_config": GEMMA_TOWER}),
     "gemma-4-31b": Kind("gemma4", LARGE_GEMMA, {"vision_config": GEMMA_TOWER}),
-    # The root of that width scales an embedding. It is whole in the real model too, so no precision rounds it.
+    # The square root of this width scales an embedding. As in the real model it is an integer, so it is exact.
     "gemma-4-e4b": Kind("gemma4", GEMMA | {"hidden_size_per_layer_input": 64, "num_kv_shared_layers": 2}, {
         "vision_config": GEMMA_TOWER,
         "audio_config": {"hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2, "output_proj_dims": 32},
@@ -146,7 +146,7 @@ OTHERS = {
 }  # fmt: skip
 KINDS = HYBRIDS | OTHERS
 WHOLE_ONLY = ("qwen3.8-flash-next", "inkling-2-mini", "gemma-4-e4b")
-"""Their layers hand on more than one row."""
+"""These cannot be split, because their layers pass on more than one hidden state."""
 
 
 def _auto(kind: Kind) -> Any:
@@ -154,8 +154,9 @@ def _auto(kind: Kind) -> Any:
 
 
 def write(name: str, folder: Path, seed: int = 1, **changes: Any) -> Path:
-    """The folder, in bfloat16; `changes` are entries of its text part's configuration. Of a quantised one, `plain`
-    within it has the weights that are meant.
+    """Write a bfloat16 model folder. `changes` overrides its text config.
+
+    A quantized model has its dequantized weights in the subfolder `plain`.
     """
     kind = KINDS[name]
     text = SHAPE | kind.text | changes
@@ -167,7 +168,7 @@ def write(name: str, folder: Path, seed: int = 1, **changes: Any) -> Path:
     for path, weight in model.named_parameters():
         if path.endswith("A_log"):  # heads that remember for hundreds of positions, as trained ones do
             weight.data = torch.linspace(-6, 0, len(weight))
-        elif weight.ndim == 1 or not weight.any():  # ones and zeros: nobody would miss them
+        elif weight.ndim == 1 or not weight.any():  # ones and zeros would hide an unused weight
             weight.data += 0.1 * torch.randn_like(weight)
     write_folder(model.bfloat16(), folder)
     if kind.quantise is not None:
@@ -185,7 +186,7 @@ def config_of(folder: Path) -> dict[str, Any]:
 
 
 def by_transformers(name: str, folder: Path) -> Any:
-    """The whole model in float32, as transformers alone reads and computes it."""
+    """Load the model in float32 with unmodified transformers."""
     kind = KINDS[name]
     with quietly():
         return _auto(kind).from_pretrained(folder / "plain" if kind.quantise else folder, dtype=torch.float32).eval()

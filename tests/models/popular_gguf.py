@@ -1,6 +1,6 @@
-"""Tiny random GGUF files in the architectures that people run, with the keys and shapes of llama.cpp's converter.
+"""Tiny random GGUF files of popular architectures, with the keys and shapes of llama.cpp's converter.
 
-Tensors are written as "name:shape", the length of a row last; a name that ends with a dot is that of a weight.
+Tensors are specified as "name:shape", with the row length last. A name that ends with a dot denotes a weight.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Layout:
     family: str
     splitter: str
     keys: Mapping[str, Any]
-    """behind the family's name, beside `USUAL`"""
+    """keys under the family's prefix, in addition to `USUAL`"""
     layers: list[str]
     top: str = "token_embd.:512x256 output_norm.:256 output.:512x256"
     wide: Mapping[str, list[int]] = field(default_factory=dict)
@@ -230,10 +230,7 @@ SLIDING = [name for name, each in LAYOUTS.items() if WINDOW.keys() & each.keys.k
 
 
 def popular_gguf(folder: Path, name: str, kind: str = "Q4_K", layout: Layout | None = None) -> Path:
-    """The model `name` of `LAYOUTS`, or `layout`, with matrices of the type `kind`, written once.
-
-    Kinds round the same numbers.
-    """
+    """Write `LAYOUTS[name]` or `layout` once, with matrices of the type `kind`. All types quantize the same weights."""
     from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, GGUFValueType, GGUFWriter
 
     path, layout = folder / f"{name}-{kind}.gguf", layout or LAYOUTS[name]

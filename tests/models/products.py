@@ -1,4 +1,4 @@
-"""Rows and weights for the own engine's matrix products, with the largest sums that they allow."""
+"""Inputs and weights for the built-in engine's matrix products, including those with the largest possible sums."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def mxfp4_weights(rng: np.random.Generator, rows: int, depth: int) -> Blocks:
 
 
 def operands(bits: int | str, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
-    """float32 [35, depth] and packed weights. The depth passes a strip, and in sixteen bits ends within a block."""
+    """Return float32 [35, depth] and packed weights. The depth exceeds a strip, and at 16 bits ends mid-block."""
     rng, depth = np.random.default_rng(seed), 392 if bits == 16 else K_DEPTH if bits in PLANES else 2080
     x = rng.standard_normal((max(HEIGHTS), depth), np.float32)
     x[0], x[2], x[3, ::2] = 1, -1, 0

@@ -1,4 +1,4 @@
-"""Tiny random models of the families with blocks, as folders and GGUF files, with what transformers makes of them."""
+"""Tiny random models for the block engine, as folders and GGUF files, with reference logits from transformers."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Tiny:
 
     @cached_property
     def head(self) -> dict[str, torch.Tensor]:
-        """By the names that Qwen's folders have. Its layer is the last one of another such model."""
+        """The draft head's tensors under Qwen's names. Its layer is the last layer of a second random model."""
         if self.family not in (DENSE, MIXTURE):
             return {}
         width, seeded = self.model.config.hidden_size, torch.Generator().manual_seed(2)
@@ -69,12 +69,12 @@ class Tiny:
     @cached_property
     @torch.inference_mode()
     def logits(self) -> np.ndarray:
-        """Of transformers, behind each position of `TEXT`."""
+        """The logits from transformers after each position of `TEXT`."""
         return self.model(input_ids=torch.tensor([TEXT]), use_cache=False).logits[0].numpy()
 
     @torch.inference_mode()
     def guessed(self, text: list[int], guesses: list[int], shift: int = 1) -> np.ndarray:
-        """The head's logits behind a text and some guesses, from the modules of transformers."""
+        """Return the draft head's logits after a text and some drafts, computed with transformers modules."""
         inner, norms = self.model.model, {}
         for name in NORMS:
             norms[name] = copy.deepcopy(inner.norm)
@@ -97,7 +97,7 @@ def target_of(files: ModelFiles, threads: int = 1, engine: str = "own") -> Any:
 
 
 def logits_of(target: Any, text: list[int] = TEXT) -> np.ndarray:
-    """Behind each position of a text."""
+    """Return the logits after each position of a text."""
     (rows,) = target.score([TreeRequest("all", text[:1], text[1:], range(len(text) - 1))])
     found = np.stack([rows.row(node) for node in range(len(text))])
     target.release("all")
@@ -105,5 +105,5 @@ def logits_of(target: Any, text: list[int] = TEXT) -> np.ndarray:
 
 
 def off(found: np.ndarray, wanted: np.ndarray) -> float:
-    """The error of most rows. In a few of a mixture's, two experts are so close that rounding takes the other one."""
+    """Return the error without outlier rows, in which rounding makes a mixture pick another nearly tied expert."""
     return float(np.quantile(np.linalg.norm(found - wanted, axis=-1) / np.linalg.norm(wanted, axis=-1), 0.8))

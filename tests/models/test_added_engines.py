@@ -1,4 +1,4 @@
-"""An engine of another package: the example of docs/extend.md, installed as its page says."""
+"""Engine plugins, using the example package from docs/extend.md."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ HANG = 120.0
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """What pip makes of the page's package, with two broken engines beside it; for this process and its children."""
+    """Lay out the example as pip would, plus two broken engines, for this process and its children."""
     blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
     ((group, entries),) = tomllib.loads(blocks["toml"])["project"]["entry-points"].items()
     entries |= {"gone": "no_such_module", "half": "bigram_engine:Bigram", "own": "no_such_module"}

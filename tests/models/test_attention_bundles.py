@@ -1,4 +1,4 @@
-"""Rows that attend together get the bits that each gets alone."""
+"""Batched attention is bit-identical to attention on single rows."""
 
 from __future__ import annotations
 

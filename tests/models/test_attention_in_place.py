@@ -1,4 +1,4 @@
-"""PyTorch's attention for GPUs, here on the CPU: the logits of the other attention, without its copies and calls."""
+"""The PyTorch engine's in-place GPU attention, run on the CPU: the same logits with fewer copies and calls."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.models.popular_folders import KINDS, write
 ONE = Compute(threads=1)
 TEXT = np.random.default_rng(1).integers(20, 200, 300).tolist()
 TREE = range(30, 37), [0, 0, 0, 0, 1, 2, 5], range(8)
-"""Tokens, parents and nodes of one with four leaves."""
+"""The tokens, parents and nodes of a tree with four leaves."""
 USUAL = ("gemma2", "gpt_oss")
 """With windows and capped scores, and with sinks."""
 
@@ -36,7 +36,7 @@ def files_of(name: str, folder: Path) -> ModelFiles:
 
 
 def trees(draft: Any, length: int) -> np.ndarray:
-    """Logits of two sessions in one forward, twice: the second time behind a branch that was not the first."""
+    """Return the logits of two batched sessions for two passes. The second continues a branch other than the first."""
     texts = {"a": TEXT[:length], "b": TEXT[5:25]}
     calls = [[ExpandRequest(key, text + more, *TREE) for key, text in texts.items()] for more in ([], [31])]
     return np.array([row.logits for call in calls for rows in draft.expand(call) for row in rows])
@@ -49,7 +49,7 @@ def test_logits_are_those_of_the_other_attention(name: str, tmp_path: Path, monk
     draft: Any = load_draft(files_of(name, tmp_path), ONE, 900, 600)
     wanted = trees(draft, 70)
     draft._engine.model._cache.in_place = True
-    for wide in (_in_place.WIDE, 0):  # the second time the places in use are copied
+    for wide in (_in_place.WIDE, 0):  # the second run copies the slots in use
         monkeypatch.setattr(_in_place, "WIDE", wide)
         monkeypatch.setattr(_in_place, "SPARSE", 0)
         draft.release("a"), draft.release("b")
@@ -57,7 +57,7 @@ def test_logits_are_those_of_the_other_attention(name: str, tmp_path: Path, monk
 
 
 class Counting(TorchDispatchMode):
-    """Operations by name, and the numbers of the largest tensor that is made of a cache's."""
+    """Counts operations by name, and the elements of the largest tensor derived from the cache."""
 
     def __init__(self, cache: Any) -> None:
         super().__init__()

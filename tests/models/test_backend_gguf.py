@@ -1,4 +1,4 @@
-"""A GGUF file in its own precision: its blocks are computed with as they lie there."""
+"""Computing directly on the quantized blocks of a GGUF file."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ KINDS = ("Q4_0", "Q4_1", "Q8_0", "Q5_0", "Q4_K", "Q6_K")
 
 
 def quantised(value: np.ndarray, kind: str) -> np.ndarray:
-    """A file's bytes of a matrix; of kinds that `gguf` only reads, those of some other one of about its size."""
+    """Return a matrix's quantized bytes. For types that `gguf` cannot write, return another of similar magnitude."""
     from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, quants
 
     if kind.endswith("_K"):
@@ -45,11 +45,11 @@ def quantised(value: np.ndarray, kind: str) -> np.ndarray:
 
 
 ROUNDED = {"Q4_K": 500, "Q6_K": 250}
-"""Kinds that are not taken as they are: the largest weight over the largest error."""
+"""Types that are requantized, with the ratio of the largest weight to the largest error."""
 
 
 def write(path: Path, kind: str, **others: str) -> Path:
-    """A tiny model whose matrices are of a kind, but for some; the embedding, `token_embd`, is its head too."""
+    """Write a tiny model with matrices of type `kind`, except for `others`. The head is tied to `token_embd`."""
     from gguf import GGMLQuantizationType
 
     matrices = {name: value for name, value in llama_tensors(layers=2).items() if value.ndim == 2}
@@ -112,7 +112,7 @@ def test_products_use_the_weights_of_the_file(
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Q4_0", "Q4_1", "Q8_0"])
 def test_the_code_generation_does_not_matter(kind: str) -> None:
-    rng, width = np.random.default_rng(0), 2112  # more than all tiles take before the next k
+    rng, width = np.random.default_rng(0), 2112  # deeper than one strip of k
     x = rng.standard_normal((13, width)).astype(np.float32)
     data = quantised(rng.standard_normal((70, width)) * np.geomspace(1e-6, 100, 70)[:, None], kind)
     weight = Blocks(kind, data, width)  # scales from the smallest, denormal ones on
@@ -190,7 +190,7 @@ def test_a_file_is_served_in_its_own_precision(
     target = load_target(files)
     weights, of_head, _ = target.profile.dtype.split("; ")
     assert re.findall(r"(\d+)-bit", weights) == layers.split(", ") and f"head: {head}-bit" in of_head
-    assert not (files.path / "model.safetensors").exists()  # nothing was blown up
+    assert not (files.path / "model.safetensors").exists()  # no dequantized copy was written
     rounded = load_target(ModelFiles("llama", "tiny", files.path))  # the same weights as bfloat16
     assert rounded.profile.digest != target.profile.digest
     exact = exactly(files)

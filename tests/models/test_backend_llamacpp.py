@@ -40,7 +40,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(autouse=True)
 def probed_once(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As large models are."""
+    """Cache the probe's result, as for large models."""
     monkeypatch.setenv("DSDP_HOME", str(folder / "home"))
     monkeypatch.setattr(_probe, "MIN_CACHED_MODEL_BYTES", 0)
 
@@ -106,7 +106,7 @@ def test_the_same_tokens_as_transformers(folder: Path, family: str) -> None:
     with torch.no_grad():
         theirs = model_of(family)(torch.tensor([prompt])).logits[0].numpy()
     far = np.abs(ours - theirs).max(1)
-    # The cache is float16. It turns a router's choice between experts that are as good as equal, once in a while.
+    # The float16 cache occasionally flips a router's choice between nearly tied experts.
     assert np.median(far) < 0.02 and (far > 0.05).sum() <= (family == "qwen3_moe")
     first, second = np.sort(theirs)[:, :-3:-1].T
     clear = first - second > 2 * far
@@ -208,7 +208,7 @@ def test_a_single_row_in_a_long_context_is_padded_only_without_reference_kernels
 
 
 def test_a_long_prefill_in_bulk(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As on an accelerator that promises no bits."""
+    """Simulate an accelerator without batch invariance."""
     path, prompt = write(folder, "qwen3", "F16"), tokens(500)
     usual = target_of(path)
     monkeypatch.setattr(loading, "Forward", lambda least, most, *others: Forward(least, most, bulk=loading.BULK))
@@ -223,7 +223,7 @@ def test_a_drafter_expands_the_nodes_it_is_asked_for(folder: Path) -> None:
     draft, target = open_draft(path, "d", ONE, 4096, 2048), target_of(path)
     request = ExpandRequest("s", prompt, [5, 6, 7, 8], [0, 1, 0, 3], [2, 3])
     ((two, three),) = draft.expand([request])
-    assert two.ids is None and draft.counters.rows == 30 + 3  # node 4 is nobody's ancestor
+    assert two.ids is None and draft.counters.rows == 30 + 3  # node 4 is not an ancestor of a requested node
     (rows,) = target.score([TreeRequest("s", prompt, request.tokens, request.parents)])
     for found, node in ((two, 2), (three, 3)):
         assert np.allclose(found.logits, rows.row(node), atol=0.1)

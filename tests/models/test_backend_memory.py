@@ -1,4 +1,4 @@
-"""How much a cache holds: from the memory that is free, within what its sessions can use."""
+"""KV cache sizing: based on free memory, and capped at what the sessions can use."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_limits_of_a_control_group_count(tmp_path, monkeypatch) -> None:
 
 @pytest.mark.parametrize("version", [1, 2])
 def test_the_tightest_group_around_the_process_counts(tmp_path, monkeypatch, version: int) -> None:
-    """A service with MemoryMax=2G and CPUQuota=100% in a slice with less memory and more time."""
+    """A service with MemoryMax=2G and CPUQuota=100%, in a slice with less memory and a higher CPU quota."""
     top, own = tmp_path / "sys", tmp_path / "cgroup"
     own.write_text({1: "4:memory:/a.slice/b.service\n1:cpu,cpuacct:/a.slice\n", 2: "0::/a.slice/b.service\n"}[version])
     where = {"memory": top if version == 2 else top / "memory", "cpu": top if version == 2 else top / "cpu"}
@@ -79,7 +79,7 @@ def test_the_tightest_group_around_the_process_counts(tmp_path, monkeypatch, ver
 
 
 def made_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, files: dict[str, object]) -> None:
-    """A machine with 8 GiB free and 4 GiB of swap, and these files of control groups."""
+    """Mock a machine with 8 GiB free, 4 GiB of swap and these cgroup files."""
     for name, value in (files | {"own": own}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{value}\n")
@@ -156,7 +156,7 @@ def test_what_is_offered_leaves_room_for_a_tree() -> None:
 
 
 def test_drafts_of_others_go_before_any_session_does(tmp_path) -> None:
-    """Two sessions whose prefixes fit: a tree of one never costs the other its prefix."""
+    """If both prefixes fit, one session's tree never evicts the other's prefix."""
     files = ModelFiles("llama", "model", write_model(tmp_path / "model", SMALL))
     target = load_target(files, 50)
     trees = [TreeRequest(key, [1 + key, *range(2, 20)], [5] * 10, range(10)) for key in (0, 1)]
@@ -211,7 +211,7 @@ def test_sessions_share_the_slots_of_what_they_begin_with(tmp_path) -> None:
 
 @pytest.fixture
 def own_group() -> Iterator[dict[str, Path]]:
-    """A control group of this system for memory and one for time, by controller."""
+    """Real memory and CPU cgroups, by controller."""
     found = {}
     try:
         for controller in ("memory", "cpu"):
@@ -232,7 +232,7 @@ def own_group() -> Iterator[dict[str, Path]]:
 
 
 def test_limits_that_the_system_enforces_are_seen(own_group: dict[str, Path]) -> None:
-    """As a container or a service gets them: 300 MB and half a processor."""
+    """Apply container-style limits of 300 MB and half a core."""
     memory_group, cpu = own_group["memory"], own_group["cpu"]
     two = (memory_group / "memory.max").exists()
     (memory_group / ("memory.max" if two else "memory.limit_in_bytes")).write_text(str(300 * MB))

@@ -1,6 +1,4 @@
-"""The PyTorch engine on small random models: bits that depend on the path alone, tokens as transformers generates them,
-and models that it has to refuse.
-"""
+"""The PyTorch engine on small random models: batch invariance, parity with transformers, and unsupported models."""
 
 from __future__ import annotations
 
@@ -36,7 +34,7 @@ from tests.test_backend_identity import campaign
 
 ONE = Compute(threads=1)
 SOME = ("qwen3",)
-"""Of the default tests; one with windows is among those that follow, and test_popular_folders.py has a mixture."""
+"""Families in the default run. Later tests cover sliding windows, and test_popular_folders.py covers a mixture."""
 
 
 def families(*usual: str) -> Any:
@@ -72,7 +70,7 @@ def greedy(target: TargetBackend, prompt: list[int], count: int) -> list[int]:
 
 def test_a_build_without_mkldnn_has_no_quick_sixteen_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: False)
-    monkeypatch.setattr(torch.ops, "mkldnn", None)  # as PyTorch for macOS has it
+    monkeypatch.setattr(torch.ops, "mkldnn", None)  # as in PyTorch for macOS
     assert devices.precision(torch.bfloat16, torch.device("cpu")) is torch.float32
 
 
@@ -92,7 +90,7 @@ def test_rows_equal_decoding_alone_at_length(folders: Any, family: str) -> None:
 
 
 def test_threads_and_heads_that_share_keys_by_threes(tmp_path: Path) -> None:
-    """As in SmolLM2: PyTorch's buffers then begin at odd places."""
+    """As in SmolLM2. PyTorch's buffers are then unaligned."""
     folder = write_random_model("llama", tmp_path, num_attention_heads=6, hidden_size=384)
     assert target_of(folder, compute=Compute(threads=2)).profile.identical
 
@@ -100,7 +98,7 @@ def test_threads_and_heads_that_share_keys_by_threes(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("threads", [2, 4])
 def test_rows_equal_decoding_alone_with_threads(folders: Any, threads: int) -> None:
-    """They share products, and then more rows are needed for equal bits."""
+    """Threads split the matrix products, so identical bits require more rows."""
     several = Compute(threads=threads)
     target = target_of(folders("qwen3"), cache_tokens=180, compute=several)
     assert target.profile.identical and f"threads={threads}\n" in target.profile.text
@@ -163,7 +161,7 @@ def test_the_profile_names_weights_and_configuration(folders: Any, tmp_path: Pat
 
 
 def test_kernels_that_mind_their_neighbours_promise_nothing(folders: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Such as attention in plain products, one for all rows that share a path."""
+    """An example is attention as one matrix product for all rows that share a path."""
 
     def products(queries: Any, keys: Any, values: Any, seen: Any, scaling: float) -> Any:
         scores = (queries @ keys.transpose(1, 2)) * scaling
@@ -183,7 +181,7 @@ def test_a_padded_vocabulary_is_cut(tmp_path: Path) -> None:
 
 
 def test_long_rope_ends_where_other_rows_would_change_it(tmp_path: Path) -> None:
-    """Past that position its frequencies are others for all rows of a forward."""
+    """Beyond that position, the frequencies change for all rows of a forward pass."""
     rope = {"rope_type": "longrope", "rope_theta": 1e4, "short_factor": [1.0] * 32, "long_factor": [4.0] * 32}
     folder = write_random_model("phi3", tmp_path, rope_parameters=rope, original_max_position_embeddings=64)
     target = target_of(folder)

@@ -1,4 +1,4 @@
-"""State that leaves one target and is adopted by another: the same logits, bit for bit, or none of it."""
+"""KV state export and import: imported state gives bit-identical logits, or is rejected entirely."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_logits_after_adopting_have_the_bits_of_computed_ones(make: Make, comput
 
 @pytest.mark.parametrize("length", [320, 319, 257, 256, 70, 1])
 def test_every_adopted_position_can_be_answered_from(make: Make, length: int) -> None:
-    """Also after a rollback into a block, where nobody has computed a hidden state yet."""
+    """Also after a rollback into an imported block, which has no hidden states."""
     prefix, alone = text(320), make()
     other = make()
     other.adopt("s", prefix, 0, blocks_of(alone, prefix, 5))
@@ -82,7 +82,7 @@ def test_adopted_state_is_shared_and_renamed_as_any(make: Make) -> None:
 
 
 def test_state_of_another_text_is_refused_at_the_seam(make: Make) -> None:
-    """Right digests prove transport; the last position, computed again, shows whose state it is (ST-10)."""
+    """Digests only verify transport. The seam check recomputes the last position to verify the content (ST-10)."""
     prefix, other = text(300), make()
     wrong = blocks_of(make(), [*prefix[:255], (prefix[255] + 1) % 200], 4)
     other.prefill("s", prefix, 70)  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""Several threads at one forward: the same bits for any number, whoever comes late."""
+"""Multithreaded forward passes are bit-identical for any thread count and scheduling."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.backend_models import ODD, SMALL, config_of, random_weights
 
 
 def logits(shape: dict[str, int], q4: bool, threads: int, rows: int) -> np.ndarray:
-    """Of a chunk of a prompt, and then of some rows after it."""
+    """Return the logits of a prefill chunk, and then of `rows` more rows."""
     weights = random_weights(shape, 1)
     model = Llama(parse_config(config_of(shape), "config"), weights, 128, 128, q4, threads)
     head = Head(model, model.head_weight(weights))
@@ -65,7 +65,7 @@ def counting() -> Library:
 
 @pytest.mark.parametrize("threads", [1, 2, 5])
 def test_every_part_is_done_once_and_before_the_next_step(threads: int) -> None:
-    """Were a part done twice, left out, or begun before its turn, some count would be another: nothing guards them."""
+    """The counts have no lock, so a repeated, skipped or premature work item would change one."""
     team, count = Team(threads), counting().function("count")
     for length in (1, 2, 3, 19, 400):
         counts = np.zeros(length, np.int64)

@@ -1,4 +1,4 @@
-"""Qwen 3.5 and mixtures of experts in the own engine: against transformers, and bit for bit against themselves."""
+"""Qwen 3.5 and mixtures of experts in the built-in engine: parity with transformers, and batch invariance."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_what_else_a_mixture_may_say(tiny: Tinies, changes: dict[str, Any]) -> N
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3.8-27b", pytest.param("qwen3.6-35b-a3b", marks=SLOW)])
 def test_folders_as_they_are_published(tiny: Tinies, tmp_path: Path, name: str) -> None:
-    """With a part for pictures, and with sizes that fill no vector."""
+    """With a vision tower, and sizes that are not multiples of the vector width."""
     folder = popular_folders.write(name, tmp_path, **({"moe_intermediate_size": 64} if "a3b" in name else {}))
     wanted = popular_folders.by_transformers(name, folder)(input_ids=popular_folders.torch.tensor([TEXT])).logits
     assert off(logits_of(target_of(locate(str(folder)))), wanted[0].detach().numpy()) < 3e-3
@@ -114,7 +114,7 @@ def test_it_drafts(tiny: Tinies) -> None:
 
 
 def in_parts(files: Any, seed: int) -> tuple[Any, Callable[[], None]]:
-    """A target of four layers in three parts, and what now and then loses a stage."""
+    """Return a four-layer target split three ways, and a function that occasionally drops a stage."""
     group = Group(files, [1, 3], 4, compute=Compute(threads=1, cache_tokens=4096, max_context=600))
     rng = np.random.default_rng(seed)
 
@@ -129,7 +129,7 @@ def in_parts(files: Any, seed: int) -> tuple[Any, Callable[[], None]]:
     [(MIXTURE, 150), *(pytest.param(family, 10_000, marks=pytest.mark.campaign) for family in FAMILIES)],
 )
 def test_rows_are_those_of_the_target_alone(tiny: Tinies, family: str, rows: int) -> None:
-    """Two threads, and three parts that lose a stage, follow each other and take over."""
+    """A two-thread target and a split target with stage failures follow each other and take over."""
     files = tiny(family, **({} if family in (DENSE, MIXTURE) else {"num_hidden_layers": 4})).folder
     (parted, lose), alone = in_parts(files, rows), target_of(files)
     assert parted.profile == alone.profile and alone.profile.identical
@@ -207,7 +207,7 @@ def test_so_are_other_tensors_and_types_that_would_grow(tiny: Tinies, tmp_path: 
 
 
 def guesses_of(target: Any, key: str, text: list[int], count: int = 3) -> tuple[list[int], np.ndarray]:
-    """As a verifier asks for them behind a verdict whose own token ends the text; and their logits."""
+    """Return the head's drafts and their logits, as requested after a verdict whose token ends the text."""
     target.score([TreeRequest(key, text[:-3], [text[-3], 7, text[-2], 8], [0, 1, 1, 3])])[0].row(3)
     rows: list[np.ndarray] = []
     guesses = target.guess(key, text, count, lambda row, before: rows.append(row) or int(row.argmax()))
@@ -224,7 +224,7 @@ def guesses_of(target: Any, key: str, text: list[int], count: int = 3) -> tuple[
     ],
 )  # fmt: skip
 def test_the_draft_head_is_that_of_transformers_modules(tiny: Tinies, family: str, form: str) -> None:
-    """No text would show a mistake in it. Also behind rounds, and in a session that begins with another's prompt."""
+    """Head errors never change the output, so compare logits. Also after several rounds and with a shared prefix."""
     made = tiny(family)
     target = {
         "folder": lambda: target_of(made.folder), "parts": lambda: in_parts(made.folder, 0)[0],

@@ -1,4 +1,4 @@
-"""Model files with bytes and values that don't belong there: one error that names the file, never another."""
+"""Corrupted model files always raise the same error type, and the message names the file."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_gguf_file_with_a_few_other_bytes(whole: Path, tmp_path: Path, data: s
     for _ in range(data.draw(st.integers(1, 3))):
         at = data.draw(st.integers(0, 400) | st.integers(0, 12000))
         raw[at] = data.draw(st.sampled_from([0, 1, 255, 128, raw[at] ^ 1]))
-    path = tmp_path / f"{data.draw(st.uuids())}m.gguf"  # a mapped file must not be written anew
+    path = tmp_path / f"{data.draw(st.uuids())}m.gguf"  # a mapped file must not be overwritten
     path.write_bytes(raw[: data.draw(st.none() | st.integers(0, 12000))])
     try:
         file = GgufFile(path)
@@ -79,7 +79,7 @@ DEEP = "[" * 100_000
 
 
 def test_what_is_nested_too_deeply_is_refused_by_name(whole: Path, tmp_path: Path) -> None:
-    """Python ends that with a RecursionError, which is no ValueError."""
+    """Python raises RecursionError here, which is not a ValueError."""
     (tmp_path / "config.json").write_text(DEEP)
     with pytest.raises(UnsupportedModel, match=r"config\.json: .*nested too deeply"):
         read_config(tmp_path)

@@ -1,4 +1,4 @@
-"""The own engine in a browser, against the native one in four bits."""
+"""The built-in engine's browser build, compared with the native four-bit engine."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ from tests.support import tiny_gguf
 
 SEED = 7
 SHAPE = {"layers": 2, "hidden": 128, "heads": 2, "kv_heads": 1, "head_dim": 64, "intermediate": 256, "vocab": 4300}
-"""That of the tiny GGUF files, so that all Llamas here share their kernels."""
+"""The shape of the tiny GGUF files, so that all Llama models here share compiled kernels."""
 PADDED = SHAPE | {"hidden": 96, "heads": 6, "kv_heads": 2, "head_dim": 32, "intermediate": 2080}
 """Rows with padding, three heads together, and a matrix that is deeper than a strip."""
 COMMON, SIZE = 4096, 4250  # the embedding has rows that are no tokens
 TEXT = np.random.default_rng(SEED).integers(0, 256, 45).tolist()
-ENDS = (16, 17, 19, 22, 26, 31, 44, 45)  # of forwards: every height of a tile occurs
+ENDS = (16, 17, 19, 22, 26, 31, 44, 45)  # end positions of the passes, covering every tile height
 LLAMA3 = {"rope_type": "llama3", "rope_theta": 500.0, "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0}
 
 
@@ -47,7 +47,7 @@ def small_pieces_and_no_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, re
 
 
 def embedding(rows: int, hidden: int) -> np.ndarray:
-    """One that four bits hold exactly: the native engine does not round its embedding, and a tab does."""
+    """Return an embedding that is exact in four bits, because only the browser engine quantizes it."""
     whole = np.random.default_rng(SEED).integers(-8, 8, (rows, hidden))
     whole[:, 0::32], whole[:, 1::32] = -8, 7
     return (whole / 16).astype(np.float32)
@@ -87,7 +87,7 @@ def native_logits(name: str, form: str = ":q4", packing: int | None = None) -> n
 
 
 def reading(size: int, text: Sequence[int] = TEXT) -> list[Call]:
-    """The text in scattered slots, and all logits after each forward."""
+    """Return calls that run the text in scattered slots, and fetch all logits after each pass."""
     slots, calls = np.random.default_rng(SEED).permutation(100).tolist(), []
     for first, end in zip((0, *ENDS), ENDS):
         calls += [("forward", text[first:end], slots[:end]), ("likeliest", size, list(range(size)))]
@@ -95,7 +95,7 @@ def reading(size: int, text: Sequence[int] = TEXT) -> list[Call]:
 
 
 def logits_in(results: Sequence[Any]) -> np.ndarray:
-    """Of the calls of `likeliest`, by token."""
+    """Return the logits from the `likeliest` calls, ordered by token."""
     assert not [result for result in results if isinstance(result, str)]
     found = [sorted((each["token"], each["logit"]) for each in result) for result in results if result]
     assert all([token for token, _ in row] == list(range(len(row))) for row in found)
@@ -111,7 +111,7 @@ def check_near(ours: np.ndarray, native: np.ndarray) -> None:
 
 
 def played(tmp_path: Path, image: Image, calls: Sequence[Call], kind: str | None = None) -> list[Any]:
-    """What the calls give in Node.js, once all pieces are there."""
+    """Load all chunks in Node.js, and return the results of the calls."""
     puts = lay_out(tmp_path / "tab", image)
     report = in_node(write_job(tmp_path / "tab", image.manifest, [*puts, *calls], kind))
     assert report["fetched"] == [kind or KINDS[0]]

@@ -1,4 +1,4 @@
-"""The GPUs that each system tells of, and what people are told to type. The systems are made up."""
+"""GPU detection and setup advice on mocked operating systems."""
 
 from __future__ import annotations
 

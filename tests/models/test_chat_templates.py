@@ -1,4 +1,4 @@
-"""Chat templates: which one is used, what it sees as in transformers, and conversations that it would refuse."""
+"""Chat templates: selection, parity with transformers, and conversations that a template rejects."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TALK = [HELLO, {"role": "assistant", "content": "", "tool_calls": [CALL]}, {"rol
 
 
 def both(directory: Path, messages: Any, tools: Any = None, **variables: Any) -> list[int]:
-    """Ids, which are the same in transformers."""
+    """Return the prompt's token ids, and assert that transformers agrees."""
     transformers = pytest.importorskip("transformers")
     theirs = transformers.AutoTokenizer.from_pretrained(directory)
     right = theirs.apply_chat_template(messages, tools, add_generation_prompt=True, return_dict=False, **variables)
@@ -57,7 +57,7 @@ TURNS = "{% for m in messages %}<|im|>{{ m.content }}<|im_end|>{% endfor %}"
 
 @pytest.mark.parametrize("listed", ["added_tokens.json", "special_tokens_map.json", "tokenizer_config.json"])
 def test_control_tokens_are_whole_wherever_they_are_listed(tmp_path: Path, listed: str) -> None:
-    """The vocabulary has them as words that no merges lead to."""
+    """They are in the vocabulary, but no merges produce them."""
     vocabulary = tokenizer_json()["model"]["vocab"]
     ids = {"<|im|>": len(vocabulary), "<|im_end|>": len(vocabulary) + 1}
     other = {"sep_token": "<|im|>"} if listed == "added_tokens.json" else {"additional_special_tokens": ["<|im|>"]}
@@ -89,7 +89,7 @@ def test_the_template_for_tools(tmp_path: Path) -> None:
     text = Text(write_tokenizer(tmp_path, {"chat_template": named}))
     assert text.takes_tools
     assert [text.decode(both(tmp_path, [HELLO], tools))[0] for tools in (TOOLS, None)] == ["h", "t"]
-    # Files of their own count before the configuration.
+    # Template files take precedence over the config.
     (tmp_path / "additional_chat_templates").mkdir()
     (tmp_path / "additional_chat_templates/tool_use.jinja").write_text("e" + body)
     (tmp_path / "chat_template.jinja").write_text("a" + body)
@@ -123,7 +123,7 @@ def test_roles_that_a_template_does_not_take(tmp_path: Path, refuse: str, messag
     assert text.decode(text.encode_chat(messages)) == shown
 
 
-# ---------------------------------------------------------------- templates without an end
+# ---------------------------------------------------------------- runaway templates
 
 
 @pytest.mark.parametrize(
@@ -167,5 +167,5 @@ def test_what_is_far_too_long_is_not_read_to_its_end(tmp_path: Path) -> None:
     with pytest.raises(TooLong, match="over 100 tokens"):
         text.encode_chat([{"role": "user", "content": "the é" * 2000}], most=100)
     assert len(read) == 1 and read[0] <= 800
-    # Letters alone do not say it: the end of a long word may be one token.
+    # The character count is not enough: the end of a long word may be one token.
     assert len(text.encode_chat([{"role": "user", "content": "the" * 40}], most=100)) <= 100

@@ -1,4 +1,4 @@
-"""Which engine computes what."""
+"""Engine selection for each kind of model."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_by_what_the_user_says(engine: str) -> None:
     asked = Compute(engine=engine)
     for model in ("folder", "file"):
         assert choose(FILES[model], asked).engine == engine
-    for model in ("tm-1", "ngram", "draft"):  # beside a target that the word was meant for
+    for model in ("tm-1", "ngram", "draft"):  # the engine option applies to the target, not to these
         assert choose(FILES[model], asked).engine == OWN
 
 

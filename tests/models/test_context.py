@@ -1,4 +1,4 @@
-"""How long texts may be: the default, what limits it, and what people are told to type for more."""
+"""Context length: the default, its limits, and the advice for raising it."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def long(tmp_path: Path) -> str:
 
 
 def started(model: str, **wishes: Any) -> tuple[int, str]:
-    """The context that a verifier offers, and what its node says of it."""
+    """Return the context length that a verifier offers, and the node's message about it."""
     compute = Compute(threads=1, **wishes)
     offer = load_verifier(model, compute=compute).offer
     config = SimpleNamespace(target=model, compute=compute, layers=None)

@@ -1,4 +1,4 @@
-"""The own engine on families beside Llama, against transformers, llama.cpp and its own decoding of single tokens."""
+"""Dense non-Llama families in the built-in engine, against transformers, llama.cpp and single-token decoding."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def folders(tmp_path_factory: pytest.TempPathFactory) -> Any:
     pytest.importorskip("transformers")
     sizes = {
-        "qwen2": {"hidden_size": 224, "num_attention_heads": 14},  # seven for each head of keys, as in its 7B
-        "qwen3": {"head_dim": 128},  # twice as much as its share of the embedding
+        "qwen2": {"hidden_size": 224, "num_attention_heads": 14},  # seven per KV head, as in the 7B model
+        "qwen3": {"head_dim": 128},  # twice hidden_size / heads
     }
 
     @cache
@@ -53,7 +53,7 @@ def logits(target: TargetBackend) -> np.ndarray:
 
 
 def check_close(ours: np.ndarray, theirs: np.ndarray, share: float) -> None:
-    """They differ by a `share` of their spread in the mean, and have the same one on top where it leads by more."""
+    """Assert a mean error below `share` standard deviations, and the same top token wherever it leads clearly."""
     far = np.abs(ours - theirs)
     assert far.mean() < share * theirs.std()
     second, first = np.sort(theirs)[:, -2:].T
@@ -114,9 +114,9 @@ def test_a_gguf_file_is_computed_as_llama_cpp_does(tmp_path: Path, family: str, 
 def test_other_engines_take_the_same_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folders: Any, family: str, engine: str
 ) -> None:
-    """llama.cpp a folder, of which a file is made, and PyTorch a file, of which a folder is made."""
+    """A folder is converted to GGUF for llama.cpp, and a GGUF file to a folder for PyTorch."""
     pytest.importorskip("xllamacpp" if engine == "llama.cpp" else "torch")
-    if engine == "torch":  # in float32 on every processor: where it has bfloat16, rounding alone makes two percent
+    if engine == "torch":  # force float32, because bfloat16 rounding alone causes a 2% error
         monkeypatch.setattr("torch.backends.mkldnn.is_available", lambda: False)
     path = folders(family) if engine == "llama.cpp" else write_family(tmp_path / "tiny.gguf", family, "F16")
     ours, theirs = (logits(load_target(locate(str(path)), compute=Compute(name))) for name in ("own", engine))
@@ -167,7 +167,7 @@ def test_a_window_bounds_the_context(family: str, fields: dict[str, Any], positi
 @pytest.mark.parametrize(
     ("family", "fields", "why"),
     [
-        ("mistral", {}, "sliding_window is 4096"),  # what transformers takes where nothing is said
+        ("mistral", {}, "sliding_window is 4096"),  # the default in transformers
         ("mistral", {"sliding_window": 4096}, "sliding_window is 4096"),
         ("mistral", {"sliding_window": None, "attention_bias": True}, "attention_bias is set"),
         ("qwen2", {"use_sliding_window": True, "max_window_layers": 0}, "sliding_window is 4096"),
@@ -189,7 +189,7 @@ KNOWN = {
     "sliding_window", "attention_bias", "use_sliding_window", "max_window_layers", "layer_types",
     "initializer_range", "use_cache", "attention_dropout", "bos_token_id", "eos_token_id", "pad_token_id",
 }  # fmt: skip
-"""Read, refused, or without a part in the forward, as the tests here and in test_hf_folders.py show."""
+"""Fields that are applied, rejected or irrelevant to inference, as tested here and in test_hf_folders.py."""
 
 
 @pytest.mark.parametrize("family", OTHERS)
@@ -207,12 +207,12 @@ def test_fields_that_are_left_out_mean_what_transformers_takes(family: str) -> N
 
 
 def test_two_functions_have_two_profiles() -> None:
-    """S-16: a Mistral that computes what a Llama computes has its profile; nobody else has."""
+    """S-16: only a Mistral that computes the same function as a Llama shares its numeric profile."""
     weights = {"model.norm.weight": np.ones(4, np.uint16)}
     found = {
         family: function_digest(parse_config(config_of(family, sliding_window=None), "here"), weights)
         for family in FAMILIES
     }
     assert found["mistral"] == found["llama"] and len(set(found.values())) == len(FAMILIES) - 1
-    # As versions before these families named this function.
+    # The digest is unchanged from releases without these families.
     assert found["llama"].startswith("fcee633ce635a2d6")

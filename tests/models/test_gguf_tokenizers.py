@@ -34,12 +34,12 @@ SAMPLES = (
     " ",
 )
 MARKS = "हिन्दी पाठ ไทย"
-"""Letters with marks of their own. llama.cpp's patterns that look for capitals leave these out, unlike the models'."""
+"""Text with combining marks. llama.cpp's case-aware patterns omit them, unlike the models' own patterns."""
 CASED = {"tekken", "gpt-4o", "llama4", "kanana2", "minimax-m2", "talkie"}
 UNCASED = {"cohere2moe", "tiny_aya", "kimi-k2"}
-"""The same, and llama.cpp does not cut before capitals at all."""
+"""For these, llama.cpp also never splits before capitals."""
 NEWER = {"inkling2": "gpt-4o", "pixtral": "tekken"}
-"""Those that the pinned llama.cpp lacks or has wrong, and whose patterns later builds give them."""
+"""Pre-tokenizers that the pinned llama.cpp lacks or gets wrong, mapped to the patterns that later builds use."""
 WORDS = "a e st The 's 'LL 'm 1 23 456 ٣ ½ . , ! / ( _ $ — € 🚲 字 中文 の テ 한 я ก é"
 PIECES = (*WORDS.split(), " ", " ", " ", "  ", "\n", "\n", "\r\n", "\t", "\u00a0")
 
@@ -50,12 +50,12 @@ def data_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def random_texts(seed: int, count: int, splitter: str = "") -> tuple[str, ...]:
-    """Without what llama.cpp cuts otherwise than the model's own pattern does."""
+    """Return random texts, avoiding input that llama.cpp splits differently from the model's own pattern."""
     rng = random.Random(seed)
     joiner = "" if splitter == "afmoe" else "\u200d"
     pieces = PIECES if splitter in CASED | UNCASED else (*PIECES, "É", "\u0301", "ि", joiner)
     texts = ["".join(rng.choices(pieces, k=rng.randint(1, 24))) for _ in range(count)]
-    if splitter in CASED | UNCASED:  # it knows no small letters beyond ASCII
+    if splitter in CASED | UNCASED:  # llama.cpp recognizes only ASCII lowercase letters
         texts = [re.sub(r"(?<=\w)The" if splitter in UNCASED else "(?<=[^ -~])The", "the", text) for text in texts]
     if splitter in UNCASED:
         texts = [text.replace("'LL", "'ll") for text in texts]
@@ -66,7 +66,7 @@ def random_texts(seed: int, count: int, splitter: str = "") -> tuple[str, ...]:
 
 @cache
 def learned(byte_level: bool, pairs: bool = False) -> tuple[list[str], list[str]]:
-    """(tokens, merges) that don't care for words, so that each cut before them shows. `pairs`: of `PIECES`."""
+    """Return (tokens, merges) that cross word boundaries, to expose every split. `pairs` uses pairs of `PIECES`."""
     from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, trainers
 
     tokenizer = Tokenizer(models.BPE())
@@ -225,7 +225,7 @@ def test_the_newer_gemmas_have_merges(tmp_path: Path) -> None:
     fields: dict[str, Any] = {"tokenizer.ggml.model": "gemma4", "tokenizer.ggml.merges": learned(False)[1]}
     lines = tuple(sample for sample in SAMPLES if "\n" not in sample)  # none of their tokens goes beyond a line
     compare(sentence_piece_file(tmp_path / "m.gguf", **fields), lines)
-    wrong = {"tokenizer.ggml.add_bos_token": False}  # as the first files of Gemma 4 have it
+    wrong = {"tokenizer.ggml.add_bos_token": False}  # as in the first Gemma 4 files
     compare(sentence_piece_file(tmp_path / "first.gguf", **fields, **wrong), lines)
 
 
@@ -247,7 +247,7 @@ def test_sentence_piece_as_transformers_converts_it(tmp_path: Path, family: str)
     path = sentence_piece_file(tmp_path / "m.gguf", family)
     ours, reference = text_of(path), theirs(path)
     for sample in (*SAMPLES, MARKS):
-        sample = sample.lstrip(" ")  # a first space more or less is where llama.cpp and transformers differ
+        sample = sample.lstrip(" ")  # llama.cpp and transformers differ on leading spaces
         assert ours.encode(sample, begin=False) == reference.encode(sample, add_special_tokens=False), sample
 
 

@@ -1,4 +1,4 @@
-"""Which models go to a GPU, and how much of them. The GPU and its speed are made up."""
+"""Which models and how many layers are offloaded to a mock GPU."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ from tests.support.tiny_hf import write_folder
 pytest.importorskip("xllamacpp")
 AUTO, GB = Compute(), 10**9
 LARGE = {"Q8_0": 8 * GB}
-"""Weights of a model that is not here."""
+"""The weight sizes of a model that is not downloaded."""
 
 
 @pytest.fixture(autouse=True)
 def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[SimpleNamespace]:
-    """One that llama.cpp finds: four times as fast as the own engine, and ten times as llama.cpp on the CPU."""
+    """A mock llama.cpp GPU: 4 times as fast as the built-in engine, and 10 times as fast as llama.cpp on the CPU."""
     gpu = SimpleNamespace(free=16 * GB, shared=False, times=Times(1, 10, 4), engines={LLAMA_CPP}, races=[])
     monkeypatch.delenv(NO_GPU)
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
@@ -64,7 +64,7 @@ def folder(tmp_path: Path) -> ModelFiles:
 
 @pytest.fixture
 def far(folder: ModelFiles) -> ModelFiles:
-    """A GGUF file of the Llama type, of which the configuration alone is here."""
+    """A Llama GGUF model with only its configuration available locally."""
     (folder.directory / "model.safetensors").unlink()
     return replace(folder, gguf=Path("elsewhere.gguf"))
 
@@ -106,7 +106,7 @@ def test_a_part_goes_there_where_that_is_faster(far: ModelFiles, gpu: Any, monke
     other = replace(far, kind="gguf", refusal="it is no Llama")
     for free, files, engine, share in (
         (8 * GB, far, LLAMA_CPP, 0.88),
-        (4 * GB, far, OWN, 0),  # the rest would be slower than all of it in the own engine
+        (4 * GB, far, OWN, 0),  # partial offload would be slower than the built-in engine
         (4 * GB, other, LLAMA_CPP, 0.41),
         (COMPUTE_BUFFER_BYTES, other, LLAMA_CPP, 0),
     ):
@@ -187,7 +187,7 @@ def test_the_file_for_llama_cpp_is_made_once_listed_and_removed(folder: ModelFil
 
 
 def test_a_joining_machine_is_judged_by_its_gpu(far: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The cluster's model is a GGUF file of the hub, whose name alone tells its size."""
+    """The cluster's model is a GGUF file on the hub, whose size is known only from its name."""
     forecast, timed, said = import_module("reference_nodes.draft_models.forecast"), [], list[str]()
     set_mark(far.directory, {"text_of": "acme/Big-8B-GGUF"})
     monkeypatch.setattr(_benchmark, "locate_text", lambda name: ModelFiles("hf", name, far.path))

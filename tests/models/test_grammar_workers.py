@@ -1,4 +1,4 @@
-"""Grammars run in processes of their own: one that takes too much ends its own answer, and nothing else."""
+"""Grammars run in worker processes, so one that exceeds its limits fails only its own request."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
 
 END = BYTES - 1
 GREEDY = "a?" * 60_000
-"""The library asks for gigabytes at its first mask, and ends the process that does not get them."""
+"""The library allocates gigabytes for this pattern's first mask, and aborts if that fails."""
 EACH_ONCE = 'start: p::0x0\np::_: "" %if is_ones([0:40])\n' + "".join(
     f' | "a" p::set_bit({bit}) %if bit_clear({bit})\n' for bit in range(40)
 )
@@ -55,7 +55,7 @@ def test_a_grammar_that_turns_greedy_in_mid_text_ends_alone(workers: Workers) ->
 
 
 def test_masks_have_a_budget_on_average(workers: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each takes a fifth of a second, which one mask may."""
+    """Each mask takes 0.2 s, which is within the limit for a single mask."""
     matcher, ask, made = regex(workers, "a*"), workers.ask, 0
     monkeypatch.setattr(workers, "ask", lambda *what: ask(*what)._replace(seconds=0.2))
     with pytest.raises(OverBudget):
@@ -120,7 +120,7 @@ def test_without_fork_a_greedy_grammar_ends_alone(without_fork: Workers) -> None
 
 def test_without_fork_the_largest_grammars_give_way(without_fork: Workers, monkeypatch: pytest.MonkeyPatch) -> None:
     class Growing:
-        """A worker that grows by as many MiB as a grammar's text says."""
+        """A worker that allocates the number of MiB given as the grammar's text."""
 
         grown = 0
 

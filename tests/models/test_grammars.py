@@ -1,4 +1,4 @@
-"""Grammars of real tokenizers: whatever they allow leads to a right answer, and no text ends or hangs a node."""
+"""Grammars with real tokenizers: allowed tokens lead to valid output, and no input crashes or hangs a node."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ PLAIN = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": 
 
 
 class Tongue:
-    """An engine, and what its tokens say."""
+    """A grammar engine and the bytes of each token."""
 
     def __init__(self, directory: Path) -> None:
         engine = grammar_engine(directory)
@@ -44,7 +44,7 @@ class Tongue:
         self.engine: LibraryEngine = engine
         self.words = Words(json.loads(engine._files.open().to_str()), engine._files.entries())
         self.bytes = self.words.tokens[:-1]
-        # Else strings hardly ever end, and most of their letters are halves.
+        # Otherwise strings rarely end, and mostly contain partial UTF-8 characters.
         self.weights = np.array([8.0 if data in (b'"', b"}", b"]") else 0.1 + (data < b"\x80") for data in self.bytes])
 
     def open(self, schema: Any, kind: int = GrammarKind.JSON_SCHEMA) -> GrammarMatcher:
@@ -56,7 +56,7 @@ class Tongue:
         return LLTokenizer(TokenizerWrapper(self.words)), Digits(self.bytes)
 
     def near(self, text: str, kind: int = GrammarKind.JSON_SCHEMA) -> LibraryMatcher:
-        """What a worker has, in this process: thousands of masks are quicker so."""
+        """Return an in-process matcher, which is faster than a worker for thousands of masks."""
         tokens, digits = self._library
         return LibraryMatcher(build(tokens, kind, text.encode()), len(self.bytes), (STOP,), digits)
 
@@ -64,7 +64,7 @@ class Tongue:
         return b"".join(self.bytes[token] for token in tokens if token != STOP).decode()
 
     def wander(self, matcher: GrammarMatcher, seed: int, most: int = 300) -> str | None:
-        """A text that the grammar allows, drawn by the seed; None: it was still going on after so many tokens."""
+        """Return a seeded random text that the grammar allows, or None if it exceeds `most` tokens."""
         chance, stream = np.random.default_rng(seed), []
         while len(stream) < most:
             allowed = matcher.allowed(stream)
@@ -83,7 +83,7 @@ class Tongue:
 
 @pytest.fixture(scope="module")
 def tongue(tmp_path_factory: pytest.TempPathFactory) -> Tongue:
-    """Of the kind that Llama 2 has: 290 entries, letters that it lacks are spelled as bytes."""
+    """A Llama 2 style vocabulary with 290 entries and byte fallback."""
     return Tongue(write_tokenizer(tmp_path_factory.mktemp("tiny")))
 
 
@@ -159,11 +159,11 @@ def test_right_instances_are_taken(tongue: Tongue) -> None:
         assert all(takes(tongue, matcher, text) for text in right), group["description"]
 
 
-# ---------------------------------------------------------------- places
+# ---------------------------------------------------------------- matcher states
 
 
 def test_a_place_is_a_function_of_the_stream(tongue: Tongue) -> None:
-    """Whatever was asked before, and on whichever node."""
+    """The state depends on neither earlier queries nor the node."""
     schema = {"type": "array", "items": {"enum": ["the hello", "the hall", 7]}, "maxItems": 3}
     stream = tongue.words('["the hello", 7, "the hall"]')
     moved = tongue.open(schema)
@@ -202,7 +202,7 @@ def test_text_stays_text(tongue: Tongue, text: str) -> None:
 
 @pytest.mark.parametrize("begin", ["", "-3.", '[{"a": '])
 def test_numbers_end(tongue: Tongue, begin: str) -> None:
-    """Whoever would go on with digits for ever has to do something else in the end."""
+    """The grammar limits the number of digits."""
     matcher, (digit,) = tongue.open({}), tongue.words("1")
     long = tongue.words(begin + "1" * MOST_DIGITS)
     assert matcher.allowed(long[:-1])[digit]
@@ -283,7 +283,7 @@ def test_what_is_too_much_is_refused_by_name(schema: dict[str, Any], word: str) 
 
 
 def test_a_pattern_with_too_many_states_ends_its_own_answer(tongue: Tongue) -> None:
-    """It is short, and read in a moment: what it takes shows only in the text. The bound counts states, not seconds."""
+    """The pattern compiles quickly, and is expensive only to match. The limit counts states, not seconds."""
     matcher = tongue.near(json.dumps({"type": "string", "pattern": "^(.*a.{30}|.*b.{30}|.*c.{25}d)$"}))
     text = tongue.words('"' + "".join(random.Random(1).choices("abcd", k=9000)))
     with pytest.raises(GrammarStuck, match="too many states"):
@@ -292,7 +292,7 @@ def test_a_pattern_with_too_many_states_ends_its_own_answer(tongue: Tongue) -> N
 
 
 def test_deep_schemas_do_not_end_the_process(tongue: Tongue) -> None:
-    """The library recurses; a usual stack would run over with 1,000 levels."""
+    """The library recurses, and 1,000 levels would overflow a default stack."""
     assert tongue.say(tongue.open(_deep(1200)).allowed(()).nonzero()[0][:1].tolist()) == "{"
     rules = "\n".join(f"r{n}: r{n + 1}" for n in range(8000))
     matcher = tongue.open(f'start: r0\n{rules}\nr8000: "he"\n', GrammarKind.LARK)

@@ -1,4 +1,4 @@
-"""Hugging Face directories as transformers reads them, or refused by name: fields, tensors and files."""
+"""Hugging Face folders load as in transformers, or fail with an error that names the field, tensor or file."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ FIELDS: dict[str, Any] = {
 }  # fmt: skip
 REFUSED: dict[str, Any] = {"attention_bias": True, "mlp_bias": True, "hidden_act": "gelu"}
 SIZES = {"vocab_size", "hidden_size", "intermediate_size"}
-"""Other ones don't fit the weights."""
+"""Changing these fields would not match the weights."""
 
 
 @pytest.mark.parametrize("field", FIELDS)
@@ -127,7 +127,7 @@ def save(path: Path, tensors: dict[str, Any]) -> None:
 
 
 def shards(directory: Path, seed: int = 0) -> None:
-    """The weights in two parts and their index, in place of model.safetensors."""
+    """Replace model.safetensors with two shards and their index."""
     tensors = random_tensors(seed)
     names, places = sorted(tensors), {}
     for number, part in enumerate((names[::2], names[1::2]), 1):
@@ -304,7 +304,7 @@ def test_files_that_mean_something_else(tmp_path: Path) -> None:
 
 
 def test_two_functions_have_two_profiles(tmp_path: Path) -> None:
-    """S-16. Whatever of the configuration the forward reads is in the digest; what it does not read is not."""
+    """S-16: the digest covers exactly the config fields that the forward pass uses."""
     weights = {"model.norm.weight": np.ones(4, np.uint16)}
 
     def digest(**fields: Any) -> str:
@@ -352,7 +352,7 @@ def test_powers_are_rounded_correctly() -> None:
 
 
 def test_the_table_of_known_models_stays(tmp_path: Path) -> None:
-    """As numpy computes it on the machines that most people have."""
+    """The expected values are NumPy's on common hardware."""
     for theta in (10000.0, 100000.0, 500000.0):
         frequency = theta ** -(np.arange(0, 64, 2) / 64)
         angle = np.arange(2048.0)[:, None] * frequency

@@ -1,4 +1,4 @@
-"""Models of a Hugging Face hub, which is a small one on loopback here: fetched, found, and refused in one line."""
+"""Model downloads, lookups and one-line errors, against a mock Hugging Face hub on loopback."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_short_names(hub: Hub) -> None:
 
 
 def test_a_push_does_not_mix_two_revisions(hub: Hub, tmp_path: Path) -> None:
-    """It comes between the listing and the files."""
+    """The push happens between the listing and the downloads."""
     write_folder(tmp_path / "pushed" / "acme" / "tiny", seed=1, rope_theta=5000.0)
     first, second = hub.folder / "acme" / "tiny", tmp_path / "pushed" / "acme" / "tiny"
     hub.pushed["1" * 40] = tmp_path / "pushed"

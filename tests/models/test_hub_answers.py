@@ -1,4 +1,4 @@
-"""What is asked of a hub, and what is made of its answers: waits, addresses, tokens, proxies, indexes, revisions."""
+"""Hub requests and responses: retry delays, URLs, tokens, proxies, indexes and revisions."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def waits(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 def machine(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What follows happens on a machine with this disk."""
+    """Switch to a simulated machine whose files are in ``folder``."""
     monkeypatch.setenv("DSDP_HOME", str(folder / "home"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(folder / "cache"))
 
@@ -55,7 +55,7 @@ def layer(name: str = NAME) -> ModelFiles:
 
 
 def answer_with(hub: Hub, method: str, file: str, *answers: Answer) -> None:
-    """The next such requests get these answers."""
+    """Queue responses for the next matching requests."""
     left = list(answers)
 
     def meddle(request: Handler, answer: Answer) -> Answer:
@@ -81,7 +81,7 @@ def test_tries_are_counted_from_the_last_byte_that_came(hub: Hub, waits: list[fl
 
 
 def test_why_a_pull_failed_is_said(hub: Hub, waits: list[float], caplog: pytest.LogCaptureFixture) -> None:
-    """A tokenizer is no model; for one that is here, a warning is enough."""
+    """A cached tokenizer is not a cached model. If the model is cached, a warning is enough."""
     locate_text(NAME)
     hub.broken = True
     with pytest.raises(ModelError, match=r"acme/tiny: cannot be downloaded from http\S+: the server returned 500 Int"):
@@ -258,7 +258,7 @@ def test_layers_outlive_a_history_that_was_squashed(hub: Hub) -> None:
 
 @pytest.fixture
 def proxies(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., None]]:
-    """Sets these variables and no others for proxies, and has the hub's client heed them."""
+    """Set exactly these proxy variables, and make the hub client use them."""
     usual = huggingface_hub.get_session()
 
     def use(**variables: str) -> None:
@@ -272,7 +272,7 @@ def proxies(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., None]]:
 
 
 def test_all_requests_go_through_a_proxy(hub: Hub, proxies: Callable[..., None]) -> None:
-    with serving(hub.folder) as proxy:  # which answers by the path, whatever host is asked for
+    with serving(hub.folder) as proxy:  # it routes by path and ignores the host
         proxies(HTTP_PROXY=proxy.url)
         assert layer() and pull(NAME)
     assert proxy.asked and not hub.asked

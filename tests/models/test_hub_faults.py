@@ -1,6 +1,6 @@
-"""A hub that fails, lies about ranges, stalls or moves its revision at each request of a download, and a second try.
+"""Inject an error, wrong range, stall or new revision at each request of a download, and then retry.
 
-What comes of it is the files of one revision, or a sentence that says what happened.
+The result must be the files of a single revision, or a clear error.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ FOREVER = 1000
 
 
 def other_range(answer: Answer, moved: int, longer: int) -> Answer:
-    """Other bytes, and a Content-Range that says so."""
+    """Return a different byte range, with a matching Content-Range."""
     found = re.fullmatch(r"bytes (\d+)-(\d+)/(\d+)", answer.headers.get("Content-Range", ""))
     if found is None:
         return answer
@@ -51,7 +51,7 @@ def other_range(answer: Answer, moved: int, longer: int) -> Answer:
 
 
 def of_a_file(make: Callable[[Handler, Answer], Answer]) -> Callable[[Handler, Answer], Answer]:
-    """A fault that only the content of a file can have."""
+    """Restrict a fault to responses with file content."""
 
     def meddle(request: Handler, answer: Answer) -> Answer:
         content = request.command == "GET" and answer.status in (200, 206) and "/api/" not in request.path
@@ -80,9 +80,9 @@ PASSING: dict[str, Callable[[Handler, Answer], Answer]] = {
     "another size": of_a_file(lambda request, answer: other_range(answer, 0, 1)),
     "whole file": of_a_file(lambda request, answer: request.file(ranges=False)),
 }
-"""Faults that a download outlives where they come once."""
+"""Faults that a download survives if they occur once."""
 MOVES = ("pushed", "replaced", "squashed")
-"""A second revision comes, and the first one stays; is answered for with the second; is not known any more."""
+"""After a new revision, the old one is still available, is served with the new content, or is gone."""
 FAULTS = (*PASSING, *MOVES)
 SAID = re.compile(
     r"acme/\S+( has changed on the hub: run `dsdp models --remove| changed on the hub during|: \S+ failed its checksum"
@@ -93,7 +93,7 @@ SAID = re.compile(
 
 @pytest.fixture(scope="module")
 def revisions(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
-    """Two, whose files have equal names and sizes: a model in two parts, and one in a .gguf file."""
+    """Two revisions with equal file names and sizes. Each has a two-shard model and a .gguf file."""
     found = [tmp_path_factory.mktemp("revision") for _ in range(2)]
     for seed, top in enumerate(found):
         folder, tensors = write_folder(top / NAME, seed, rope_theta=10000.0 + seed), random_tensors(seed)
@@ -153,7 +153,7 @@ def layers(revisions: list[Path], fetch: bool) -> None:
 
 
 Kind = Callable[[list[Path], bool], None]
-"""Fetches, or only looks what is there, and asserts that it is of one revision."""
+"""Downloads files or only inspects the cache, and asserts that they belong to one revision."""
 KINDS: tuple[Kind, ...] = (whole, gguf, gguf_text, pinned, layers)
 
 
@@ -172,9 +172,9 @@ class Rig:
     count: int = 0
 
     def before(self, request: Any) -> None:
-        """In the client, which gives up on a stall at once instead of after its time limit."""
+        """A client hook that makes a stalled request time out immediately."""
         if "/acme/" not in request.url.path:
-            return  # what the client asks for itself, once in a process
+            return  # the client's own request, made once per process
         fault, self.count = self.plan.get(self.count, ""), self.count + 1
         limits = request.extensions["timeout"]
         assert None not in limits.values(), "a request without a time limit"
@@ -186,7 +186,7 @@ class Rig:
             self.hub.squashed |= {COMMIT} if fault == "squashed" else set()
 
     def run(self, kind: Kind, store: bool, plan: Mapping[int, str]) -> int:
-        """A try with these faults, and one without. Returns the number of requests of the first."""
+        """Download with these faults, and again without. Return the first attempt's request count."""
         print(kind.__name__, f"store={store}", dict(list(plan.items())[:6]))
         shutil.rmtree(self.folder, ignore_errors=True)
         self.hub.revisions, self.hub.squashed = {COMMIT: self.revisions[0]}, set()
@@ -254,7 +254,7 @@ def test_some_requests_fail_in_some_way(rig: Rig, kind: Kind) -> None:
 
 @pytest.mark.slow
 def test_the_last_range_of_a_layer_fails_in_each_way(rig: Rig) -> None:
-    """No digest would tell of it later."""
+    """No later digest check would detect it."""
     last = rig.run(layers, False, {}) - 1
     for fault in FAULTS:
         assert rig.run(layers, False, plan_of(fault, last, 1)) > last, "the fault came"

@@ -1,4 +1,4 @@
-"""Some layers of a model of the hub: their tensors alone are fetched, into files that have holes for the others."""
+"""Partial downloads: only the tensors of the requested layers are fetched, into sparse files."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_a_stage_fetches_its_own_tensors(hub: Hub, tmp_path: Path) -> None:
     assert len(said) == 1 and said[0].startswith("downloading layer 1 of acme/tiny, which takes 1 MB; ")
     assert not Path(constants.HF_HUB_CACHE).exists(), "the hub's cache has whole files only"
 
-    hub.broken = True  # what is here is enough
+    hub.broken = True  # the local files are enough
     assert obtain_layers("acme/tiny", lambda files: only(1)) == locate_some("acme/tiny") == files
     whole = locate(str(hub.folder / "acme" / "tiny"))
     assert load_stage(files, only(1), SMALL).held.digests == load_stage(whole, only(1), SMALL).held.digests

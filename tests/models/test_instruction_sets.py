@@ -1,4 +1,4 @@
-"""Each of x86's instruction sets gives the bits of the code for a processor without any. ARM: tests/platforms."""
+"""Kernels for each x86 instruction set are bit-identical to the generic ones. tests/platforms covers ARM."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch, bits: int, optio
 @pytest.mark.usual("6")
 @pytest.mark.parametrize("bits", PLANES)
 def test_k_quants_are_what_the_package_gguf_reads(bits: int) -> None:
-    """Also where the rows fill no panel. What is left is the rounding of a row to bytes."""
+    """Also with a partial panel. The remaining error comes from quantizing the input to 8 bits."""
     weights, x = k_quant(bits, np.random.default_rng(bits), COLUMNS - 3), operands(bits)[0]
     packed, plain = pack_planes(bits, [weights[:64], weights[64:]], aligned), weights.floats()
     found = multiplied(compile_product(bits).function("gemm"), x, packed)

@@ -1,4 +1,4 @@
-"""A model's weights are packed once: who else asks for them waits or maps them, and nobody is served old ones."""
+"""The cache of packed weights ("forms"): one loader packs, others wait or map, and stale entries are never used."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from dsdpmodels.own.quantised import pack_q4
 from tests.backend_models import SMALL, random_weights, write_model
 
 SIZE = 501_760
-"""Bytes of the small model's four-bit form."""
+"""Size in bytes of the small model's packed four-bit weights."""
 
 
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A data directory in which the forms of small models are kept too."""
+    """A data directory that caches packed weights even for small models."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
     return tmp_path / "home"
@@ -41,7 +41,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def made(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
-    """The folders that were made, one for each time."""
+    """Record the folder of each packing run."""
     found: list[Path] = []
     make = kept.Form._make
 
@@ -54,13 +54,13 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
 
 
 def logits(path: Path, say: Callable[[str], None] = lambda text: None) -> np.ndarray:
-    """Of the four-bit form, after a few tokens."""
+    """Return the four-bit model's logits after a few tokens."""
     target = load_target(locate(f"{path}:q4"), cache_tokens=64, say=say)
     return target.score([TreeRequest("s", [1, 2, 3, 4])])[0].row(0).copy()
 
 
 def forms() -> list[shelf.Stored]:
-    """Those that `dsdp models` lists."""
+    """Return the packed weights that `dsdp models` lists."""
     return [model for model in shelf.stored() if model.name.endswith(":q4")]
 
 
@@ -92,7 +92,7 @@ def test_it_is_made_once_with_the_bits_of_one_that_is_not_kept(
 def test_a_form_of_an_earlier_version_is_found(
     home: Path, made: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is called by another digest of the same weights."""
+    """That version named the entry with a different digest of the same weights."""
     monkeypatch.setenv(PACKING, "1")
     path = write_model(tmp_path / "model", SMALL)
     expected = logits(path)
@@ -203,7 +203,7 @@ def test_a_copied_data_directory_is_read_once_and_used(
 def test_other_weights_under_the_same_name_are_noticed(
     home: Path, made: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dsdpmodels.files.hf_files.LARGE", 0)  # digests are kept, as of large files
+    monkeypatch.setattr("dsdpmodels.files.hf_files.LARGE", 0)  # cache digests, as for large files
     path = write_model(tmp_path / "model", SMALL)
     before, profile = logits(path), load_target(locate(str(path))).profile
     write_safetensors(path / "model.safetensors", random_weights(SMALL, seed=2))
@@ -260,7 +260,7 @@ def test_what_cannot_be_kept_works_all_the_same(
 
 
 def test_packed_weights_change_with_the_layout_only() -> None:
-    """Whoever packs four bits in another way raises `kept.LAYOUT`: files of today are then made anew."""
+    """A change to four-bit packing must increment the weight cache's `LAYOUT`, so that old files are rebuilt."""
     weight = (np.arange(70 * 96, dtype=np.uint32) * np.uint32(2654435761)).astype(np.float32) / 2**32 - np.float32(0.5)
     digest = hashlib.sha256(pack_q4(weight.reshape(70, 96), 128)).hexdigest()
     assert {kept.LAYOUT: digest[:16]} == {1: "3e631be11255afd1"}

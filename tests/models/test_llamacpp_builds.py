@@ -1,4 +1,4 @@
-"""A build of llama.cpp that the user names. With DSDP_LIBLLAMA set, the other tests of llama.cpp run on that build."""
+"""User-supplied builds of llama.cpp. With DSDP_LIBLLAMA set, the other llama.cpp tests use that build."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_structures_of_another_layout_are_refused(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.parametrize("layouts", [MODEL_LAYOUTS, CONTEXT_LAYOUTS], ids=["model", "context"])
 def test_no_layout_is_taken_for_another(layouts: tuple[type[ctypes.Structure], ...]) -> None:
-    """With the defaults that are not checked, as llama.cpp has them."""
+    """Unchecked fields have llama.cpp's defaults."""
     others = {"use_mmap": 1, "pooling_type": -1, "attention_type": -1, "n_threads": 4, "n_threads_batch": 4}
     defaults = structs._MODEL_DEFAULTS | structs._CONTEXT_DEFAULTS | others
     for layout in layouts:

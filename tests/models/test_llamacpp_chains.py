@@ -1,4 +1,4 @@
-"""Recurrent layers and sliding windows in llama.cpp: the bits of a text that is only ever read, whatever is drafted."""
+"""Recurrent layers and sliding windows in llama.cpp: with any drafts, logits are bit-identical to a plain pass."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def target_of(path: Path, threads: int = 1, sessions: int | None = None, context: int = 4096) -> LlamaCppTarget:
-    """`sessions`: with memory for the state of so many, at the fewest snapshots and marks."""
+    """Load a target. `sessions` sizes its state memory for that many, with the fewest snapshots and checkpoints."""
     with pytest.MonkeyPatch.context() as patch:
         if sessions is not None:
             model = Model(load_library(), path, PROCESSOR)
@@ -49,7 +49,7 @@ def tokens(count: int, seed: int = 1) -> list[int]:
 
 
 def read(target: LlamaCppTarget, key: str, text: Sequence[int], piece: int = 100) -> int:
-    """As a verifier reads a prompt: all but its last token. Returns the rows that it took."""
+    """Prefill all but the last token, as a verifier does. Return the number of rows computed."""
     before = target.counters.rows
     while target.prefill(key, text[:-1], piece) < len(text) - 1:
         pass
@@ -68,7 +68,7 @@ def answer(target: LlamaCppTarget, key: str, text: list[int], rounds: int) -> li
 
 
 class Alone:
-    """The library itself, which reads each text from its beginning and never goes back."""
+    """The reference: llama.cpp itself, which computes each text from the start without rollbacks."""
 
     def __init__(self, path: Path) -> None:
         self._context = Model(load_library(), path, PROCESSOR).open(2048, 1, 31)
@@ -76,7 +76,7 @@ class Alone:
         self.compared = 0
 
     def logits(self, text: Sequence[int]) -> np.ndarray:
-        """Behind each of its tokens."""
+        """Return the logits after each token."""
         self._context.clear()
         found = []
         for start in range(0, len(text), 16):
@@ -89,7 +89,7 @@ class Alone:
         assert self._claims.setdefault(tuple(path), row).tobytes() == row.tobytes(), len(path)
 
     def check(self) -> None:
-        """One reading serves all claims along a text."""
+        """Check all recorded rows along a text with one reference pass."""
         for text in sorted(self._claims, key=len, reverse=True):
             if text in self._claims:
                 for end, row in enumerate(self.logits(text), 1):
@@ -100,7 +100,7 @@ class Alone:
 
 
 def campaign(targets: Sequence[LlamaCppTarget], alone: Alone, seed: int, rows: int, longest: int) -> None:
-    """Three sessions get chains and trees, jump back, begin from one another, and move between the targets."""
+    """Three sessions verify chains and trees, roll back, fork, and migrate between the targets."""
     rng = np.random.default_rng(seed)
     print("seed", seed)
 
@@ -112,7 +112,7 @@ def campaign(targets: Sequence[LlamaCppTarget], alone: Alone, seed: int, rows: i
     while alone.compared < rows:
         key, other = rng.permutation(list(texts))[:2].tolist()
         target, what = targets[serving[key]], rng.random()
-        if what < 0.06 or len(texts[key]) > longest:  # a next turn that parts near the end, or anywhere
+        if what < 0.06 or len(texts[key]) > longest:  # a new turn that diverges near the end, or anywhere
             back = rng.integers(0, rng.choice([min(20, len(texts[key])), len(texts[key])]))
             texts[key] = texts[key][: len(texts[key]) - back] + some(0, 20)
         elif what < 0.08 and isinstance(target, ChainTarget):
@@ -122,7 +122,7 @@ def campaign(targets: Sequence[LlamaCppTarget], alone: Alone, seed: int, rows: i
         elif what < 0.09:
             target.rename(other, key)
             texts[key] = texts[other] + some(1, 3)
-        elif what < 0.25:  # a follower reads along
+        elif what < 0.25:  # a follower catches up
             follower = targets[(serving[key] + 1) % len(targets)]
             have, budget = follower.cached(key, texts[key]), int(rng.choice([1, 7, 40, longest]))
             now = follower.prefill(key, texts[key], budget)
@@ -234,7 +234,7 @@ def test_a_twig_is_computed_when_the_walk_gets_there(folder: Path) -> None:
     target, text = target_of(popular_gguf(folder, QWEN)), tokens(20)
     before = read(target, "s", text)
     (rows,) = target.score([TreeRequest("s", text, tokens(14, 2), [0, 0, 1, *range(3, 14)])])
-    assert len(rows) == 15 and target.counters.rows - before == 1 + MAX_SAVED_STATES[0]  # what snapshots take back
+    assert len(rows) == 15 and target.counters.rows - before == 1 + MAX_SAVED_STATES[0]  # the snapshots' rollback depth
     rows.row(2)
     assert target.counters.rows - before == 1 + MAX_SAVED_STATES[0] + 1
 

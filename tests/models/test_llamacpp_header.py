@@ -1,4 +1,4 @@
-"""What the keys of a GGUF file say before it is loaded: whether llama.cpp serves it, and with how much memory."""
+"""Predicting llama.cpp support and memory use from GGUF metadata, before loading."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_the_estimate_is_what_the_library_keeps(tmp_path: Path, name: str) -> No
     path = popular_gguf(tmp_path, name, "Q8_0")
     guess, true = estimate(read_gguf(path)[0]), Model(load_library(), path, PROCESSOR).footprint()
     assert guess.window == true.window
-    for part in ("whole", "sliding", "state"):  # beside the numbers, a copy has some bytes that say where they were
+    for part in ("whole", "sliding", "state"):  # saved state also has a few bytes of position metadata
         assert getattr(guess, part) == pytest.approx(getattr(true, part), abs=160), part
 
 

@@ -1,4 +1,4 @@
-"""Today's architectures as GGUF files in real nodes: the text of the target alone, and a chat that is read once."""
+"""Current GGUF architectures on real nodes: output equals target-only decoding, and a chat is prefilled once."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def test_a_second_turn_reads_only_what_is_new(tmp_path: Path, name: str) -
         said, _ = await ask(first, 8)
         chat = [*first, *said, *second]
         assert (await ask(chat))[1] == 1 + len(second)  # the last token of an answer is not computed with it
-        chat = [*chat[:-4], *third]  # as a template that drops thoughts does
+        chat = [*chat[:-4], *third]  # like a template that drops reasoning
         answer, rows = await ask(chat)
         assert len(third) <= rows <= DIVERGENCE_MARGIN + len(third)
         assert await ask(chat, domain=bytes(32)) == (answer, len(chat))
@@ -83,7 +83,7 @@ async def test_a_node_asks_for_chains_and_takes_the_sessions_that_it_has_states_
 @pytest.mark.slow
 @pytest.mark.parametrize("name", POPULAR)
 def test_the_demo_says_identical(tmp_path: Path, name: str) -> None:
-    """The same model in other bits drafts for it."""
+    """The drafter is the same model in another quantization."""
     target, draft = (str(popular_gguf(tmp_path, name, kind)) for kind in ("Q8_0", "Q4_K"))
     command = [sys.executable, "-m", "reference_nodes.cli.main", "demo", "--model", target, "--drafters", draft]
     command += ["--engine", "llama.cpp", "--raw", "--prompt", "the rain", "--max-tokens", "40", "--threads", "1"]

@@ -1,4 +1,4 @@
-"""What the llama.cpp backend decides by itself: trees on sequences, caches of sessions, layouts of structures."""
+"""The llama.cpp backend's own logic: mapping trees to sequences, session caches and struct layouts."""
 
 from __future__ import annotations
 

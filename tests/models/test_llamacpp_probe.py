@@ -1,4 +1,4 @@
-"""The probe of llama.cpp finds kernels that differ in any one size, and states that do not come back."""
+"""The llama.cpp invariance probe detects kernels that differ at any one batch size, and faulty state restores."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def target_of(path: Path) -> LlamaCppTarget:
 
 
 def watched(monkeypatch: pytest.MonkeyPatch, odd: Callable[[Sequence[Row]], bool] = lambda rows: False) -> list[int]:
-    """The sizes of all forwards from now on. Those that are `odd` have other last bits."""
+    """Record the size of every forward pass, and perturb the low bits of those that match `odd`."""
     decode, logits, sizes, last = Context.decode, Context.logits, list[int](), [False]
 
     def counting(context: Context, rows: Sequence[Row]) -> None:

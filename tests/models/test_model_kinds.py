@@ -1,4 +1,4 @@
-"""What `locate` makes of the files that people have: which engine can take them, and what is kept on disk."""
+"""How `locate` classifies model files: the engines that support them, and the conversions cached on disk."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def test_a_folder_of_an_older_format_is_made_anew_and_its_weights_stay(
     (folder(files) / converted.MARK).write_text(json.dumps({"format": 1, "gguf_sha256": mark["gguf_sha256"]}))
     config = json.loads((folder(files) / "config.json").read_text())
     (folder(files) / "config.json").write_text(json.dumps(config | {"eos_token_id": 257}))
-    monkeypatch.setattr(converted.GgufFile, "weights", None)  # whoever converts them again fails
+    monkeypatch.setattr(converted.GgufFile, "weights", None)  # make a second conversion fail
     again = locate(str(tmp_path / "m.gguf"))
     assert again == files and Text(folder(again)).eos_ids == (257, 258)
     assert read_weights(folder(again))
@@ -201,7 +201,7 @@ def test_keys_that_say_what_is_true_without_them(tmp_path: Path, fields: dict) -
 
 @pytest.mark.parametrize("length", [8192, 4096])
 def test_rope_divisors_are_llama_3_scaling(tmp_path: Path, length: int) -> None:
-    """llama.cpp stores by what Llama 3 divides each frequency."""
+    """llama.cpp stores Llama 3's scaling as a divisor for each frequency."""
     rope = {"factor": 32.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0}
     turns = length * 500000.0 ** -(np.arange(0, HEAD, 2) / HEAD) / (2 * np.pi)
     blend = np.clip((turns - 1) / 3, 0, 1)
@@ -221,7 +221,7 @@ def test_linear_scaling_is_read(tmp_path: Path) -> None:
 
 
 def test_a_model_in_parts(tmp_path: Path) -> None:
-    """As llama-gguf-split makes them: the keys are in the first."""
+    """As with llama-gguf-split, the metadata is in the first shard."""
     tensors = llama_tensors(seed=3)
     names = sorted(tensors)
     first, second = (tmp_path / f"m-0000{number}-of-00002.gguf" for number in (1, 2))

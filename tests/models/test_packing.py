@@ -1,4 +1,4 @@
-"""Weights as the products read them: what is packed is what plain arithmetic finds, and memory is given back."""
+"""Weight packing matches a plain reference computation, and releases the source's memory."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ SHAPES = [(8, 32), (70, 96), (130, 576)]
 
 
 def weights(shape: tuple[int, int], kind: str) -> tuple[np.ndarray, np.ndarray]:
-    """As they are packed, and as float32."""
+    """Return weights in the packer's input format and as float32."""
     values = np.random.default_rng(sum(shape)).standard_normal(shape).astype(np.float32) / 30
-    values[3, :32], values[5, :32] = 0.25, 0  # groups without a step
+    values[3, :32], values[5, :32] = 0.25, 0  # constant groups, whose scale is zero
     if kind == "float32":
         return values, values
     bits = bf16_bits(values)
@@ -36,7 +36,7 @@ def test_four_bits_are_the_nearest_step(shape: tuple[int, int], kind: str) -> No
     packed = quantised.pack_q4(packed_from, quantised.padded(columns))
     scales = packed[:, :, 0].copy().view(np.float16).reshape(-1, groups, 2, 8)
     step, low = (scales[:, :, i].swapaxes(1, 2).reshape(-1, groups)[:columns] for i in (0, 1))
-    words = packed[:, :, 1:].transpose(0, 3, 1, 2).reshape(-1, groups, 4)  # a column's, of eight k each
+    words = packed[:, :, 1:].transpose(0, 3, 1, 2).reshape(-1, groups, 4)  # per column, with eight k in each word
     halves = np.ascontiguousarray(words).view(np.uint8).reshape(-1, groups, 4, 4)
     q = np.stack((halves & 15, halves >> 4), axis=-2).reshape(-1, groups, 32)
     assert not q[columns:].any(), "columns that pad the matrix weigh nothing"
@@ -101,7 +101,7 @@ def test_other_floats_are_rounded_when_they_are_read() -> None:
 
 
 def resident(file: Path) -> int:
-    """Bytes of a mapped file that count as this process's."""
+    """Return this process's resident bytes of a mapped file."""
     found, inside = 0, False
     for line in Path("/proc/self/smaps").read_text().splitlines():
         words = line.split()
@@ -128,7 +128,7 @@ def test_pages_of_a_file_are_given_back(tmp_path: Path) -> None:
         del data, half
     changed = np.memmap(file, np.uint8, "c")
     changed[:] = 7
-    give_back(changed)  # what is not in the file stays
+    give_back(changed)  # modified pages are preserved
     own = np.full(1 << 20, 7, np.uint8)
     give_back(own)
     assert (changed == 7).all() and (own == 7).all()

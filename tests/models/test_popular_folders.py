@@ -1,4 +1,7 @@
-"""The PyTorch engine on the architectures that people run: hybrids, parts for pictures, quantised weights."""
+"""The PyTorch engine on popular architectures: hybrids, vision models and quantized weights.
+
+Recurrent models roll back by restoring a checkpoint ("mark") and replaying recorded inputs (the "tape").
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ Folders = Callable[[str], Path]
 
 
 def each(names: Any, *usual: str) -> Any:
-    """Those that are not `usual` in `make slow` only."""
+    """Parametrize over ``names``. Those not in `usual` run only in `make slow`."""
     every = [name if name in usual else pytest.param(name, marks=pytest.mark.slow) for name in names]
     return pytest.mark.parametrize("name", every)
 
@@ -71,14 +74,14 @@ def target_of(folder: Path, threads: int = 1, cache_tokens: int | None = 900, ma
 
 
 def draft_of(folder: Path, cache_tokens: int | None = 900, max_context: int = 600) -> Any:
-    """The same rows as a target's, without the time for a probe."""
+    """Load as a draft model, which has the target's logits but skips the slow probe."""
     return load_draft(files_of(folder), ONE, cache_tokens, max_context)
 
 
 @pytest.mark.usual("nemotron-3-nano", "gpt-oss-20b")
 @each(KINDS, "qwen3.6-35b-a3b-fp8", "nemotron-3-nano", "inkling-2-mini", "gpt-oss-20b", "devstral-small-2")
 def test_logits_are_those_of_transformers(folders: Folders, name: str) -> None:
-    """Beyond the windows and the indexer's budget, from marks and from the tape; and the verdict is true."""
+    """Beyond the windows and the indexer's budget, from checkpoints and by replay. Also checks the support verdict."""
     folder, text = folders(name), np.random.default_rng(5).integers(20, VOCABULARY, 75).tolist()
     whole, draft, config = by_transformers(name, folder), draft_of(folder), config_of(folder)
     with torch.inference_mode():
@@ -106,7 +109,7 @@ def test_room_is_needed_for_the_unpacked_weights(folders: Folders, monkeypatch: 
 @pytest.mark.parametrize("name", ["qwen3.8-flash-next", "inkling-2-mini"])
 def test_beyond_one_bucket_of_the_attention(folders: Folders, name: str) -> None:
     text = np.random.default_rng(6).integers(20, VOCABULARY, 300).tolist()
-    text[-2] = VOCABULARY - 1  # where n-grams begin anew
+    text[-2] = VOCABULARY - 1  # n-grams restart at this token
     with torch.inference_mode():
         wanted = by_transformers(name, folders(name))(input_ids=torch.tensor([text]), use_cache=False).logits[0, -1]
     ((found,),) = draft_of(folders(name)).expand([ExpandRequest("s", text)])
@@ -163,7 +166,7 @@ def test_in_parts_with_a_stage_that_is_lost(folders: Folders, name: str) -> None
 
 @pytest.mark.slow
 def test_stages_have_their_marks_where_the_head_has_them(folders: Folders) -> None:
-    """So what the head calls cached holds nobody up, though only one of them has the attention."""
+    """So a prefix that the head reports as cached needs no catch-up, although only one node has attention."""
     files, prompt = locate(str(folders("nemotron-3-nano"))), np.random.default_rng(1).integers(0, 500, 150).tolist()
     group = Group(files, [1, 2], layers_of(files), 9000, compute=ONE)
     target: Any = group.target
@@ -185,8 +188,9 @@ def test_what_cannot_be_cut_says_what_to_do(folders: Folders, name: str) -> None
 
 
 def test_the_probe_finds_gates_behind_the_last_whole_vector(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Made to order, since kernels differ by processor: in odd forwards of over 17 rows, the last row's decay is off by
-    a few bits. That hardly shows in the row itself, and no size that was tried before has it.
+    """Kernels differ by CPU, so inject the fault: perturb the last row's decay in odd-sized passes of over 17 rows.
+
+    It barely affects that row, and none of the previously probed sizes triggers it.
     """
     loaded = draft_of(folders("qwen3.8-27b"))._engine.model
     softplus = torch.nn.functional.softplus
@@ -214,8 +218,8 @@ def test_small_products_in_sixteen_bits_do_not_mind_the_number_of_rows(times: An
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3.8-27b", "qwen3.6-35b-a3b", "glm-4.7-flash"])
 def test_a_promise_holds_whatever_the_gates(folders: Folders, monkeypatch: Any, name: str) -> None:
-    """The probe finds uneven gates of recurrent layers by itself. A router's sigmoid is off too seldom for a probe, so
-    GLM's promise rests on `WholeVectors`.
+    """The probe detects batch-dependent recurrent gates. A router's sigmoid differs too rarely to detect, so GLM's
+    batch invariance relies on `WholeVectors`.
     """
     if name != "glm-4.7-flash":
         monkeypatch.setattr(model, "BatchInvariantMode", nullcontext)

@@ -1,4 +1,4 @@
-"""The floor of a forward, on kernels whose sums depend on sizes and neighbours in known ways."""
+"""Probing the smallest batch-invariant pass size (the "floor"), on mock kernels with known batch dependence."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What published files have and tiny ones lack is honoured, or refused by name."""
+"""Metadata that only published model files have is either applied or rejected with an error that names it."""
 
 import ctypes
 import itertools

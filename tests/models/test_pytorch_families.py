@@ -1,5 +1,6 @@
-"""How far the PyTorch engine reaches: families of transformers that follow the paths of a draft tree, as small random
-models whose windows are shorter than the text.
+"""The transformers families for which the PyTorch engine can verify draft trees.
+
+Each is a small random model whose windows are shorter than the text.
 """
 
 from __future__ import annotations
@@ -61,9 +62,9 @@ FAMILIES = (
     *("minicpm3", "minimax_m2", "ministral", "ministral3", "nanochat", "olmo", "olmo2", "olmo3", "olmoe", "opt"),
     *("persimmon", "phi", "qwen2_moe", "seed_oss", "starcoder2", "vaultgemma"),
 )
-"""Beside those of `dsdp bench models`."""
+"""In addition to the families of `dsdp bench models`."""
 COMPRESSED = ("deepseek_v2", "minicpm3", "glm4_moe_lite")
-"""They compress keys and values, and have as many heads of them as of queries."""
+"""These compress keys and values, and have as many KV heads as query heads."""
 
 
 def small(family: str, **fields: Any) -> Any:
@@ -99,7 +100,7 @@ WINDOWED: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("family", WINDOWED)
 def test_a_window_that_is_longer_than_the_check_counts(family: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Some families tell their masks of it, and not the attention."""
+    """Some families pass the window to their masks, but not to the attention function."""
     fields = WINDOWED[family] | {"sliding_window": 100}
     whole = small(family, **fields)
     text = torch.randint(0, 300, (1, 200), generator=torch.Generator().manual_seed(3))

@@ -1,4 +1,4 @@
-"""Layers of a transformers model on several machines: logits are those of the whole one on a machine of that kind."""
+"""A transformers model split across machines has the same logits as the unsplit model on the same hardware."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_a_part_reads_its_own_tensors_alone(tmp_path: Path) -> None:
 
 
 def without_others(model: Path, copy: Path, part: range) -> Path:
-    """The model with zeros in place of all tensors that a part has no use for."""
+    """Copy the model, and zero every tensor that the layer range does not need."""
     shutil.copytree(model, copy)
     tensors = load_file(model / "model.safetensors")
     kept = {name: value if wanted(name, part) else np.zeros_like(value) for name, value in tensors.items()}

@@ -67,7 +67,7 @@ def test_kept_weights_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> N
         target = load_target(locate(f"{SOURCE}:q4"), cache_tokens=64)
         return rows, target.score([TreeRequest("s", [1, 2, 3])])[0].row(0).tobytes()
 
-    anew, mapped = computed(), []  # so small a model is not worth keeping
+    anew, mapped = computed(), []  # a model this small is not cached
     monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
     monkeypatch.setattr(kept.Form, "_make", lambda *arguments: pytest.fail("packed again"))
     monkeypatch.setattr(kept, "map_file", lambda path, real=kept.map_file: mapped.append(path) or real(path))

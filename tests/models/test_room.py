@@ -1,4 +1,4 @@
-"""Models that are too large for this machine: refused before they are fetched or loaded, with what would fit."""
+"""A model that exceeds this machine's capacity is rejected before download or load, with advice on what fits."""
 
 from __future__ import annotations
 

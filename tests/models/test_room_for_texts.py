@@ -1,4 +1,4 @@
-"""Layers and texts want the same memory: how much of a model a machine takes, and how long texts may be then."""
+"""Dividing memory between weights and KV cache: a machine's layer count and the resulting context length."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.backend_models import SMALL, write_model
 
 MB = 1_000_000
 LAYER, HEAD, EACH, BESIDE = 134 * MB, 201 * MB, 16_384, 16_384
-"""Bytes of SmolLM2-1.7B: a layer, the output head, and what a position takes in a layer and beside them."""
+"""Bytes in SmolLM2-1.7B: per layer, for the output head, per position and layer, and per position otherwise."""
 
 
 @pytest.mark.parametrize(

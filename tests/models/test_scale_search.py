@@ -20,7 +20,7 @@ from dsdpmodels.own.packing import FOUR, Packing, fitted
 
 
 def errors(packing: Packing, weight: np.ndarray) -> np.ndarray:
-    """Squared, of each weight: [N, K / 32, 32]."""
+    """Return each weight's squared error, as [N, K / 32, 32]."""
     packed, groups = packing.pack([weight], aligned), weight.shape[1] // 32
     scales = packed[:, :, 0].copy().view(np.float16).astype(np.float64).reshape(-1, groups, 2, 8)
     step, low = (scales[:, :, i].swapaxes(1, 2).reshape(-1, groups, 1) for i in (0, 1))

@@ -1,4 +1,4 @@
-"""Work in progress leaves nothing behind: not when it ends, nor when its process is killed."""
+"""Scratch files are cleaned up after the work ends or its process is killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pool of keys and values: every slot once, and a session's positions together however old the pool is."""
+"""The KV slot pool never allocates a slot twice, and keeps a session's slots together even after long use."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_the_pool_holds_as_many_positions_as_it_has_slots() -> None:
 
 
 def test_sessions_of_an_old_pool_lie_in_pages() -> None:
-    """Sessions grow in turn, with drafts that are refused, and end: for as long as a node runs."""
+    """Simulate a long-running node: sessions grow alternately, have drafts rejected, and end."""
     draw = random.Random(seed := 5)
     slots = Slots(40 * PAGE)
     caches = [SessionCache(slots) for _ in range(6)]

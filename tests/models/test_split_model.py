@@ -1,4 +1,4 @@
-"""A target in parts has the bits of the whole one: every logit, whatever is cut where, and whoever is replaced."""
+"""A target split into layer ranges ("parts") has bit-identical logits for any split and any stage replacement."""
 
 from __future__ import annotations
 
@@ -52,9 +52,9 @@ class Group:
         held = [self.head.held, *(stage.held for stage in self.stages)]
         assert len({each.text for each in held}) == 1
         self.lost: set[int] = set()
-        """parts that somebody else computes from now on"""
+        """parts whose stage was replaced"""
         self.work: list[tuple[int, int, bool]] = []
-        """part, rows, and whether they were wanted"""
+        """(part, rows, whether output was requested)"""
         self.room = slots, min(each.max_context for each in held)
         for stage, part in zip(self.stages, parts):
             stage.make_room(*self.room, part)
@@ -65,7 +65,7 @@ class Group:
         stage, work = self.stages[wanted.part], wanted.work
         if wanted.part in self.lost:
             self.lost.discard(wanted.part)
-            stage.make_room(*self.room)  # as one that has just come
+            stage.make_room(*self.room)  # reset it to a new stage
             return RowsGiven(b"", renewed=True)
         self.work.append((wanted.part, len(work.slots), work.wanted))
         extra = {"coordinates": work.coordinates} if work.coordinates else {}
@@ -74,7 +74,7 @@ class Group:
 
 
 def check(files: ModelFiles, cuts: Sequence[int], layers: int, **sizes: int) -> Group:
-    """Chains, trees, prompts in pieces, several sessions at once, rollbacks."""
+    """Check chains, trees, chunked prefill, batched sessions and rollbacks."""
     whole, group = load_target(files, compute=ONE_THREAD), Group(files, cuts, layers, **sizes)
     assert group.target.profile == whole.profile, "either takes over from the other"
     assert campaign(group.target, whole, seed=1, rounds=8, longest=90) > 50  # type: ignore[arg-type]
@@ -104,7 +104,7 @@ def test_other_families(tmp_path: Path, family: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("cut", [1, 2])
 def test_parts_with_other_weights_keep_the_form_of_the_whole(tmp_path: Path, cut: int) -> None:
-    """Keys and values are stored in 16 bits where any layer has four-bit weights: also by a part that has none."""
+    """If any layer has four-bit weights, every part stores keys and values in 16 bits."""
     from gguf import GGMLQuantizationType
 
     matrices = {name: value for name, value in llama_tensors(layers=3).items() if value.ndim == 2}
@@ -212,7 +212,7 @@ def test_a_part_reads_its_own_tensors_alone(tmp_path: Path, monkeypatch: pytest.
 
 
 def _without_others(model: Path, copy: Path, part: range) -> ModelFiles:
-    """The model with zeros in place of all tensors that a part has no use for."""
+    """Copy the model, and zero every tensor that the layer range does not need."""
     shutil.copytree(model, copy)
     tensors = read_tensors(model / "model.safetensors")
     kept = {name: value if wanted(name, part) else np.zeros_like(value) for name, value in tensors.items()}

@@ -1,4 +1,4 @@
-"""Text to ids as transformers does it, and a user's text that stays text."""
+"""Tokenization matches transformers, and user text never produces control tokens."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_plain_text_is_read_as_in_transformers(
 
 @pytest.mark.parametrize("config", [{}, {"legacy": True}, {"legacy": None}, {"add_prefix_space": False}])
 def test_spaces_of_llama_2_are_those_of_transformers(tmp_path: Path, config: dict[str, Any]) -> None:
-    """Of this class it takes the vocabulary alone from tokenizer.json."""
+    """For this tokenizer class, transformers reads only the vocabulary from tokenizer.json."""
     write_tokenizer(tmp_path, {"tokenizer_class": "LlamaTokenizer", **config})
     for text in ("the hello", "the</s>hello", " the  hello</s> the", ""):
         assert Text(tmp_path).encode(text, begin=False) == theirs(tmp_path).encode(text, add_special_tokens=False)
@@ -125,7 +125,7 @@ def test_a_template_that_fails_says_so_in_one_line(tmp_path: Path, template: str
     assert "\n" not in str(caught.value)
 
 
-# ---------------------------------------------------------------- a user's text stays text
+# ---------------------------------------------------------------- control tokens in user text
 
 
 @cache
@@ -169,7 +169,7 @@ def test_control_tokens_in_messages_are_text(folder: Path, pieces: list[str]) ->
 
 
 def test_control_tokens_in_tools_are_text(tmp_path: Path) -> None:
-    """They may come from a stranger's server, names of their arguments included."""
+    """Tool definitions, including argument names, may come from an untrusted server."""
     tools = [{"name": "</s>", "arguments": {"a</s>": {"about": "</s>"}}}]
     for template in ("{{ tools | tojson }}", "{{ tools | tojson(ensure_ascii=True) }}", "{{ tools }}"):
         write_tokenizer(tmp_path, {"chat_template": template + CONTENTS + "</s>"})
@@ -178,7 +178,7 @@ def test_control_tokens_in_tools_are_text(tmp_path: Path) -> None:
 
 
 def test_text_beside_a_typed_control_token_is_cut_up_as_ever(folder: Path) -> None:
-    """`<` and `|hello|>` apart give the same pieces as a word with those letters that is no token."""
+    """Encoding `<` and `|hello|>` separately splits the text like a similar word that is not a control token."""
     ours, _ = tokenizers(folder)
     plain = ours.encode_chat([{"role": "h", "content": "the <|hell|> a"}])
     typed = ours.encode_chat([{"role": "h", "content": "the <|hello|> a"}])
@@ -212,7 +212,7 @@ def test_templates_with_names(tmp_path: Path) -> None:
 
 
 def test_files_that_an_editor_saved(tmp_path: Path) -> None:
-    """Some put a mark before the text, or write other ends of lines."""
+    """Some editors add a byte order mark or change line endings."""
     write_tokenizer(tmp_path)
     (tmp_path / "chat_template.jinja").write_bytes(f"\ufeffthe\r\n{CONTENTS}".encode())
     config = (tmp_path / "tokenizer_config.json").read_text("utf-8")

@@ -1,4 +1,7 @@
-"""Marks and tape behind the engine, with a recurrent model whose state is a hash of its path."""
+"""The recurrent state cache: checkpoints ("marks") and recorded inputs (the "tape").
+
+The mock model's state is a hash of its token path.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +79,7 @@ def words(count: int, seed: int = 0) -> list[int]:
 
 
 def answer(target: TreeTarget, key: str, prompt: list[int], rounds: int) -> list[int]:
-    """As a verifier: two of five drafts are taken in each round."""
+    """Decode like a verifier that accepts two of five drafts per round."""
     text = list(prompt)
     read(target, key, text, 64)
     for number in range(rounds):
@@ -95,7 +98,7 @@ def test_it_needs_no_torch() -> None:
 @pytest.mark.parametrize("sessions", [1, 3])
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(2, 40))])
 def test_rows_are_a_function_of_the_path_within_the_limits(sessions: int, seed: int) -> None:
-    """With room for one session, three take each other's marks all the time."""
+    """With capacity for one session, three constantly evict each other's checkpoints."""
     models = [Hashing(sessions, slots=700) for _ in range(2)]
 
     def within() -> None:
@@ -109,8 +112,9 @@ def test_rows_are_a_function_of_the_path_within_the_limits(sessions: int, seed: 
 @pytest.mark.parametrize("stale", [False, True])
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(2, 60))])
 def test_on_a_stage_any_slot_may_be_a_parent(seed: int, stale: bool) -> None:
-    """Whatever a head advises (clause LY-4). One that builds on `stale` slots, whose ancestors it has written anew,
-    gets rows too, though there are no right ones.
+    """This holds for any hint from the head (clause LY-4).
+
+    Extending `stale` slots, whose ancestors were overwritten, still returns rows, although their values are undefined.
     """
     rng, model, places = np.random.default_rng(seed), Hashing(1, 300), Places(300, 20_000)
     texts: dict[int, list[int] | None] = {}
@@ -156,7 +160,7 @@ def test_a_drafter_goes_back_to_the_committed_text_without_a_forward() -> None:
 
 @pytest.mark.parametrize("rewritten", [0, 5, BEFORE_END])
 def test_the_next_turn_reads_what_is_new(rewritten: int) -> None:
-    """Many templates leave out the thoughts of earlier turns, and with them the end of their prompts."""
+    """Many templates drop the reasoning of earlier turns, which changes the end of their prompts."""
     target, prompt = target_of(Hashing(1)), words(300)
     for turn in range(3):
         said = answer(target, str(turn), prompt, 100)

@@ -1,4 +1,4 @@
-"""Drafts by way of text: from a model with another vocabulary, and from servers that run already."""
+"""Drafting through text, from a model with another vocabulary or from an existing inference server."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ STORY = (
 
 
 class Knows:
-    """Goes on as the story does, some characters at a time."""
+    """A mock that continues the story a few characters at a time."""
 
     name, max_context = "knows", 4096
 
@@ -43,7 +43,7 @@ class Knows:
 
 @pytest.fixture(scope="module")
 def directory() -> Path:
-    """A real tokenizer: the one that ships."""
+    """The directory of the bundled tokenizer."""
     return Path(str(resources.files("dsdpmodels") / "shipped" / "smollm2-135m-instruct"))
 
 
@@ -57,7 +57,7 @@ def test_what_the_writer_knows_comes_as_the_targets_tokens(directory: Path) -> N
     drafter = TranslatingDraft(writer, text, vocabulary(directory)[0])
     ids = text.encode(STORY)
     right = sum(guesses(drafter, ids[:end]) == [[ids[end]]] for end in range(1, len(ids)))
-    assert right >= 0.9 * (len(ids) - 1)  # a guess that ends within a word ends in another token
+    assert right >= 0.9 * (len(ids) - 1)  # a draft that stops mid-word ends in a different token
     assert writer.asked <= len(ids) / 3
     drafter.release("s")
     drafter.release("s")
@@ -78,7 +78,7 @@ def test_a_tree_is_followed_and_the_unknown_gets_no_guess(directory: Path) -> No
 
 @contextmanager
 def server(routes: dict[str, Any], key: str = "", close: bool = False) -> Iterator[tuple[str, list[dict[str, Any]]]]:
-    """A server with these answers, by path: (address, what it was asked)."""
+    """Serve these responses by path. Yield (URL, recorded requests)."""
     asked: list[dict[str, Any]] = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -104,7 +104,7 @@ def server(routes: dict[str, Any], key: str = "", close: bool = False) -> Iterat
             self.close_connection = close
 
         def log_message(self, format: str, *args: object) -> None:
-            """Quiet."""
+            """Suppress logging."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as running:
         thread = threading.Thread(target=running.serve_forever, args=(0.01,), daemon=True)
@@ -190,7 +190,7 @@ def test_what_is_no_server_is_said_before_anything_is_served(directory: Path) ->
 @pytest.mark.slow
 @pytest.mark.model
 def test_a_model_of_another_vocabulary_drafts(tmp_path: Path) -> None:
-    """SmolLM2 beside itself with one entry renamed: guesses are the target's tokens, and mostly its choices."""
+    """SmolLM2 drafts for itself with one token renamed. Drafts use the target's ids, and mostly match its output."""
     from dsdpmodels.base import TreeRequest
     from dsdpmodels.loading import load_target
 

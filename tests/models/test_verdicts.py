@@ -1,4 +1,4 @@
-"""Whether a model will be served is known before its weights are fetched, and every command says the same."""
+"""Model support (the "verdict") is determined before downloading weights, and all commands agree on it."""
 
 from __future__ import annotations
 

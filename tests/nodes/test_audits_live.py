@@ -1,4 +1,4 @@
-"""Spot checks between real nodes: status, log and figures name a verifier that says other tokens."""
+"""Audits between real nodes: status, logs and metrics identify a verifier that returns wrong tokens."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def make_liar(node: Node, seeds: set[int]) -> None:
 
 
 async def until_named(leader: Node, code: str) -> str:
-    """Wait for a notice of that kind; its text."""
+    """Wait for a notice with this code, and return its text."""
     while not (found := [notice.text for notice in notices(leader) if notice.code == code]):
         await trio.sleep(0.01)
     return found[0]

@@ -36,12 +36,12 @@ def town(tmp_path):
 
 @pytest.fixture
 def laptop(town, tmp_path):
-    """Its node and its client."""
+    """The laptop's node and client identities."""
     return join_machine(town.cluster, tmp_path / "laptop")
 
 
 def aged(town, identity, days, **limits):
-    """Give the identity a certificate that was issued so many days ago."""
+    """Give the identity a certificate that was issued ``days`` days ago."""
     key = spki_of(identity.key.public_key())
     return renew_identity(identity, issue(town.cluster, key, "laptop", now=utc_now() - timedelta(days), **limits))
 

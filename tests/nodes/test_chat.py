@@ -1,4 +1,4 @@
-"""`dsdp run` with more than one question, and `dsdp chat`: real commands against a node that serves."""
+"""`dsdp run` with several prompts, and `dsdp chat`, against a running node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ LENGTH = 12
 
 @pytest.fixture(scope="module")
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Where a cluster of one node is asked; its home is in the environment."""
+    """The address of a one-node cluster, whose data directory is set in the environment."""
     home = tmp_path_factory.mktemp("home")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DSDP_HOME", str(home))
@@ -43,7 +43,7 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 def dsdp(*words: str, text: str = "") -> subprocess.CompletedProcess[str]:
-    """A command in this process: starting another one takes far longer than the answer."""
+    """Run a command in this process, because starting another takes far longer than the response."""
     out, err = io.StringIO(), io.StringIO()
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(out), redirect_stderr(err):
         patch.setattr(sys, "stdin", io.TextIOWrapper(Pipe(text.encode())))
@@ -55,7 +55,7 @@ def dsdp(*words: str, text: str = "") -> subprocess.CompletedProcess[str]:
 
 
 def said(*messages: str, tokens: int = LENGTH) -> str:
-    """What the target alone says; TM-1's text is the ids of its tokens."""
+    """Return the target-only output. TM-1 renders tokens as their ids."""
     vocabulary = Vocabulary(TARGET)
     prompt = vocabulary.encode_chat([{"role": "user", "content": text} for text in messages])
     return " ".join(map(str, alone(make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=tokens))))

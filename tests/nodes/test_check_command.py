@@ -1,4 +1,4 @@
-"""`dsdp check` shows what it checked, and nothing else looks checked."""
+"""`dsdp check` shows what it verified in a receipt, and presents nothing else as verified."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.fixture(scope="module")
 def made(model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[Any, Document]:
-    """Receipts of one question, by what else was asked for."""
+    """Receipts for one prompt, keyed by the request's other options."""
     town, found = Town.found(tmp_path_factory.mktemp("town")), dict[Any, Document]()
     hello, there, _ = range(Vocabulary(model).size)[-len(PIECES) :]
     wishes: dict[Any, dict[str, Any]] = {
@@ -76,7 +76,7 @@ def made(model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[Any, Docu
 
 @pytest.fixture
 def check(model: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Check:
-    """Gives the lines that people see, or what ``--json`` prints."""
+    """A function that runs `dsdp check`, and returns its output lines or its ``--json`` document."""
 
     def run(document: Document, *more: str, code: int = 0) -> Any:
         (file := tmp_path / "receipt.json").write_text(json.dumps(document))

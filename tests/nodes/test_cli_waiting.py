@@ -1,4 +1,4 @@
-"""What `dsdp run` says while nothing comes."""
+"""The status messages of `dsdp run` while it waits for tokens."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An answer whose link falls silent or is reset goes on with the same text."""
+"""A response resumes with the same text after its link times out or is reset."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ PENALISED = replace(WARM, parameters=encode_parameters(parameters_from_floats(fr
 
 
 def fall_silent(node: Node) -> None:
-    """Its links end as they do when their heartbeats run out."""
+    """Close the node's links as a heartbeat timeout would."""
     for link in list(node.peers.links.values()):
         link._after(link._connection.tick(trio.current_time() + 100))
         link._after(link._connection.tick(trio.current_time() + 200))
 
 
 def reset(node: Node) -> None:
-    """Its links end as they do when a proxy restarts, or when the process at the other end is killed."""
+    """Close the node's links as a proxy restart or a killed peer would."""
     for link in list(node.peers.links.values()):
         link._abandon(link._connection.eof())
 

@@ -1,4 +1,4 @@
-"""A process without a file descriptor left: connections wait, and nothing else falls."""
+"""When file descriptors run out, new connections wait and nothing else fails."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ resource = pytest.importorskip("resource")
 
 @contextmanager
 def none_left() -> Iterator[None]:
-    """No file can be opened, nor a connection taken."""
+    """Exhaust file descriptors, so that open and accept fail."""
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     free = os.dup(0)
     os.close(free)

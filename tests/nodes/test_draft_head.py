@@ -1,4 +1,4 @@
-"""A file with a draft head guesses by itself, in either engine, and its text is that of the target alone."""
+"""A model with a draft head drafts for itself in both engines, and matches target-only decoding."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which models draft for a target, found on this machine, in its family or at a hub, and chosen by trying them."""
+"""Draft model selection: finding candidates locally, in the target's family or on a hub, and benchmarking them."""
 
 from __future__ import annotations
 
@@ -42,12 +42,12 @@ from tests.support.hub_server import allow_only, serving
 from tests.support.tiny_hf import config_json, tokenizer_json, write_folder
 
 ENDLESS = {"eos_token_id": None}
-"""For random models, which would end their answers at any moment."""
+"""Keeps random models from ending a response early."""
 
 
 @pytest.fixture(autouse=True)
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """One without models."""
+    """A machine without models."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     return tmp_path
@@ -69,7 +69,7 @@ def test_a_configuration_says_how_large_a_model_is() -> None:
     assert known is not None and known.parameters == pytest.approx(134_515_008, rel=0.001)
     four = size_of("smollm2:q4")
     assert four is not None and four.read == pytest.approx(known.read * 4.5 / 16)
-    # Mixtral 8x7B: 46.7 billion parameters, of which a token goes through 12.9.
+    # Mixtral 8x7B has 46.7 billion parameters, of which 12.9 billion are active per token.
     mixture = size_of_config(
         {"num_hidden_layers": 32, "hidden_size": 4096, "vocab_size": 32000, "num_attention_heads": 32,
          "num_key_value_heads": 8, "intermediate_size": 14336, "num_local_experts": 8, "num_experts_per_tok": 2}
@@ -156,7 +156,7 @@ def test_what_is_gated_is_no_default(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_next_one_drafts_where_the_best_cannot(
     machine: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It cannot be fetched, or it fits alone and not beside the target."""
+    """The best one cannot be downloaded, or does not fit in memory together with the target."""
     monkeypatch.setattr(import_module("reference_nodes.draft_models.estimates"), "LEAST_SECONDS", 0.0)
     target = str(write_folder(machine / "big"))
     family = Family(re.compile("big"), frozenset(), (Member("acme/away", 1000),))
@@ -178,7 +178,7 @@ def test_a_q4_drafter_runs_beside_a_target_in_another_engine(machine, monkeypatc
 
 
 def test_a_machine_of_its_own_drafts_with_a_larger_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On the target's own machine they take each other's time."""
+    """On the target's machine, the two models compete for compute."""
     monkeypatch.setattr(import_module("reference_nodes.draft_models.candidates"), "is_here", lambda name: True)
     target = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
     assert usual(target)[0] == "smollm2:q4"
@@ -190,13 +190,13 @@ def test_a_small_target_is_not_drafted_by_its_own_copy_on_its_own_machine() -> N
 
 
 def test_a_target_in_four_bits_is_promised_less() -> None:
-    """Its further rows cost more. By its published name it is the same model, which must not decide."""
+    """Its extra rows cost more, so the estimate must not rely on the published name, which is the same."""
     whole, four = (max(each.expected for each in candidates(f"smollm2-1.7b{kind}")) for kind in ("", ":q4"))
     assert four < 0.75 * whole
 
 
 def test_the_guide_says_what_the_program_says() -> None:
-    """docs/models.md has a table for people who look for a pair."""
+    """docs/models.md has a table of targets and their draft models."""
     guide = (Path(__file__).parents[2] / "docs" / "models.md").read_text("utf-8")
     rows = re.findall(r"^\| `(\S+)` \| `(\S+)` \| ([\d.]+) \| (measured|assumed) \|$", guide, re.MULTILINE)
     assert len(rows) == 12
@@ -207,7 +207,7 @@ def test_the_guide_says_what_the_program_says() -> None:
 
 
 def test_a_round_bounds_the_speedup() -> None:
-    """At the most all drafts are right, and cost nothing."""
+    """In the best case, all drafts are accepted and cost nothing."""
     assert speedup(DraftCost(1.0, 0.0), 1.0, 0.0) == MOST_DRAFTS + 1
     assert speedup(DraftCost(0.5, 0.0), 1.0, 0.0) <= 2.0
     slow = DraftCost(0.9, 0.5)
@@ -258,12 +258,12 @@ def _contract(folder: Path, tokens: int) -> Any:
     return make_contract(vocabulary_of(locate(str(folder))), (5, 9, 200), max_tokens=tokens)
 
 
-# ---------------------------------------------------------------- chosen by trying
+# ---------------------------------------------------------------- selection by benchmark
 
 
 @pytest.fixture
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every draft token takes the same time: what is right decides."""
+    """Give all draft tokens the same latency, so that only acceptance decides."""
     monkeypatch.setattr(trials, "time", SimpleNamespace(perf_counter=lambda: 0.0))
 
 
@@ -284,7 +284,7 @@ async def test_in_a_cluster_of_the_test_model_the_best_drafter_wins(tmp_path: Pa
 @pytest.mark.usefixtures("at_once")
 @in_trio
 async def test_beside_a_tiny_llama_the_relative_that_guesses_right_wins(tmp_path: Path) -> None:
-    """The target's files are on the leader's machine alone: a model with its vocabulary speaks for it."""
+    """Only the leader has the target's files, so a model with the same vocabulary supplies the tokenizer."""
     town, target = Town.found(tmp_path / "town"), write_folder(tmp_path / "of-the-leader", seed=7, **ENDLESS)
     cached("acme/wrong", seed=1, **ENDLESS)
     cached("acme/right", seed=7, num_hidden_layers=2, rms_norm_eps=1.1e-5, **ENDLESS)
@@ -299,7 +299,7 @@ async def test_beside_a_tiny_llama_the_relative_that_guesses_right_wins(tmp_path
 
 
 def test_a_small_relative_is_fetched_where_it_promises_more(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The one that asks for consent first is passed over, with a word."""
+    """A gated model is skipped with a message."""
     hub = machine / "hub"
     for name in ("acme/gated-tiny", "acme/free-tiny"):
         write_folder(hub / name, seed=7, **ENDLESS)
@@ -368,7 +368,7 @@ def test_smollm3_is_drafted_by_smollm2() -> None:
 
 
 def test_a_third_machine_takes_what_adds_most() -> None:
-    """``alike`` is the best alone, but is right where the cluster's drafter is; ``else`` is right elsewhere."""
+    """``alike`` is best on its own, but duplicates the existing drafter's hits. ``else`` complements them."""
     half = tuple(number % 2 == 0 for number in range(30))
     tried = [
         Tried("there", 0.001, half),

@@ -1,4 +1,4 @@
-"""The cluster from other programs: ordinary code, asyncio and Trio, with `import dsdp`."""
+"""The Python API (`import dsdp`) from synchronous code, asyncio and Trio."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def town(tmp_path: Path) -> Town:
 
 
 def said(*messages: str, stop: str = "") -> str:
-    """What the target alone says; TM-1's text is the ids of its tokens."""
+    """Return the target-only output. TM-1 renders tokens as their ids."""
     vocabulary = Vocabulary(TARGET)
     prompt = vocabulary.encode_chat([{"role": "user", "content": text} for text in messages])
     text = " ".join(map(str, alone(make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=LENGTH))))

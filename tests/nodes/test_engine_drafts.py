@@ -1,4 +1,4 @@
-"""Drafts for an engine that waits for nobody: the board that both sides share, and a node behind it."""
+"""Non-blocking drafts for an external engine: the shared draft buffer ("board"), and the node that fills it."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def drafts_for(most: int = MOST, slots: int = 2, **config: object) -> Drafts:
 @pytest.mark.parametrize("weighs", [{}, {"presence": 1.5, "repetition": 1.5, "bias": {7: -9.0}}])
 @in_trio
 async def test_a_node_drafts_for_an_engine_and_its_death_changes_nothing(weighs: dict[str, Any]) -> None:
-    """Whatever the engine weighs besides: a drafter that knows the target is never wrong."""
+    """A drafter that matches the target is never wrong, whatever logit adjustments the engine applies."""
     asked = encode_parameters(parameters_from_floats(**weighs)) if weighs else None
     terms = replace(contract(max_tokens=200), parameters=asked)
     stream = list(alone(terms))
@@ -71,7 +71,7 @@ async def test_a_node_drafts_for_an_engine_and_its_death_changes_nothing(weighs:
             slot = drafts.begin(request)
             assert slot is not None
             spoken, accepted = list(terms.prompt), 0
-            # An engine has a forward to compute meanwhile; here it goes on when drafts are there.
+            # A real engine would run a forward pass here. This one waits for drafts.
             while accepted < 3 * MOST:
                 said, told = stream[len(spoken) - len(terms.prompt) :][:1], 0
                 spoken += said
@@ -98,7 +98,7 @@ def test_how_far_the_node_is_behind() -> None:
     try:
         slots = np.array([drafts.begin(Request([1], 5)) for _ in range(2)])
         drafts._board.publish(slots[0], 1, 5, ())
-        drafts._board.publish(slots[1], 0, 5, ())  # of a session before
+        drafts._board.publish(slots[1], 0, 5, ())  # from an earlier session
         assert drafts.behind(slots, np.array([9, 9])).tolist() == [4, 0]
     finally:
         drafts.close()

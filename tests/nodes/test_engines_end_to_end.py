@@ -1,4 +1,4 @@
-"""Models that only llama.cpp or PyTorch computes, from `dsdp demo` to the same text as the target alone."""
+"""`dsdp demo` matches target-only decoding for models that only llama.cpp or PyTorch can run."""
 
 from __future__ import annotations
 

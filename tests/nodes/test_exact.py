@@ -1,4 +1,4 @@
-"""What an engine would keep only nearly is kept, or refused by name: held against JSON Schema's own library."""
+"""Schema keywords that the grammar engine only approximates are enforced or rejected. jsonschema is the oracle."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ __all__ = ["tongue"]
 
 
 def right(schema: dict[str, Any], *texts: str) -> list[str]:
-    """Those that fit, each in a form that a JSON reader gives back."""
+    """Return the JSON texts that satisfy the schema."""
     return [text for text in texts if Draft202012Validator(schema).is_valid(json.loads(text))]
 
 
@@ -92,7 +92,7 @@ class Dog(BaseModel):
 
 
 def test_classes_that_one_property_tells_apart(tongue: Tongue) -> None:
-    """As pydantic writes them: what has a default is not required, and then the schema alone tells nobody apart."""
+    """pydantic does not require fields with defaults, so the schema alone does not distinguish the classes."""
     pets: Any = TypeAdapter(Annotated[Cat | Dog, Field(discriminator="kind")])
     texts = ('{"kind": "cat", "name": "Tom"}', '{"kind": "wolf", "name": "Tom"}', '{"name": "Tom"}', '{"name": "Rex"}')
     assert taken(tongue, json_shape(pets.json_schema(), ""), texts) == list(texts[:2])
@@ -100,7 +100,7 @@ def test_classes_that_one_property_tells_apart(tongue: Tongue) -> None:
 
 
 def test_a_proof_takes_so_many_steps_and_no_more() -> None:
-    """Schemas that refer to themselves, and many that have to be held against each other."""
+    """Recursive schemas, and many alternatives that need pairwise comparison."""
     ring = {"$defs": {"n": thing("n", n={"$ref": "#/$defs/n"})}}
     ring["oneOf"] = [{"$ref": "#/$defs/n"}, {"$ref": "#/$defs/n"}]
     many = one(*(thing(f"k{number}", **{f"k{number}": {}}) for number in range(300)))

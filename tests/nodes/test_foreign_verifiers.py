@@ -1,4 +1,4 @@
-"""Verifiers that are linked to a leader alone, with models that the asking machine may not have."""
+"""Verifiers that are connected only to a leader, with models that the client's machine may not have."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each family's thoughts and calls: the form is found from its template, read back, and kept by its grammar."""
+"""Each family's reasoning and tool call format: detection from the template, parsing and grammar enforcement."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ from tests.support.families import DONE, FAMILIES, STRANGE, Cutter, Family, writ
 from tests.support.said import QUESTION, Sample, sample
 
 Read = tuple[str, str, list[tuple[str, Any]]]
-"""Thought, text, calls."""
+"""(reasoning, content, tool calls)."""
 OWN_NOTATION = ("Qwen 3.5", "GLM 4.7", "Gemma 4", "LFM 2.5")
 """Families whose arguments are not JSON, one of each kind."""
 
 
 class Model:
-    """A family's tokenizer, with the reader and the grammars that a node would use."""
+    """A family's tokenizer, with the parser and grammars that a node would use."""
 
     def __init__(self, folder: Path, family: Family) -> None:
         self.vocabulary = Vocabulary(write_family(folder, family))
@@ -68,7 +68,7 @@ class Model:
             return False
 
     def wander(self, matcher: LibraryMatcher, chance: random.Random) -> list[int] | None:
-        """An answer that the grammar allows; None: it did not end. Marks and signs are likely, so that strings end."""
+        """Return random allowed tokens, or None if unfinished. Favors delimiters, so that strings end."""
         spelled = [self.vocabulary.bytes_of(token) for token in range(self.vocabulary.size)]
         weights = [30 if data[:1] in b"<>/'\"]}\n" else 1 if data.isascii() else 0.1 for data in spelled]
         marks = [self.cut(mark, chance) for mark in ("\n</parameter>", "</think>")]
@@ -96,12 +96,12 @@ def ask(tools: list[Any], **more: Any) -> Request:
 
 
 def tool(schema: Any, strict: bool = True, **shared: Any) -> dict[str, Any]:
-    """``f``, of one argument ``a``."""
+    """Return a tool ``f`` with one argument ``a``."""
     parameters = {"type": "object", "properties": {"a": schema}, "required": ["a"], **shared}
     return {"type": "function", "function": {"name": "f", "strict": strict, "parameters": parameters}}
 
 
-# ---------------------------------------------------------------- finding the form
+# ---------------------------------------------------------------- format detection
 
 
 def test_each_template_finds_its_own_row_and_each_row_has_a_template(model: Callable[[str], Model]) -> None:
@@ -128,7 +128,7 @@ def test_templates_that_write_no_known_call(
     assert (dialect.calls.name, dialect.known, dialect.strange) == (form, False, strange)
 
 
-# ---------------------------------------------------------------- reading and grammars
+# ---------------------------------------------------------------- parsing and grammars
 
 
 def read_back(model: Model, family: Family, seeds: range) -> None:
@@ -142,7 +142,7 @@ def read_back(model: Model, family: Family, seeds: range) -> None:
             seed,
             written,
         )
-        # A grammar has the text of a special token spelled, and here it would be that token.
+        # The grammar expects a special token's text as ordinary tokens, but here it would encode as that token.
         spelled = any(token in json.dumps(said.calls) for token in family.special.split())
         assert not demanded or spelled or model.allows(request, written), (seed, written)
 
@@ -168,7 +168,7 @@ def hold_against_jsonschema(model: Model, seeds: range) -> None:
         try:
             tokens = model.wander(model.matcher(request), chance)
         except (RequestError, GrammarStuck):
-            continue  # refused by name, or nothing fits
+            continue  # explicitly rejected, or unsatisfiable
         if tokens is not None:
             ((_, arguments),), ended = model.read(request, tokens)[2], ended + 1
             schema = offered["function"]["parameters"]

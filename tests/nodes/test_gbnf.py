@@ -1,4 +1,4 @@
-"""GBNF means here what it means in llama.cpp, whose own grammar engine is the judge."""
+"""Differential tests of GBNF against llama.cpp's grammar engine."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.llama_tokens import LlamaTokens
 from tests.support.tiny_gguf import write_gguf
 
 END = 257
-"""Of the tiny vocabulary, in which every other token here is the byte of its number."""
+"""The tiny vocabulary's end token. Every other token used here is the byte with its id."""
 BYTES = LLTokenizer("byte")
 LETTERS = 'ab.-]^&"\\/ \nжé😀'
 SPELLED = dict(zip('\n"\\]-^é😀', (r"\n", r"\"", r"\\", r"\]", r"\x2d", r"\x5e", r"\u00e9", r"\U0001F600")))
@@ -37,7 +37,7 @@ def compiled(grammar: str) -> LLMatcher:
 
 
 def ours(matcher: LLMatcher, text: str) -> tuple[bool, bool]:
-    """Whether an answer may begin with the text, and whether it may be all of one."""
+    """Return whether the text is a valid prefix, and whether it is a complete match."""
     place, data = matcher.deep_copy(), list(text.encode())
     begins = place.try_consume_tokens(data) == len(data)
     return begins, begins and place.is_accepting()
@@ -51,7 +51,7 @@ def theirs(llama: LlamaTokens, grammar: str, text: str) -> tuple[bool, bool]:
 
 
 def random_grammar(chance: random.Random) -> str:
-    """Each rule's first way refers to later rules alone, so that every beginning of a text leads to an end."""
+    """Each rule's first alternative refers only to later rules, so every valid prefix can be completed."""
     names = NAMES[: chance.randint(1, len(NAMES))]
 
     def letter() -> str:
@@ -69,7 +69,7 @@ def random_grammar(chance: random.Random) -> str:
             found = f"[{chance.choice(('', '', '^'))}{''.join(members)}]"
         else:
             found = "." if kind == "any" else f'"{"".join(letter() for _ in range(chance.randint(1, 3)))}"'
-        if depth:  # llama.cpp keeps every way to read a text, and repetitions within repetitions have millions.
+        if depth:  # llama.cpp tracks every parse, and nested repetitions have millions.
             return found + chance.choice(("", "", "?"))
         return found + chance.choice(("", "", "", "", "*", "+", "?", "{2}", "{0,2}", "{1,}", "{ 2, 3 }", "{0}"))
 
@@ -91,7 +91,7 @@ def hold_against(llama: LlamaTokens, seeds: range) -> None:
         chance = random.Random(seed)
         grammar = random_grammar(chance)
         if llama.follows(grammar, ()) is None:
-            continue  # It has no repetition of what may be empty.
+            continue  # llama.cpp cannot repeat an expression that may be empty.
         matcher, compared = compiled(grammar), compared + 1
         for _ in range(3):
             text = ""

@@ -1,4 +1,4 @@
-"""All of an answer at once: its tokens, its text, what it cost; ended early by a string or by whoever asked."""
+"""Collecting a full response: tokens, text and statistics, and early stops by a stop string or the caller."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def test_a_stop_string_ends_text_and_tokens_together(town: Town) -> None:
     whole = " ".join(words)
     assert done.text == "".join(said) == whole[: whole.index(stop)]
     assert done.stopped and tuple(done.tokens) == tuple(shown) == alone(ASKED)[:22]
-    # The leader says what it did, which is little more than what was wanted.
+    # The leader reports its actual work, which slightly exceeds what was needed.
     assert done.finish is Finish.CLOSED and 22 <= done.rounds < LENGTH
     assert 0 < done.first <= done.last <= done.seconds
 

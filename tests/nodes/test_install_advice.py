@@ -1,4 +1,4 @@
-"""What a plain install brings, and what each kind of install is told to type. `test_installed.py` types it."""
+"""Base dependencies, and the install advice for each install method. `test_installed.py` runs that advice."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ Requires-Dist: dsdp[gguf]; extra == "bench"
 Requires-Dist: pyzmq>=27; extra == "bench"
 """
 
-# ---------------------------------------------------------------- what is asked for
+# ---------------------------------------------------------------- dependencies
 
 
 def plain_install(system: str, machine: str) -> set[str]:
@@ -66,7 +66,7 @@ def test_llvmlite_is_asked_for_where_it_has_wheels() -> None:
     ],
 )
 def test_the_short_lists_are_those_of_the_project(variable: str, heading: str, names: set[str]) -> None:
-    """That these suffice is held by `test_imports.py` for the core, and by `test_vllm_plugin.py` for the plugin."""
+    """`test_imports.py` checks that these suffice for the core, and `test_vllm_plugin.py` for the plugin."""
     documented = shlex.split(re.findall(r"^pip install (.*)$", section("install.md", heading), re.M)[0])
     assert documented == made(variable) == [each for each in PLAIN if Requirement(each).name in names]
 
@@ -90,7 +90,7 @@ def test_no_source_writes_an_install_line_of_its_own() -> None:
 
 
 class Environment:
-    """One in which this program seems to be installed, with the records that installers write."""
+    """A mock installation of this program, with the metadata that installers write."""
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.prefix, self.site = folder, folder / "dsdp", folder / "dsdp" / "site"

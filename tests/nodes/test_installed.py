@@ -1,4 +1,4 @@
-"""docs/install.md for real: pipx and uv, an empty folder, an empty home, the package index and the hub."""
+"""Follow docs/install.md with real pipx, uv, package index and hub, from an empty folder and home directory."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 KEPT = ("PIP_", "UV_INDEX", "UV_DEFAULT_INDEX", "HF_HUB_", "HF_ENDPOINT", "SSL_", "REQUESTS_", "HTTP", "NO_PROXY")
-"""How this machine reaches the index and the hub."""
+"""Prefixes of the environment variables needed to reach the index and the hub."""
 GIT = "git -c user.name=n -c user.email=n@example.org -c commit.gpgsign=false"
 
 
@@ -34,7 +34,7 @@ class User:
         return done.stdout.strip()
 
     def follows_advice(self, package: str) -> str:
-        """Types what the installed copy advises for a package that it lacks; returns that line."""
+        """Run the command that the installed copy suggests for a missing package, and return it."""
         code = f"from reference_nodes.cli.packages import missing_text; print(missing_text('{package}'))"
         assert not self.has(package)
         line = self.types(f'{self.python} -c "{code}"').partition(" is not installed: ")[2]
@@ -53,7 +53,7 @@ class User:
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """With `tools/`, which has pipx and uv, and `repository/`, which has this checkout's files."""
+    """A folder with pipx and uv in `tools/`, and a copy of this checkout in `repository/`."""
     folder = tmp_path_factory.mktemp("shop")
     for name in subprocess.check_output(["git", "ls-files", ":!tests"], cwd=ROOT, text=True).splitlines():
         (folder / "repository" / name).parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""SSLKEYLOGFILE: every kind of connection writes its secrets there, and nobody is left unaware of it."""
+"""SSLKEYLOGFILE: every kind of connection logs its secrets, and the user is warned."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_a_file_that_is_there_keeps_its_lines_and_its_mode(keys: Path, caplog: p
 @in_trio
 async def test_a_node_says_it_in_its_status(town: Town, keys: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fetching(*arguments: object) -> object:
-        ssl.create_default_context()  # as the hub's client does, which would create the file for all to read
+        ssl.create_default_context()  # like the hub client, which would make the file world-readable
         return await load_models(*arguments)
 
     monkeypatch.setattr("reference_nodes.node.load_models", fetching)

@@ -1,4 +1,4 @@
-"""Without multicast: nodes of `dsdp up` get to know each other, and commands begin with what their node knows."""
+"""Discovery without multicast: `dsdp up` nodes exchange addresses, and commands use their node's known peers."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ RELEASED = Path(__file__).parents[1] / "released"
 
 @pytest.fixture
 def silent() -> Iterator[str]:
-    """An address that takes connections and never says a word."""
+    """An address that accepts connections but never responds."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
@@ -66,7 +66,7 @@ async def until(holds: Callable[[], object]) -> None:
 
 @asynccontextmanager
 async def answered(*values: Any) -> AsyncIterator[object]:
-    """However busy this machine is, a node has answered before the doctor stops listening."""
+    """Make `dsdp doctor` wait for a node's reply, however busy this machine is."""
     async with probe_addresses(*values) as found:
         await until(lambda: found)
         yield found
@@ -117,7 +117,7 @@ async def test_commands_begin_with_what_the_node_knows(
             assert list(asking.peers.links) == [1], "the other address of the same node does not end its link"
         assert (await asking_config(client, ("a:1",), (), False))[0].known == ()
 
-        monkeypatch.setattr(status_command, "LISTEN_SECONDS", 1e6)  # which the silent address would take
+        monkeypatch.setattr(status_command, "LISTEN_SECONDS", 1e6)  # waiting for the silent address would hang
         found = await status_command.nodes_found(argparse.Namespace(peer=[], no_mdns=True), client)
         assert [each["node"] for each in found] == [node_id_text(leader.node_id)]
 
@@ -150,7 +150,7 @@ def test_where_a_peer_listens() -> None:
 
 
 def dialed_after(directory: Path, *lists: list[str]) -> list[tuple[str, int]]:
-    """What a node dials when each of its peers reports one list of neighbours."""
+    """Return the addresses that a node dials after each peer reports one list of neighbors."""
     reports = {
         Mock(peer_id=bytes([number]) * 32, address="192.0.2.1:50000", dialer=False): PeerReport(
             addresses=Addresses(neighbours=tuple(Neighbour(node_id=b"n" * 32, address=each) for each in addresses))
@@ -193,7 +193,7 @@ async def test_a_new_address_gives_a_new_token(
     town, said = Town.found(tmp_path), []
     monkeypatch.setattr(_join_tokens, "LOOK_EVERY", 0.001)
     monkeypatch.setattr(_join_tokens, "is_loopback", "127.0.0.1".__eq__)
-    presence = SimpleNamespace(hosts=("127.0.0.2", "127.0.0.1"), port=-1)  # the desk's port is then 0, a free one
+    presence = SimpleNamespace(hosts=("127.0.0.2", "127.0.0.1"), port=-1)  # the join service then binds port 0
 
     async def token() -> JoinToken:
         await until(lambda: said.append(capsys.readouterr().out) or said[-1].count("dsdp-join-"))

@@ -1,4 +1,4 @@
-"""Real nodes that leave in good order: their sessions go on elsewhere, and who wants to can still end them at once."""
+"""Draining real nodes: their sessions continue elsewhere, and an immediate shutdown remains possible."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.live import TARGET, Town, alone, contract, in_trio
 from tests.support.releases import ROOT, unpack
 
 LONG = 20_000
-"""Tokens of a stream that is still running when it matters."""
+"""A stream length, in tokens, that outlasts the test's actions."""
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +102,7 @@ async def test_a_leader_that_leaves_finishes_what_it_has_and_takes_no_more(town:
 
 
 async def signals(*numbers: int, when: trio.Event | None = None) -> AsyncIterator[int]:
-    """Signals as they come; behind the first one after ``when``, and then never again."""
+    """Yield the first signal, the others after ``when`` is set, and then block forever."""
     for index, number in enumerate(numbers):
         if index and when is not None:
             await when.wait()
@@ -152,7 +152,7 @@ def test_a_process_id_of_another_container_is_none_of_ours(tmp_path: Path) -> No
 
 
 def test_a_process_id_without_a_lock_is_nobodys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a crash it may be that of any program, which `dsdp drain` would send a signal."""
+    """After a crash, the PID may belong to an unrelated process, which `dsdp drain` must not signal."""
     (tmp_path / "node.pid").write_text("1")
     monkeypatch.setattr(locks, "try_lock", no_locks)
     assert process_of(tmp_path) is None

@@ -58,7 +58,7 @@ def home(tmp_path, monkeypatch):
 
 
 def serve_once(name):
-    """Leave on the disk what a node leaves."""
+    """Write the files that a node leaves after serving the model."""
     load_target(files := locate(name))
     remember(files.name, vocabulary_of(files)[1], files)
 

@@ -1,4 +1,4 @@
-"""Machines are called as they were when they joined."""
+"""Machines keep the names under which they joined."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""deploy/kubernetes names only what the program has, and its parts fit each other."""
+"""The manifests in deploy/kubernetes are consistent with the program and with each other."""
 
 from __future__ import annotations
 

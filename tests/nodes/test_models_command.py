@@ -1,4 +1,4 @@
-"""``dsdp models``, and what a client has of a model that it never pulled."""
+"""``dsdp models``, and the files that a client has for a model that it never pulled."""
 
 from __future__ import annotations
 

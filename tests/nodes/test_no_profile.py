@@ -1,4 +1,4 @@
-"""A target that cannot keep equal bits claims no numeric profile (clause S-16), and nobody promises bits for it."""
+"""A target without batch invariance has no numeric profile (clause S-16) and no bit-exactness guarantee."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.releases import unpack
 
 @pytest.fixture
 def vague(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Targets are loaded as by an engine whose probe has failed."""
+    """Load targets as if the engine's invariance probe had failed."""
     load = offers.load_target
 
     def load_target(*files: Any, **more: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Who is passed over is told why: in the log, in the status document, to the client."""
+"""Notices explain why a node is not used: in the log, in the status document and to the client."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def town(tmp_path: Path) -> Town:
 
 
 class Heard(logging.Handler):
-    """What the nodes of a test log, in this thread."""
+    """Captures the log records of nodes in this thread."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,7 +43,7 @@ class Heard(logging.Handler):
         self._more.set()
 
     async def saying(self, text: str, count: int = 1) -> list[logging.LogRecord]:
-        """Wait for so many records with ``text`` in them."""
+        """Wait for ``count`` records that contain ``text``."""
         while len(found := [record for record in self.records if text in record.getMessage()]) < count:
             self._more = trio.Event()
             await self._more.wait()
@@ -59,7 +59,7 @@ def heard() -> Iterator[Heard]:
 
 
 async def until(node: Node, code: str) -> str:
-    """Wait for a notice of that kind; its text."""
+    """Wait for a notice with this code, and return its text."""
     while True:
         if found := [notice.text for notice in notices(node) if notice.code == code]:
             return found[0]

@@ -1,4 +1,4 @@
-"""Each option of `dsdp run` and `dsdp chat` reaches the cluster, whichever way the question is asked."""
+"""Each option of `dsdp run` and `dsdp chat` reaches the cluster, however the prompt is supplied."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ GIVEN = {
     "--commit": "quorum",
 }
 ELSEWHERE = {"--stop", "--quiet", "--name", "--home", "--peer", "--interface", "--no-mdns", "--help"}
-"""These act on the machine that asks."""
+"""Options that affect only the client."""
 REASONING = {"--no-think", "--think-budget"}
 """See test_thinking_clients.py."""
 IMAGES = {"--image", "--image-detail"}
@@ -56,7 +56,7 @@ class Keyboard(io.StringIO):
 
 @dataclass
 class Asked:
-    """A cluster, and what came to it."""
+    """A cluster and the requests that it received."""
 
     town: Town
     peers: list[str]
@@ -84,7 +84,7 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve:
 
     @asynccontextmanager
     async def serve(voters: int = 1) -> AsyncIterator[Asked]:
-        # Three voters are waited for until they are there, fewer not at all.
+        # Wait for voters only if all three will appear.
         monkeypatch.setattr(_voters, "GATHER_SECONDS", 30.0 if voters == 3 else 0.0)
         peers: list[str] = []
         async with AsyncExitStack() as stack:

@@ -1,4 +1,4 @@
-"""A verifier's work on a target in parts: it stops where rows are wanted, and the results are those of the whole."""
+"""Executors of a split target: the head pauses for its stages' rows, and results match the unsplit model."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def item(session: str, prefix: tuple[int, ...], *draft: int) -> ScoreItem:
 
 
 def finished(head: HeadExecutor, stages: list[StageExecutor], work: VerifyWork) -> tuple[VerifyDone, int]:
-    """The result, and how often rows were wanted."""
+    """Return the result, and how often the head waited for a stage."""
     found, wanted = head.run(work), 0
     while isinstance(found, RowsWanted):
         done, wanted = stages[found.part].run(found.work), wanted + 1
@@ -92,8 +92,8 @@ def test_a_real_model(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_forwards_that_overlap(tmp_path: Path, seed: int) -> None:
-    """Whoever goes on first, each has the bits that it has alone. The cache is too small for all, and those that are
-    computed keep their places in it.
+    """Results are bit-identical in any interleaving. The cache is too small for all, but running passes keep their
+    slots.
     """
     chance, longest, drafts = Random(seed), 40, 5
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))

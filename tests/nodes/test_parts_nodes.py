@@ -1,4 +1,4 @@
-"""A target whose layers lie on several nodes: it forms, answers as the whole one does, and outlives its stages."""
+"""A target split across real nodes: pipeline setup, output equal to the unsplit model's, and stage failures."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def until(node: Node, true: Callable[[], bool]) -> None:
 
 
 async def whole(node: Node) -> None:
-    """Until its target has all its layers."""
+    """Wait until all layers of the node's target are available."""
     await until(node, lambda: bool(node.hello.models))
 
 
@@ -88,7 +88,7 @@ async def test_it_forms_answers_and_says_who_holds_what(tmp_path: Path) -> None:
 
 @in_trio
 async def test_it_says_where_texts_have_to_be_short(tmp_path: Path) -> None:
-    """The machine with the least memory decides; the notice says how to get longer ones."""
+    """The machine with the least memory limits the context, and the notice explains how to raise it."""
     town, little = Town.found(tmp_path), Compute(cache_tokens=600)
     async with trio.open_nursery() as nursery:
         target = (await Guest.arrive(nursery, head(town))).node
@@ -103,7 +103,7 @@ async def test_it_says_where_texts_have_to_be_short(tmp_path: Path) -> None:
 @pytest.mark.parametrize("spare", [True, False], ids=["with a spare", "without"])
 @in_trio
 async def test_a_stage_leaves_in_mid_answer(tmp_path: Path, spare: bool) -> None:
-    """Another one that holds its layers goes on at once, or as soon as it comes."""
+    """Another stage with those layers takes over immediately, or as soon as it joins."""
     town = Town.found(tmp_path)
     async with trio.open_nursery() as nursery:
         target = (await Guest.arrive(nursery, head(town))).node
@@ -128,7 +128,7 @@ async def test_a_stage_leaves_in_mid_answer(tmp_path: Path, spare: bool) -> None
 
 @in_trio
 async def test_several_ask_at_once(tmp_path: Path) -> None:
-    """The head computes for some while a stage does for others; one of the stages leaves meanwhile."""
+    """The head and a stage work on different sessions concurrently, while one stage leaves."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(heads, "abreast", lambda sessions, rows, machines, away: len(machines))
         town, answers = Town.found(tmp_path), dict[int, tuple[int, ...]]()

@@ -1,4 +1,4 @@
-"""A target in parts as processes of their own, asked over HTTP: killed one after the other, and the text goes on."""
+"""A target split across processes keeps streaming over HTTP while they are killed one after another."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ NAMES = ("front", "head", "first", "spare", "drafter", "whole", "late")
 
 
 def answer(api: str, length: int, at: Callable[[int], None] = lambda pieces: None) -> str:
-    """A streamed chat answer; `at` is told how many pieces have come."""
+    """Stream a chat response, calling `at` with the number of chunks received."""
     asked = {
         "messages": [{"role": "user", "content": "hello"}], "max_tokens": length, "stream": True, "temperature": 1,
-        "seed": 7, "logit_bias": {"2": -100},  # it does not end by itself
+        "seed": 7, "logit_bias": {"2": -100},  # suppress the stop token
     }  # fmt: skip
     request = Request(f"{api}/chat/completions", json.dumps(asked).encode(), {"Content-Type": "application/json"})
     text, pieces = "", 0
@@ -70,7 +70,7 @@ async def _play(children: Nursery, model: str) -> None:
         return child
 
     async def ask(kill: Child | None = None) -> str:
-        """An answer, in the midst of which a process is killed."""
+        """Return a response, killing the process ``kill`` midway."""
 
         def strike(pieces: int) -> None:
             if pieces == 10 and kill is not None:

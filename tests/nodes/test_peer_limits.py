@@ -1,4 +1,4 @@
-"""What members can take of a node: links, sessions, and space in its status and metrics."""
+"""Limits on a peer's links, sessions, and space in a node's status and metrics."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Who holds which layers, and when a machine changes: the plain cases, and what holds for any machines."""
+"""The placement plan: which machine holds which layers, and when it changes. Examples and property tests."""
 
 from __future__ import annotations
 
@@ -116,14 +116,14 @@ def test_a_model_that_cannot_be_split() -> None:
 
 
 def test_many_small_machines_around_fixed_ones() -> None:
-    """Their room is enough but for one layer that is wasted; trying each order would never end."""
+    """Their memory would suffice if one layer were not wasted. Trying every order would take too long."""
     fixed = [machine("a", (0, 1), NONE, fixed=True), machine("b", (40, 61), NONE, fixed=True)]
     small = [machine(f"m{number}", room=Room(stage=2)) for number in range(39)]
     assert len(plan([*fixed, *small], 100)) == 2
     assert len(plan([*fixed, *small, machine("z", room=Room(stage=1))], 100)) == 42
 
 
-# ---------------------------------------------------------------- any machines
+# ---------------------------------------------------------------- property tests
 
 
 def drawn(seed: int) -> list[Machine]:
@@ -167,7 +167,7 @@ def test_any_machines(seeds: int) -> None:
                 assert all(after[name] == wanted[name] or (name in spare and not after[name]) for name in after), said
 
 
-# ---------------------------------------------------------------- whom to ask, who may die
+# ---------------------------------------------------------------- routing and fault tolerance
 
 
 def test_preferred() -> None:
@@ -183,7 +183,7 @@ def test_survival() -> None:
     assert survival([HEAD, STAGE, machine("c", (6, 12))], LAYERS) == ["a"]
 
 
-# ---------------------------------------------------------------- when
+# ---------------------------------------------------------------- timing of changes
 
 
 def first_change(steward: Steward, machines: list[Machine], quiet: bool = True) -> tuple[float, Change] | None:
@@ -198,7 +198,7 @@ def test_lost_layers_are_taken_after_the_grace_whoever_asks() -> None:
 
 
 def test_a_machine_that_takes_other_layers_is_not_lost() -> None:
-    """Else each machine of a new cut would wait a whole grace for the one before."""
+    """Otherwise each machine in a new split would wait a full grace period for the previous one."""
     steward, me = Steward("c"), machine("c", room=Room(stage=6))
     steward.look([replace(HEAD, holds=(0, 2)), me], LAYERS, True, 0.0)
     assert first_change(steward, [replace(HEAD, ready=False), me])[0] == AGREE

@@ -1,4 +1,4 @@
-"""What others say on terminals and in logs is shown, not obeyed."""
+"""Control characters in untrusted text are neutralized in terminal output and logs."""
 
 from __future__ import annotations
 

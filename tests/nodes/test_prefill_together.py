@@ -1,4 +1,4 @@
-"""Stages help a whole target with a long prompt: the same bits, whatever becomes of them."""
+"""Stages help an unsplit target prefill a long prompt. Results are bit-identical even if they fail."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def helped(machines: Machines) -> list[int]:
 
 
 def is_clean(loaded: Loaded, machines: Machines) -> bool:
-    """No seat is taken, and the model has nothing of the prompt."""
+    """Return whether all stages are released and the model holds no state for the prompt."""
     end = machines.world.now + 1
     machines.world.run(lambda: machines.world.now > end)
     nodes = [machines.world.nodes[name] for name in machines.stages]
@@ -196,7 +196,7 @@ async def test_real_nodes_give_the_text_of_one(loaded: Loaded, tmp_path: Path, m
     assert together.tokens == alone.tokens
 
 
-# ---------------------------------------------------------------- who computes what
+# ---------------------------------------------------------------- work assignment
 
 
 def test_the_layers_that_machines_take_make_equal_shares() -> None:

@@ -26,7 +26,7 @@ WIRELESS = Interface("wlan0", 3, ("192.168.1.9",), ("fe80::1%wlan0",))
 
 
 class Peers:
-    """What a presence needs of the real ones."""
+    """A stub with the parts of `Peers` that `Presence` uses."""
 
     def __init__(self) -> None:
         self.own: frozenset[tuple[str, int]] = frozenset()
@@ -89,7 +89,7 @@ def test_the_node_listens_where_the_machine_is_now(caplog: pytest.LogCaptureFixt
 
 
 def test_a_node_that_is_heard_at_once_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Answers to the first question may be there before the presence has finished starting."""
+    """Replies to the first mDNS query may arrive before startup has finished."""
     early = Found(PeerAddress("other", WHAT, ("10.0.0.6",), 7171))
 
     @asynccontextmanager
@@ -141,7 +141,7 @@ def test_what_goes_wrong_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_the_node_keeps_its_addresses_while_they_cannot_be_read(caplog: pytest.LogCaptureFixture) -> None:
-    """To ask for them takes a file descriptor."""
+    """Listing addresses needs a file descriptor."""
 
     def look() -> Places:
         if looked:

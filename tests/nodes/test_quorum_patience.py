@@ -1,4 +1,4 @@
-"""How long a client waits for another leader: the longer, the longer the stream is that has to be read anew."""
+"""A client's timeout for leader failover grows with the length of the stream that must be prefilled again."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the reader makes of text that no template would write: slips of models, marks within values, cuts."""
+"""Parsing irregular tool calls and reasoning: model mistakes, markers inside values, and truncated output."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def hermes(arguments: str) -> str:
 @pytest.mark.parametrize(
     ("said", "arguments"),
     [
-        # Only the schema tells a number from its text.
+        # Only the schema distinguishes a number from a string.
         (xml(s="2", n="2", any="2", other="true"), '{"s": "2", "n": 2, "any": 2, "other": true}'),
         (xml(s='{"a": 1}', list="['a', None,]", any="[1] of 2"),
          r'{"s": "{\"a\": 1}", "list": ["a", null], "any": "[1] of 2"}'),
@@ -49,14 +49,14 @@ def hermes(arguments: str) -> str:
         (xml(n="1e999", maybe="None at all", any="NaN"), '{"n": 1e999, "maybe": "None at all", "any": "NaN"}'),
         (xml(s="\n  indented\n"), r'{"s": "\n  indented\n"}'),
         (xml(s=""), '{"s": ""}'),
-        # Marks within values.
+        # Markers inside values.
         (xml(s="a </parameter> b\n</tool_call>"), r'{"s": "a </parameter> b\n</tool_call>"}'),
         (hermes('{"s": "</tool_call>"}'), '{"s": "</tool_call>"}'),
         ("<|tool_call_start|>[f(s='print('a')', n=1)]<|tool_call_end|>", """{"s": "print('a')", "n": 1}"""),
         ("<|tool_call_start|>[f(s='it\\'s\\x41\\d', list=(1, True))]",
          r"""{"s": "it's\u0041\\d", "list": [1, true]}"""),
         ('<|tool_call>call:f{first name:<|"|>a"\\<|"|>,1:None}<tool_call|>', r'{"first name":"a\"\\","1":null}'),
-        # Slips that leave no doubt.
+        # Unambiguous mistakes.
         (hermes('{"s": "a\nb"}'), r'{"s": "a\nb"}'),
         (hermes(json.dumps('{"n": 1}')), '{"n": 1}'),
         ('<tool_call>{"arguments": {"n": 1}, "id": "7", "name": "f"}</tool_call>', '{"n": 1}'),
@@ -64,7 +64,7 @@ def hermes(arguments: str) -> str:
         ('<tool_call>{"name": "f"}</tool_call>', "{}"),
         ("<tool_call><function=f><parameter=s>a</parameter></function>", '{"s": "a"}'),
         ("<tool_call>f\n<arg_key>n</arg_key> <arg_value>1</arg_value>", '{"n": 1}'),
-        # As the model writes it, and not its template.
+        # The model's actual format, which differs from its template's.
         ('<|channel|>commentary to=functions.f <|constrain|>json<|message|>{"n": 1}', '{"n": 1}'),
         ('[TOOL_CALLS] [{"name": "f", "arguments": {}}]', "{}"),
     ],
@@ -209,7 +209,7 @@ def test_any_text_is_read_alike_in_any_pieces(parts: list[str], cut: bool, atomi
 )  # fmt: skip
 @pytest.mark.parametrize("before", ["", xml(s="a")[:40], "<|tool_call_start|>[f(s='"])
 def test_work_is_linear(monkeypatch: pytest.MonkeyPatch, before: str, unit: str) -> None:
-    """A grammar can have a model say any text at no cost."""
+    """A client can use a grammar to force any output cheaply."""
     passed, real = [0], _cursor.Cursor._pass
 
     def counting(self: _cursor.Cursor, end: int, sink: Any) -> None:

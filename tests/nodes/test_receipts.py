@@ -1,4 +1,4 @@
-"""Receipts of answers: whoever drafted and verified, they check; and nothing in them can be changed unnoticed."""
+"""Signed receipts verify for any drafters and verifiers, and every modification is detected."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
 
 @pytest.fixture(scope="module")
 def target() -> LoadedTarget:
-    """The model of the simulated clusters, whose vocabulary has a made-up name."""
+    """The simulated clusters' model, whose vocabulary has a synthetic name."""
     loaded = load_verifier(f"tm-1:{TARGET}")
     return replace(loaded, offer=replace(loaded.offer, vocabulary_digest=VOCABULARY_DIGEST))
 
 
 def receipt(cluster: Cluster, session: bytes, terms: Contract, target: LoadedTarget, town: Town) -> Receipt:
-    """As the client of a finished session has it, through its file."""
+    """Return a finished session's receipt, after a round trip through its file format."""
     end = cluster.check(session, terms)
     tokens, offer = tuple(cluster.streams[session]), target.offer
     assert end.receipt is not None and offer.profile is not None and offer.profile_text is not None
@@ -69,7 +69,7 @@ def signing(town: Town, target: LoadedTarget) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def good(town: Town, target: LoadedTarget) -> Receipt:
-    """Two verifiers: the first dies in the middle, and one that read along goes on."""
+    """A receipt with two verifiers: the first crashes midway, and its follower takes over."""
     cluster = Cluster()
     cluster.leader_node()
     for name in ("one", "two"):
@@ -120,7 +120,7 @@ def test_many_tokens_are_checked_in_one_forward(good: Receipt, target: LoadedTar
 
 
 def changed(document: dict[str, Any], rng: random.Random) -> str:
-    """Change one thing in a receipt; returns what."""
+    """Make one random change to a receipt, and return its description."""
     asked, signed = document["contract"], rng.choice(document["signed"])
     other = 1 + rng.randrange(500)
 
@@ -160,7 +160,7 @@ def changed(document: dict[str, Any], rng: random.Random) -> str:
 
 
 def test_no_change_goes_unnoticed(good: Receipt) -> None:
-    """Without the model: signatures cover all of it."""
+    """No model is needed, because signatures cover every field."""
     rng, whole, tried = random.Random(7), good.document(), set()
     for _ in range(400):
         document = copy.deepcopy(whole)
@@ -251,7 +251,7 @@ def test_nobody_signs_unasked(town: Town, target: LoadedTarget) -> None:
     assert {verdict.signature for _, verdict in said(cluster, Verdict)} <= {None}
 
 
-# ---------------------------------------------------------------- the product
+# ---------------------------------------------------------------- end to end
 
 
 @in_trio

@@ -1,4 +1,4 @@
-"""A drafter changes its model while it serves: its leader judges the new one at once, and no stream notices (D-20)."""
+"""Swapping a running drafter's model: the leader evaluates the new one immediately, and no stream changes (D-20)."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def town(tmp_path_factory: pytest.TempPathFactory) -> Town:
 
 
 async def ask(node: Node, tokens: int) -> set[str]:
-    """One answer, which must be the target's own; the models that drafted for it."""
+    """Check one response against the target-only output, and return the models that drafted for it."""
     asked = contract(tokens)
     async with open_session(node, asked) as session:
         async for _ in session:
@@ -64,7 +64,7 @@ async def ask(node: Node, tokens: int) -> set[str]:
 
 @in_trio
 async def test_who_adds_nothing_gives_way_to_the_next(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first machine, which does everything: the cost model expects more of another model."""
+    """On a machine with all roles, the cost model predicts a higher speedup from another draft model."""
     monkeypatch.setattr(_draft_monitor, "LOOK_SECONDS", 0.01)
     monkeypatch.setattr(_draft_monitor, "_speedups", lambda *_: {BAD: 1.0, GOOD: 1.5})  # TM-1 is too fast to time.
     said: list[str] = []
@@ -110,7 +110,7 @@ async def test_a_leader_elsewhere_is_asked_over_the_link_that_there_is(town: Tow
 def test_what_a_leader_says_becomes_a_gain() -> None:
     assert gain([]) is None and gain([Account(9, None, False)]) is None
     assert gain([Account(9, 2.0, False), Account(9, None, False)]) == 2.0
-    assert gain([Account(9, 2.0, True)]) == 1.0  # others bring it
+    assert gain([Account(9, 2.0, True)]) == 1.0  # other drafters provide the gain
 
 
 def test_every_candidate_has_its_turn_and_the_best_stays() -> None:

@@ -1,4 +1,4 @@
-"""Nodes of version 0.1.0 beside today's: a cluster is upgraded one machine at a time, in any order."""
+"""Version 0.1.0 nodes interoperate with current ones, so a cluster can be upgraded in any order."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def dsdp(released: Path, town: Town) -> Iterator[Start]:
                 "--name",
                 f"node{town.made}",
             ],
-            cwd=released if version == OLD else ROOT,  # which Python looks through first
+            cwd=released if version == OLD else ROOT,  # first on sys.path
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -102,7 +102,7 @@ def test_roles_of_both_versions_make_one_cluster(
     dsdp: Start, leads: str, verifies: str, drafts: str, asks: str
 ) -> None:
     _, verifier = serve(dsdp, verifies, "verifier")
-    # TM-1 takes microseconds: next to its leader it may outrun every draft. So the verifier is some way off.
+    # Delay the verifier's link, because TM-1 takes microseconds and could outrun every draft.
     with SlowRelay(int(verifier.rpartition(":")[2]), rtt=0.02) as road:
         leader, address = serve(dsdp, leads, "leader", "--peer", f"127.0.0.1:{road.port}")
         serve(dsdp, drafts, "drafter", "--draft-model", drafter(1), "--peer", address)
@@ -126,7 +126,7 @@ def test_the_old_version_joins_with_a_limited_token_is_held_to_it_and_ignores_th
 
     new, address = serve(dsdp, NEW, "leader")
     old, old_address = serve(dsdp, OLD, "leader")
-    # An address that it cannot read is passed over.
+    # An address that it cannot parse is skipped.
     places = "--advertise", f"ws://{address}", "--advertise", address
     token = run(ROOT, town.home, "token", "--fleet", "1", "--roles", "drafter", *places)
     run(released, tmp_path / "old", "join", token)
@@ -139,7 +139,7 @@ def test_the_old_version_joins_with_a_limited_token_is_held_to_it_and_ignores_th
 
 @pytest.mark.slow
 def test_a_leader_of_the_old_version_uses_a_target_in_parts(dsdp: Start) -> None:
-    """It knows neither stages nor OFFERS: the head closes the link, and says what it has in its next HELLO."""
+    """It supports neither stages nor OFFERS, so the head closes the link and offers the target in its next HELLO."""
     _, head = serve(dsdp, NEW, "verifier", "--layers", "0:6")
     leader, address = serve(dsdp, OLD, "leader", "--peer", head)
     line(leader, "linked")
@@ -155,7 +155,7 @@ def test_a_leader_of_the_old_version_uses_a_target_in_parts(dsdp: Start) -> None
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [OLD, NEW])
 def test_a_quorum_of_both_versions_outlives_its_leader(dsdp: Start, town: Town, leads: str) -> None:
-    """Whichever leads, a node of the other version can take over, or one of its own."""
+    """Whichever version leads, a node of either version can take over."""
     known: tuple[str, ...] = ()
     for version in (OLD, NEW):
         _, address = serve(dsdp, version, "leader,verifier", *known)

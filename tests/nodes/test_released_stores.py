@@ -1,4 +1,4 @@
-"""What released versions stored opens whole. Their own code wrote the samples; what has keys is made anew."""
+"""Files written by released versions load without loss. Samples that contain keys are generated at test time."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support.releases import unpack
 SAMPLES = Path(__file__).parents[1] / "released"
 RECEIPT = SAMPLES / "receipt-0.3.0.json"
 ASKED = ["Hi", "--system", "Be short.", "-n", "12", "-t", "0.8", "--top-k", "40", "--seed", str(2**64 - 1)]
-"""What `dsdp run` of 0.3.0 was given for that receipt."""
+"""The arguments to version 0.3.0's `dsdp run` that produced the sample receipt."""
 
 
 def test_a_receipt_checks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -121,5 +121,5 @@ async def test_authority_identities_and_votes_of_the_first_version(tmp_path: Pat
         ledger = node.host.machine.roles[Role.VOTER].seats[bytes.fromhex(session)].ledger
         assert (ledger.contract, ledger.model) == (asked, TARGET)
         assert tuple(ledger.chain.tokens) == asked.prompt + alone(asked) and ledger.group == (old.node_id,)
-        # The old authority has issued the newcomer's certificate, and the old identity takes it.
+        # The old authority issued the new node's certificate, and the old identity accepts it.
         assert tuple((await generate(newcomer, contract())).tokens) == alone(contract())

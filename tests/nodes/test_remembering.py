@@ -1,4 +1,4 @@
-"""A drafter that remembers: what it learns, for whom, for how long, and who has to ask for it."""
+"""Drafting from response history: what a drafter stores, isolation between domains, expiry and client opt-in."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def secret(number: int) -> tuple[int, ...]:
 
 
 class Desk:
-    """A drafter with TM-1 and two leaders, on a clock that only a test moves."""
+    """A TM-1 drafter with two leaders, on a manual clock."""
 
     def __init__(self, model: str = drafter(1)) -> None:
         self._loaded = load_drafter(model, TARGET)
@@ -64,7 +64,7 @@ class Desk:
                     self.timers[effect.key] = effect.at
 
     def session(self, domain: bytes | None, answer: Sequence[int], link: int = LEADER) -> list[Any]:
-        """All that the drafter computes and says for a session whose target says ``answer``, token by token."""
+        """Return the drafter's jobs and messages for a session whose target generates ``answer`` token by token."""
         offer, self.done, self._channel = self._loaded.offer, [], self._channel + 2
         terms = madeup.contract((1, 2, 3), 100, (offer.vocabulary_size, offer.vocabulary_digest))
         attach = Attach(session=bytes(16), contract=terms, committed=(), credit=8, window=1, width=1, domain=domain)
@@ -74,13 +74,13 @@ class Desk:
         return self.done
 
     def guesses(self, domain: bytes | None, answer: Sequence[int], link: int = LEADER) -> int:
-        """How many of the answer's tokens are proposed at their places."""
+        """Return how many tokens of ``answer`` are proposed at the right position."""
         proposals = [each for each in self.session(domain, answer, link) if isinstance(each, Propose)]
         said = {(each.position - 3 + at, token) for each in proposals for at, token in enumerate(each.tokens)}
         return len(said & set(enumerate(answer)))
 
 
-# ---------------------------------------------------------------- for whom
+# ---------------------------------------------------------------- isolation
 
 
 def test_a_form_is_learned_for_its_leader_and_domain_alone() -> None:
@@ -102,7 +102,7 @@ def test_a_lookup_drafts_from_memory_where_it_finds_nothing_or_a_shorter_match(a
 
 
 def test_neither_drafts_nor_work_of_one_domain_depend_on_what_others_said() -> None:
-    """Work is all that the model is asked and given, so equal work takes equal time."""
+    """Jobs are the model's only input, so equal jobs take equal time."""
 
     def ours(*theirs: Sequence[int]) -> list[Any]:
         desk = Desk()
@@ -164,7 +164,7 @@ def test_a_token_that_the_model_has_not_thought_of_can_come_first() -> None:
     assert mixed.ids is not None and mixed.ids.tolist() == [1, 6, 9] and mixed.logits.argmax() == 1
 
 
-# ---------------------------------------------------------------- who asks for it
+# ---------------------------------------------------------------- opt-in
 
 
 @pytest.mark.parametrize(("whose", "memories"), [("", 0), ("salted", 2), ("all", 3)])

@@ -1,4 +1,4 @@
-"""Certificates that end soon are renewed while nodes run: by whoever holds the authority, for their own keys only."""
+"""Running nodes renew expiring certificates at the node with the authority, and only for their own keys."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.live import PROMPT, Town, contract, in_trio
 
 
 def ending(town: Town, base: Path, name: str = "old", days: int = 5) -> NodeIdentity:
-    """An identity whose certificate ends so soon."""
+    """Return an identity whose certificate expires in ``days`` days."""
     key = new_key()
     begun = utc_now() - timedelta(days=300)
     lifetime = timedelta(days=300 + days)
@@ -31,7 +31,7 @@ def ending(town: Town, base: Path, name: str = "old", days: int = 5) -> NodeIden
 
 
 async def renewed(node: Node) -> None:
-    """Until the node has another certificate than it began with."""
+    """Wait until the node's certificate has changed."""
     while node.identity is node.config.identity:
         await trio.testing.wait_all_tasks_blocked()
         await trio.sleep(0)

@@ -1,4 +1,4 @@
-"""Head and stage of two revisions of a hub's model make no model. Those of one do, also beside version 0.3.0."""
+"""A head and a stage form a pipeline only with the same revision of the weights, also with version 0.3.0."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_offers_tell_revisions_apart(hub: Hub, tmp_path: Path, monkeypatch: pyte
 
 @pytest.mark.parametrize("lost", [False, True])
 def test_a_stage_with_other_weights_is_named(monkeypatch: pytest.MonkeyPatch, lost: bool) -> None:
-    """Also where it could stand in for one that was lost."""
+    """Also when it could replace a lost stage."""
     weights, usual = [bytes(32)], cluster.holds
     monkeypatch.setattr(cluster, "holds", lambda *arguments: replace(usual(*arguments), profile=weights[0]))
     town = cluster.Cluster()

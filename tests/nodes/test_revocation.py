@@ -1,4 +1,4 @@
-"""A node that was put out of the cluster gets no links any more, from nobody, also after restarts."""
+"""No node accepts links from a revoked node, even after restarts."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def command(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch)
 
 
 async def ignoring_revocation(config, task_status):
-    """Run a node that goes on although it is revoked, as one on a stolen machine may."""
+    """Run a node that ignores its own revocation, as a stolen machine might."""
     store = config.identity.trust_store
     store.add = lambda edition: None
     async with open_node(config) as node:
@@ -260,7 +260,7 @@ async def test_an_answer_that_a_revocation_cuts_off_does_not_look_complete(town)
                 for _ in cluster.stream("hi", max_tokens=4000):
                     node.trust_store.add(edition)
 
-        # The leader must not hear of it, or it would end the answer first.
+        # The leader must not learn of the revocation, or it would end the session first.
         back_up(town.cluster, town.home / "backup")
         edition = revoke(restore(town.home / "backup", town.home / "second"), node.node_id)
         with pytest.raises(NodeRevoked):

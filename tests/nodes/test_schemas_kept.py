@@ -1,4 +1,4 @@
-"""Whatever a compiled schema lets through validates, with jsonschema as the judge; and generators' schemas compile."""
+"""All output that a compiled schema allows passes jsonschema, and schemas from common generators compile."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def hold_against(tongue: Tongue, seeds: range, make: Any = random_schema) -> Non
         texts += [text for text in near if takes(tongue, matcher, text)]
         for text in filter(None, texts):
             counts["texts"] += 1
-            with warnings.catch_warnings(action="ignore", category=FutureWarning):  # of `&&` in a class
+            with warnings.catch_warnings(action="ignore", category=FutureWarning):  # about `&&` in a character class
                 assert is_right(text, schema), f"seed {seed}: {text} does not fit {json.dumps(schema)}"
         counts["schemas"] += 1
     assert counts["schemas"] > len(seeds) // 2 and counts["texts"] > 2 * len(seeds)

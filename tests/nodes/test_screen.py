@@ -1,4 +1,4 @@
-"""Whatever else is said while an answer comes, a terminal ends with the whole answer on it."""
+"""The terminal ends up showing the full response, whatever status lines and notes are printed during it."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ ROWS = 4
 
 
 class Emulator:
-    """A terminal of few rows, as xterm: a full row wraps with the next character, unless the cursor is moved."""
+    """A small terminal with xterm's deferred wrap: a full row wraps at the next character, unless the cursor moves."""
 
     def __init__(self, width: int) -> None:
         self.width = width
         self._rows: list[dict[int, str]] = [{} for _ in range(ROWS)]
-        """those that have scrolled away too"""
+        """including scrollback"""
         self._x = self._y = 0
         self._full = False
         self._saved = (0, 0)
@@ -89,7 +89,7 @@ class Emulator:
 
 
 class Stream(io.StringIO):
-    """Is to the system what ``descriptor`` is; what it gets goes to ``terminal`` too."""
+    """A stream that reports ``descriptor`` as its file, and copies its output to ``terminal``."""
 
     def __init__(self, descriptor: int, terminal: Emulator | None) -> None:
         super().__init__()
@@ -135,7 +135,7 @@ def xterm(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def play(rng: random.Random) -> tuple[list[str], str, list[str]]:
-    """An answer between statuses and notes. Gives the notes before its text, the text, and the later notes."""
+    """Print a response mixed with statuses and notes. Return the earlier notes, the text and the later notes."""
     line, before, text, later = WaitingLine(), list[str](), "", list[str]()
     with suppress(KeyboardInterrupt), WholeAnswer() as answer:
         for step in range(rng.randrange(60)):
@@ -210,12 +210,12 @@ for seed in range(30):
 
 @pytest.mark.slow
 def test_the_same_on_a_terminal_of_the_system() -> None:
-    """Where stdout and stderr have buffers of their own."""
+    """Here stdout and stderr are buffered separately."""
     ours, theirs = open_terminal(12)
     came = b""
     with subprocess.Popen([sys.executable, "-c", PROGRAM], stdout=theirs, stderr=theirs, cwd=Path(__file__).parents[2]):
         os.close(theirs)
-        with suppress(OSError):  # as Linux says that the other end is closed
+        with suppress(OSError):  # how Linux reports that the other end is closed
             while more := os.read(ours, 4096):
                 came += more
     os.close(ours)

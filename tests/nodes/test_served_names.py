@@ -53,7 +53,7 @@ def town(tmp_path: Path) -> Town:
 
 @asynccontextmanager
 async def served(town: Town, model: str) -> AsyncIterator[Node]:
-    """A node that has the model; what it fetched is on another machine, as far as anybody can tell."""
+    """Run a node with the model, whose downloads are hidden from the client as if on another machine."""
     from dsdpmodels.obtaining import obtain
 
     await trio.to_thread.run_sync(obtain, model)
@@ -143,7 +143,7 @@ async def test_another_model_of_that_name_is_refused_and_looked_for_again(
 
 @in_trio
 async def test_a_folder_that_was_served_here_is_known_by_its_name(town: Town, tmp_path: Path) -> None:
-    """Wherever the one who asks stands; another machine has to name it."""
+    """This works from any directory. Another machine must specify the folder."""
     folder = write_parrot(tmp_path / "models" / "mine", SAID)
     config = town.config(Role.LEADER, Role.VERIFIER, target=str(folder))
     async with trio.open_nursery() as nursery:

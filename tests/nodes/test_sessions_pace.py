@@ -1,4 +1,4 @@
-"""A drafter on the target's own machine: its leader finds out what it takes, and lets it rest or work (L-19)."""
+"""A leader measures the cost of a drafter on the target's machine, and pauses it if it does not help (L-19)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.cluster import FORWARD, Cluster, contract
 
 
 def shared_machine(cluster: Cluster, slowed: float) -> None:
-    """A target whose forwards take ``slowed`` times as long while a drafter has work, and that says so."""
+    """Add a target whose passes take ``slowed`` times as long while a drafter works, and that reports this time."""
     leader = cluster.target()
     assert leader is not None
     node, executor = cluster.world.nodes["target"], VerifyExecutor(tm1_target("v=512,s=7"))
@@ -48,7 +48,7 @@ def test_a_drafter_that_only_takes_is_sent_to_rest() -> None:
     assert seconds_per_token(cluster, 300) < 1.15 * alone
     (told,) = paces(cluster.world.nodes["target"].machine.roles[Role.LEADER])
     assert told["resting"] and 0.97 < told["speedup"] <= 1.0
-    # The next session's drafter gets no credit to begin with, and says nothing.
+    # In the next session, the drafter starts without credit and proposes nothing.
     before = len(cluster.world.log)
     seconds_per_token(cluster, 30)
     assert not [message for *_, message in cluster.world.log[before:] if isinstance(message, Propose)]
@@ -64,7 +64,7 @@ def test_a_drafter_that_pays_works_on_after_one_rest() -> None:
 
 
 def test_the_end_of_a_prompt_is_no_part_of_the_targets_pace() -> None:
-    """A session's first forward reads it. If that counted, any drafter would look good beside short answers."""
+    """The first pass includes the end of the prefill. Counting it would inflate the speedup of short responses."""
     cluster = Cluster()
     leader, executor = cluster.target(), VerifyExecutor(tm1_target("v=512,s=7"))
     assert leader is not None
@@ -92,7 +92,7 @@ def test_who_joins_while_a_bad_drafter_rests_is_tried_at_once() -> None:
 
 
 def test_an_answer_from_memory_says_nothing_about_the_target() -> None:
-    """A question that was asked before takes a fraction of the time. The next one needs its drafters as before."""
+    """A repeated prompt is served quickly from the cache, but the next prompt still needs its drafters."""
     cluster = Cluster()
     cluster.target()
     node, executor = cluster.world.nodes["target"], VerifyExecutor(tm1_target("v=512,s=7"))
@@ -129,7 +129,7 @@ def test_a_long_prompt_keeps_no_round_waiting_for_long() -> None:
         return FORWARD + row * work.prefill.budget if work.prefill else 0.0
 
     def computing(node: SimNode, job: Any, done: VerifyDone, took: float) -> None:
-        """A live target says what the forward took that scored, without what was read before it."""
+        """A real target reports the time of the scoring pass, excluding the prefill before it."""
         compute(node, job, replace(done, seconds=took - read.pop()), took)
 
     read: list[float] = []

@@ -1,4 +1,4 @@
-"""What an answer has to look like: schemas, calls in the manner of a template, thoughts before them."""
+"""Output grammars ("shapes"): JSON schemas, tool calls in a template's format, and reasoning before them."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def marked(call: str) -> str:
 
 
 def taken(tongue: Tongue, shape: Shape, texts: Iterable[str]) -> list[str]:
-    """Those of the texts that are whole answers."""
+    """Return the texts that the grammar accepts as complete responses."""
     matcher, found = tongue.engine.open(shape.kind, shape.text.encode(), (STOP,)), []
     for text in texts:
         try:

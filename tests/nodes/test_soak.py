@@ -1,7 +1,7 @@
-"""Hours of sessions while nodes come, leave, sleep, move and renew their certificates: nothing grows, no token changes.
+"""Soak test: no leaks or wrong tokens while nodes join, leave, sleep, change address and renew certificates.
 
-``DSDP_SOAK_SECONDS`` says for how long (default: an hour), ``DSDP_SOAK_SEED`` repeats a run. Everything is on loopback,
-in this process, so its memory and descriptors are those of all nodes.
+``DSDP_SOAK_SECONDS`` sets the duration (default: an hour), and ``DSDP_SOAK_SEED`` repeats a run. All nodes run in this
+process on loopback, so its memory and descriptors cover them all.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ HOSTS = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
 
 @dataclass(frozen=True)
 class Sample:
-    """What the process holds when nothing is under way."""
+    """The process's resource usage while idle."""
 
     seconds: float
     memory: int
@@ -46,7 +46,7 @@ class Sample:
 
 @dataclass
 class Soak:
-    """One cluster, struck again and again between rounds of sessions."""
+    """A cluster that gets a fault between rounds of sessions."""
 
     town: Town
     nursery: trio.Nursery
@@ -60,7 +60,7 @@ class Soak:
     begun: float = field(default_factory=time.monotonic)
 
     async def sessions(self) -> None:
-        """Some at once, more than have room; each stream is the target's own."""
+        """Run more concurrent sessions than fit, and check each against the target-only output."""
         async with trio.open_nursery() as nursery:
             for _ in range(self.rng.choice((1, 3, 12))):
                 nursery.start_soon(self._session)
@@ -70,7 +70,7 @@ class Soak:
         terms = contract(self.rng.choice((1, 20, 60)), self.rng.choice((0.0, 0.8)), self.rng.randrange(1 << 30), prompt)
         async with open_session(self.client, terms, wait=30.0) as session:
             if self.rng.random() < 0.1:
-                return  # the reader goes away
+                return  # the client abandons the stream
             await session.finish()
             assert session.tokens == alone(terms), f"another token: DSDP_SOAK_SEED={SEED}, {terms}"
 
@@ -90,18 +90,18 @@ class Soak:
             await self.guests.pop(self.rng.randrange(len(self.guests))).leave()
 
     async def sleep(self) -> None:
-        """What a node does when its machine wakes up."""
+        """Simulate waking from sleep."""
         await self._cut(self.rng.choice([self.server, self.client]), "the machine slept")
 
     async def _cut(self, node: Node, reason: str) -> None:
-        """All links of a node end; until the client is linked again."""
+        """Close all links of a node, and wait until the client reconnects."""
         before = {link.number for link in self.client.peers.links.values()}
         node.peers.drop_all(reason)
         while not any(link.number not in before for link in self.client.links_to(Role.LEADER)):
             await self.client.peers.wait_for_change()
 
     async def move(self) -> None:
-        """The server's address changes; the client finds it again, here by being told."""
+        """Change the server's address, and give the client the new one."""
         assert self.server.presence is not None
         self.hosts[:] = [self.rng.choice([host for host in HOSTS if host not in self.hosts])]
         await self.server.presence._follow(0.0)
@@ -110,7 +110,7 @@ class Soak:
         await self._cut(self.server, "another address")
 
     async def renew(self) -> None:
-        """A new certificate on disk: taken up within a minute, or here at once, by a change of links."""
+        """Write a new certificate. It would be loaded within a minute, but a link change triggers that immediately."""
         identity = self.server.identity
         assert identity is not None
         key = spki_of(identity.key.public_key())
@@ -118,7 +118,7 @@ class Soak:
         await self.sleep()
 
     def measure(self) -> Sample:
-        gc.unfreeze()  # nodes freeze what they load, as they live alone in a process
+        gc.unfreeze()  # nodes call gc.freeze(), since they normally own their process
         gc.collect()
         statistics = trio.lowlevel.current_statistics()
         sample = Sample(
@@ -133,7 +133,7 @@ class Soak:
 
 
 async def soak(home: Path, seconds: float) -> Soak:
-    """Run for so long; the first tenth warms up."""
+    """Run for ``seconds``. The first tenth is warm-up."""
     rng, town, hosts = random.Random(SEED), Town.found(home), [HOSTS[0]]
     config = town.config(Role.LEADER, Role.VERIFIER, host=HOSTS[0], max_verified=4)
     async with trio.open_nursery() as nursery, open_node(config) as server:

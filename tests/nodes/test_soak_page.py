@@ -1,8 +1,8 @@
-"""Hours with the page open, while machines join, leave and are upgraded from a released version: nothing is lost.
+"""Soak test: an open web UI loses nothing while machines join, leave and upgrade from a released version.
 
-``make campaign ARGS="-s tests/nodes/test_soak_page.py"`` prints a line of JSON for each look at the memory.
-``DSDP_SOAK_SECONDS`` says for how long (default: an hour), ``DSDP_SOAK_SEED`` repeats a run, as far as machines keep
-time. Each node is a process of its own on loopback.
+``make campaign ARGS="-s tests/nodes/test_soak_page.py"`` prints a JSON line per memory sample. ``DSDP_SOAK_SECONDS``
+sets the duration (default: an hour), and ``DSDP_SOAK_SEED`` repeats a run, apart from timing. Each node is a separate
+process on loopback.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ SEED = int(os.environ.get("DSDP_SOAK_SEED", "1"))
 ROOT = Path(__file__).resolve().parents[2]
 HANG = 120.0
 MODEL = f"{TARGET}@60,1,0.1"
-"""60 ms for a forward, without work for this machine's processors."""
+"""A simulated 60 ms per forward pass, without CPU load."""
 LEADS = ("--roles", "leader,verifier", "--model", MODEL)
 TOKENS = 100
-"""of an answer"""
+"""per response"""
 QUESTIONS = 10
-"""of a chat"""
+"""per chat"""
 PACE = 4.0
 """Seconds between an answer and the next question."""
 ENDED = "!document.querySelector('.answer.open')"
@@ -51,7 +51,7 @@ KEPT = """(async () => {
 
 
 class Machine:
-    """One node, which keeps its identity and its place when it is upgraded."""
+    """A node that keeps its identity and port across upgrades."""
 
     started: ClassVar[set[Machine]] = set()
 
@@ -73,7 +73,7 @@ class Machine:
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "reference_nodes.cli.main", *self._words],
-                cwd=source,  # which Python looks through first
+                cwd=source,  # first on sys.path
                 env={name: value for name, value in os.environ.items() if name != "PYTHONPATH"},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -94,11 +94,11 @@ class Machine:
         self._ready.set()
 
     def leave(self) -> None:
-        """In good order: what others can go on with is handed over."""
+        """Drain the node, handing over the sessions that others can continue."""
         self._end(signal.SIGTERM)
 
     def die(self) -> None:
-        """In the middle of whatever it does."""
+        """Kill the process."""
         self._end(signal.SIGKILL)
 
     def _end(self, number: signal.Signals) -> None:
@@ -114,13 +114,13 @@ class Machine:
 
 @dataclass
 class Soak:
-    """What happened."""
+    """The record of a soak run."""
 
     rng: random.Random
     done: dict[str, int] = field(default_factory=dict)
     samples: list[dict[str, Any]] = field(default_factory=list)
     asked: list[list[list[str]]] = field(default_factory=list)
-    """each chat as it has to be: [role, text] of each message"""
+    """expected [role, text] of each message, per chat"""
 
     def count(self, what: str, number: int = 1) -> None:
         self.done[what] = self.done.get(what, 0) + number
@@ -128,12 +128,12 @@ class Soak:
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The source that others run already, from the history of this checkout."""
+    """The released source, from this checkout's history."""
     return unpack("0.2.0", tmp_path_factory.mktemp("released"))
 
 
 def free_ports(count: int) -> list[int]:
-    """Of this moment; a machine keeps its port when it is upgraded."""
+    """Return currently free ports. A machine keeps its port across upgrades."""
     holders = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     ports = [holder.getsockname()[1] for holder in holders]
     for holder in holders:
@@ -142,7 +142,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def machines(town: Town) -> tuple[Machine, list[Machine]]:
-    """The one with the page, and two that lead and verify."""
+    """Return the web UI's machine, and two that lead and verify."""
     first, second, third, http = free_ports(4)
     one = Machine(town, first, *LEADS, "--peer", f"127.0.0.1:{second}")
     two = Machine(town, second, *LEADS, "--peer", f"127.0.0.1:{first}")
@@ -151,7 +151,7 @@ def machines(town: Town) -> tuple[Machine, list[Machine]]:
 
 
 def begin(page: Browser, address: str) -> None:
-    """Load the page; answers have to outlive a machine."""
+    """Load the page, and enable responses that survive a machine failure."""
     page.visit("about:blank")
     page.visit(address)
     page.until("document.querySelectorAll('#nodes li').length > 2")
@@ -161,7 +161,7 @@ def begin(page: Browser, address: str) -> None:
 
 
 def ask(page: Browser, run: Soak) -> str:
-    """The next question; what the target alone answers."""
+    """Send the next prompt, and return the target-only response."""
     if not run.asked or len(run.asked[-1]) >= 2 * QUESTIONS:
         if run.asked:
             page.js("document.getElementById('new-chat').click()")
@@ -201,7 +201,7 @@ def soak(browser: Browser, town: Town, released: Path) -> Soak:
     begin(browser, server.page)
     ask(browser, run)
     browser.until(ENDED)
-    for machine in everybody:  # the page's own among them: it is loaded anew, as people do
+    for machine in everybody:  # including the web UI's machine, after which the page is reloaded
         machine.leave()
         machine.start(ROOT)
     begin(browser, server.page)
@@ -230,7 +230,7 @@ def soak(browser: Browser, town: Town, released: Path) -> Soak:
             run.rng.choice((guest.leave, guest.die))()
 
     def replace() -> None:
-        """Another machine in the place of the one that leads: it comes with the version of before."""
+        """Replace the leading machine with a new one that runs the old version."""
         gone, other = pair
         gone.die()
         pair[:] = other, Machine(town, gone.port, *LEADS, "--peer", f"127.0.0.1:{other.port}")

@@ -1,4 +1,4 @@
-"""What ``dsdp status``, ``run``, ``chat`` and ``doctor`` say to people."""
+"""The human-readable output of ``dsdp status``, ``run``, ``chat`` and ``doctor``."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def town(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Town:
 
 @pytest.fixture
 def released() -> list[Any]:
-    """Of `one`, which does everything, and of `two`, which drafts; after an answer of 600 tokens."""
+    """Status documents of `one` (all roles) and `two` (a drafter) after a 600-token response."""
     return list(json.loads(RELEASED.read_text("utf-8")))
 
 

@@ -1,4 +1,4 @@
-"""Real nodes that pass on state: a session changes its verifier, and what one has computed the other fetches."""
+"""KV transfer between real nodes: a session's new verifier fetches the state that the old one computed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def exchange(node: Node) -> Exchange:
 
 
 def never_reads(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A target that computes nothing of the prompt but the rest behind its last block: for that it needs others."""
+    """Let the target prefill only the tail after the last full block, so that it must fetch the blocks."""
     target = node.host.executors[Role.VERIFIER].backend  # type: ignore[attr-defined]
     assert isinstance(target, Tm1Target)
 
@@ -79,7 +79,7 @@ async def test_a_session_moves_and_its_state_is_fetched(town: Town, monkeypatch:
 
 @in_trio
 async def test_a_question_under_the_same_system_prompt_is_fetched(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody names a domain; the second verifier gets what the first had computed for another session."""
+    """Without an explicit domain, the second verifier fetches what the first computed for another session."""
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(open_node(town.config(Role.LEADER)))
         peers = (str(leader.address),)

@@ -1,4 +1,4 @@
-"""What an open port costs: places, handshakes and lines of log, on a clock of its own."""
+"""Limits on unauthenticated connections: slots, handshakes and log lines, on a mock clock."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MASKED = b"\x82" + bytes([0x80 | len(HELLO)]) + bytes(4) + HELLO
 
 
 class Port:
-    """A gate before handshakes that fail unless they are a member's."""
+    """A connection gate with mock handshakes, which succeed only for members."""
 
     def __init__(self, most: int = 64) -> None:
         self.gate, self.handshakes = Gate(most, logging.getLogger("dsdp.peers")), 0

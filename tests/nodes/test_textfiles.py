@@ -1,4 +1,4 @@
-"""Text as people, Windows and spreadsheets save it: read right, or refused with the cause."""
+"""Text files saved by editors, Windows and spreadsheets are decoded correctly, or rejected with the cause."""
 
 from __future__ import annotations
 

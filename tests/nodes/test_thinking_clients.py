@@ -1,4 +1,4 @@
-"""Thoughts and calls reach Python and the command line apart from the text."""
+"""The Python API and the CLI deliver reasoning and tool calls separately from the content."""
 
 from __future__ import annotations
 

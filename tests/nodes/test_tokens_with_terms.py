@@ -1,4 +1,4 @@
-"""Tokens that name roles, and tokens of fleets: what they give, at a node's own port."""
+"""What role-limited join tokens and fleet tokens grant when redeemed at a node's port."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_a_token_for_one_machine_ends_with_its_command_or_after_five_guesses(tmp
             reception.decide(request(asked))
     token = stored(town, TokenPolicy())
     (kept,) = load_tokens(town.cluster)
-    (kept.directory / "held").touch()  # as a command leaves it that was killed
+    (kept.directory / "held").touch()  # as left by a killed command
     with pytest.raises(PeerError, match="not known here"):
         reception.decide(request(token))
     token = stored(town, TokenPolicy())

@@ -1,4 +1,4 @@
-"""Which part a machine takes, and what it remembers of it."""
+"""The role assignment that `dsdp up` chooses for a machine, and its saved state."""
 
 from __future__ import annotations
 

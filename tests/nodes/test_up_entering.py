@@ -1,4 +1,4 @@
-"""How `dsdp up` gets into a cluster: nothing is begun, joined or spent too early, and a machine can change its mind."""
+"""How `dsdp up` creates, joins or switches clusters, without acting or spending a token prematurely."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def clusters(home: Path) -> list[bytes]:
-    """Of the node and of the client."""
+    """Return the cluster ids of the node and the client."""
     return [trust.load_identity(home, name).cluster_id for name in (DEFAULT_NAME, CLIENT_NAME)]
 
 
@@ -72,7 +72,7 @@ async def test_a_cluster_that_may_have_members_is_not_left(home: Path, other: tr
             await refused(home, token, "a node of this machine's own cluster is running")
         remember(place.cluster, Member(bytes(32), None, "laptop", "10.0.0.2:5", "2026-12-24"))
         await refused(home, token, "belongs to cluster")
-        (place.cluster.directory / FILE).unlink()  # as the first released version left it, whoever had joined
+        (place.cluster.directory / FILE).unlink()  # the first release did not record who had joined
         await refused(home, token, "belongs to cluster")
 
 

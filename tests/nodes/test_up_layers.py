@@ -79,7 +79,7 @@ def up(*words: str) -> argparse.Namespace:
 
 @pytest.fixture
 def small_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """A model of which this machine holds one layer; its name."""
+    """The name of a model of which only one layer fits on this machine."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     free_memory(monkeypatch, 2.2 * 2 * (128 * (128 + 64 + 64 + 128) + 3 * 128 * 352))
     return str(write_model(tmp_path / "model", SMALL))

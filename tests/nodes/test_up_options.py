@@ -1,4 +1,4 @@
-"""`dsdp up` keeps its options. The node's start is left out here; tests/lan/test_kept_promises.py has it."""
+"""`dsdp up` saves its options. No node starts here; tests/lan/test_kept_promises.py covers that."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ EACH = {
 
 
 class Machine:
-    """Types `dsdp up`, which gets its place in a cluster and goes no further."""
+    """Runs `dsdp up` only until it has created or joined a cluster."""
 
     def __init__(self, home: Path, capsys: pytest.CaptureFixture[str]) -> None:
         self.directory, self._capsys = node_dir(home), capsys

@@ -1,4 +1,4 @@
-"""With which part ``dsdp up`` starts again, and which model it takes for the cluster's."""
+"""The role assignment and cluster model that ``dsdp up`` uses after a restart."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ OTHER = "tm-1:v=256,s=3"
 
 
 async def start(home: Path, *words: str, joined: bool = False) -> tuple[Memory, bool]:
-    """What it knows then, and whether it will ask the cluster for another model."""
+    """Return the state after startup, and whether the node will request a model change."""
     args = make_parser().parse_args(["up", "--home", str(home), "--no-http", "--no-mdns", *words])
     options = Options(args, lambda args: None)
     identity = (await enter(home, args.name, None)).identity

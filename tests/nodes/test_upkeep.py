@@ -1,4 +1,4 @@
-"""Nodes of ``dsdp up`` change their parts while they run: real nodes, with TM-1 and a virtual clock."""
+"""``dsdp up`` nodes change their role assignments at run time. Real nodes, with TM-1 and a virtual clock."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ OTHER, THIRD = "tm-1:v=256,s=3", "tm-1:v=512,s=4"
 DRAFT = f"{TARGET},a=52429,d=1"
 STAGE, VERIFIER = (Role.VOTER, Role.STAGE), (Role.LEADER, Role.VERIFIER, Role.VOTER)
 HEALS = GRACE + 10
-"""Seconds from a death to the next answer."""
+"""Seconds allowed from a crash to the next response."""
 
 
 @in_swarm

@@ -1,6 +1,6 @@
-"""The plugin in vLLM 0.32 itself, on a CPU (`make vllm`): the same text with and without drafters, whatever dies.
+"""The plugin in real vLLM 0.32 on a CPU (`make vllm`): drafters and their crashes never change the output.
 
-The model is a small random one: an engine is up in seconds of computing, and any model drafts for it exactly.
+The model is small and random, so an engine starts in seconds and its drafts can be exact.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ HANG = 300.0
 SEED = 20
 PROMPTS = [[*range(number, 60, 3), *range(40 + number, 20, -1)] for number in (1, 2, 3)]
 BLOCKS = {"num_gpu_blocks_override": 10}
-"""Room for the longest request, and not for three that are half as long."""
+"""Enough blocks for the longest request, but not for three of half that length."""
 TERMS: dict[str, dict[str, Any]] = {
     "greedy": {"temperature": 0.0},
     "T = 0.8": {"temperature": 0.8, "seed": SEED},
     "top-p and top-k": {"temperature": 1.2, "seed": SEED, "top_p": 0.9, "top_k": 40},
     "penalties": {"temperature": 0.0, "presence_penalty": 0.5, "repetition_penalty": 1.1},
-    # Long enough for all tokens that are asked for. Drafters get a grammar with what may end it.
+    # Long enough for all requested tokens. Drafters receive the grammar with its stop tokens.
     "grammar": {
         "temperature": 0.0,
         "structured_outputs": {"regex": "([a-z]{3,9} ){500}"},
@@ -145,7 +145,7 @@ def test_a_death_in_mid_stream_changes_nothing(victim: str, engines: Engines, cl
 
 
 class Unix(http.client.HTTPConnection):
-    """HTTP over a socket in the file system: no port to find."""
+    """HTTP over a Unix socket, which needs no free port."""
 
     def __init__(self, path: Path) -> None:
         super().__init__("localhost", timeout=HANG)
@@ -159,7 +159,7 @@ class Unix(http.client.HTTPConnection):
 
 @contextmanager
 def server(arguments: dict[str, Any], folder: Path) -> Iterator[Path]:
-    """OpenAI's API, as users start it. Gives its Unix socket, which is unused if ``arguments`` has a port."""
+    """Start vLLM's OpenAI server as users do. Yield its Unix socket, unused if ``arguments`` has a port."""
     command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server"]
     port = arguments.get("port")
     command += ["--host", "127.0.0.1"] if port else ["--uds", str(folder / "socket")]
@@ -225,7 +225,7 @@ def test_streams_of_the_server(engines: Engines, model: Path, cluster: Cluster, 
 
 
 def test_the_simulator_predicts_it(model: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """`dsdp bench fidelity --engine vllm`, in short."""
+    """A short run of `dsdp bench fidelity --engine vllm`."""
     few = ["--rtt", "5", "--sessions", "2", "--max-prompts", "2", "--max-tokens", "60", "--repeat", "1"]
     asked = ["bench", "fidelity", "--engine", "vllm", "--model", str(model), "--draft-model", str(model), *few]
     assert main([*asked, "--json"]) == 0

@@ -1,4 +1,4 @@
-"""The plugin for vLLM against stand-ins for vLLM: whose drafts come when, and that nothing of ours stops the engine."""
+"""The vLLM plugin against vLLM stubs: draft routing and timing, and that plugin failures never stop the engine."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ from tests.support.vllm_stand_ins import (
 
 DRAFTS = 5
 PACE = 0.05
-"""Seconds that a pretended forward takes at most."""
+"""Maximum seconds per simulated forward pass."""
 PEER = {"peers": ["127.0.0.1:7171"]}
 
-# ---------------------------------------------------------------- what is loaded, what may be said
+# ---------------------------------------------------------------- imports and options
 
 
 ONLY = """
@@ -106,7 +106,7 @@ def test_wrong_options_are_refused_in_words(said: dict[str, Any], drafts: int | 
 
 def test_draft_nodes_are_looked_for_where_none_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     assert options_of({}, 5).discovers and not options_of(PEER, 5).discovers
-    monkeypatch.setitem(options_of.__globals__, "find_spec", lambda name: None)  # stand-ins load the module anew
+    monkeypatch.setitem(options_of.__globals__, "find_spec", lambda name: None)  # the stubs reload the module
     assert not options_of(PEER, 5).discovers
     with pytest.raises(ValueError, match="pip install zeroconf"):
         options_of({}, 5)
@@ -132,7 +132,7 @@ def test_the_method_is_registered_and_brings_the_rule(monkeypatch: pytest.Monkey
             method.apply_options(spec)
 
 
-# ---------------------------------------------------------------- what drafters are told
+# ---------------------------------------------------------------- request parameters sent to drafters
 
 
 def test_a_request_in_the_terms_of_the_protocol() -> None:
@@ -266,7 +266,7 @@ def test_the_device_finds_the_same_drafts_as_the_host(monkeypatch: pytest.Monkey
     rows[:, COUNT] = rng.integers(0, WIDTH + 1, 400)
     ends = rows[:, BASE].astype(np.int64) + rng.integers(-3, HISTORY + 4, 400)
     history = rng.integers(0, 2, (400, HISTORY))
-    for row in range(0, 400, 2):  # half of them say what was drafted
+    for row in range(0, 400, 2):  # half of them accept their drafts
         said = min(max(int(ends[row] - rows[row, BASE]), 0), HISTORY)
         history[row, HISTORY - said :] = rows[row, TOKENS : TOKENS + said]
     tokens, counts = drafts_in(rows, ends, history, DRAFTS)
@@ -295,7 +295,7 @@ def test_one_pass_over_the_engines_arrays_finds_the_same_drafts(monkeypatch: pyt
     ends = board[slots, BASE].astype(np.int64) + rng.integers(-3, behind, count)
     places = rng.permutation(count)
     streams = rng.integers(0, 2, (count, 60 + behind)).astype(np.int32)
-    for row in range(0, count, 2):  # half of them say what was drafted
+    for row in range(0, count, 2):  # half of them accept their drafts
         base, said = board[slots[row], BASE], min(max(0, ends[row] - board[slots[row], BASE]), WIDTH)
         streams[places[row], base : base + said] = board[slots[row], TOKENS : TOKENS + said]
     serials = np.ones(count, np.int64)
@@ -401,7 +401,8 @@ def test_what_a_step_waits_is_measured(tmp_path: Path, monkeypatch: pytest.Monke
         found = vllm_steps.bench_steps(write_tokenizer(tmp_path), DRAFTS, PEER, [1, 3], 1)
     assert list(found) == ["1", "3"]
     for each in found.values():
-        assert 0 < each["q1"] <= each["median"] <= each["q3"] and each["accepted_per_step"] == 0  # nobody drafts
+        # no drafter is connected
+        assert 0 < each["q1"] <= each["median"] <= each["q3"] and each["accepted_per_step"] == 0
 
 
 def test_the_report_of_the_benchmark_for_people() -> None:
@@ -424,7 +425,7 @@ def test_the_report_of_the_benchmark_for_people() -> None:
     assert ["DSDP", "0.8", "2", "(2", "to", "2)", "0.50", "0.50"] in [line.split() for line in text.splitlines()]
 
 
-# ---------------------------------------------------------------- the node's life
+# ---------------------------------------------------------------- node lifecycle
 
 
 class Node:
@@ -463,7 +464,7 @@ def nodes() -> Iterator[tuple[list[Node], Drafting, list[float], Callable[[], No
     drafting = Drafting(start, 2, lambda: clock[0])
 
     def settle() -> None:
-        """Until the thread has done what it was told."""
+        """Wait until the thread has processed its queue."""
         from threading import Event
 
         done = Event()
@@ -537,7 +538,7 @@ def test_a_node_that_died_is_started_again_later(nodes: Any) -> None:
     clock[0] += 2 * PAUSE
     drafting.begin("c", lambda: Request([3], 9))
     settle()
-    assert len(made) == 2  # it died young twice
+    assert len(made) == 2  # it crashed twice soon after starting
     clock[0] += LONGEST_PAUSE
     drafting.end("a")
     drafting.begin("c", lambda: Request([3], 9))

@@ -1,4 +1,4 @@
-"""The plugin against the own Python classes of vLLM 0.35, as far as they go without a GPU (`make vllm`)."""
+"""The plugin against the real Python classes of vLLM 0.35, as far as they run without a GPU (`make vllm`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a node is reached: forms of addresses, WebSockets and proxies, names with several addresses, the near leader."""
+"""Connecting to a node: address formats, WebSockets, proxies, multi-address hosts and choosing the nearest leader."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_what_can_be_advertised(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 async def proxy(seen: bytearray, login: bytes, visitor: trio.SocketStream) -> None:
-    """Takes CONNECT with a login, and keeps all that passes."""
+    """A CONNECT proxy that requires a login and records all traffic."""
     head = await visitor.receive_some()
     if base64.b64encode(login) not in head:
         return await visitor.send_all(b"HTTP/1.1 407 Who\r\nContent-Length: 0\r\n\r\n")
@@ -194,6 +194,6 @@ async def test_a_client_takes_the_near_leader_though_the_far_one_came_first(tmp_
                 assert slow.distance > 0.005, "the handshake has told it"
                 client.peers.dial_static("127.0.0.1", near.port or 0)
                 _, quick = await client.wait_for(Role.LEADER, 2)
-                for seconds, taken in ((0.080, quick), (0.003, slow)):  # About as near is as good.
+                for seconds, taken in ((0.080, quick), (0.003, slow)):  # Similar RTTs count as equal.
                     slow._greeted, slow._connection.rtt, quick._greeted = seconds, None, 0.001
                     assert await client.leader_link(None, 1) == taken.number

@@ -1,5 +1,6 @@
-"""Machines of ``dsdp up`` in one process, on loopback and a virtual clock. TM-1 takes no memory and no time, so each
-machine is told what it has room for, and how fast it is.
+"""Run several ``dsdp up`` machines in one process, on loopback and a virtual clock.
+
+TM-1 takes no memory and no time, so each machine has a mock capacity and speed.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ LAYERS = 16
 WHOLE = Room(whole=True)
 DRAFTER = (Role.DRAFTER, Role.VOTER)
 STEP = 0.25
-"""Seconds by which the clock goes on when nobody has anything to do. Heartbeats are late after four seconds."""
+"""Seconds by which the clock advances when all tasks are idle. Heartbeats time out after four seconds."""
 
 
 @dataclass(eq=False)
@@ -48,7 +49,7 @@ class Member:
     """its forward pass time; None if it is never measured, so that no machine loads the model for speed"""
     compute: Compute = field(default_factory=Compute)
     parts: list[Part] = field(default_factory=list)
-    """that it has changed to"""
+    """history of its role assignments"""
     said: list[str] = field(default_factory=list)
     safe: bool = False
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
@@ -112,7 +113,7 @@ class Swarm:
         why: str = "its trial says so",
         **more: Any,
     ) -> Member:
-        """A new machine with this first part. ``more``: other fields of its memory."""
+        """Start a new machine with this role assignment. ``more`` sets other fields of its saved state."""
         first = not self.town.made
         member = Member(self.town.identity(), first, room, seconds)
         part = Part(FOUNDER if first else roles, TARGET, None, why, layers)
@@ -124,7 +125,7 @@ class Swarm:
         return member
 
     async def again(self, member: Member) -> None:
-        """Start it with what it remembers."""
+        """Restart a machine from its saved state."""
         self._starting = member
         await self.nursery.start(self._live, member)
 
@@ -149,14 +150,14 @@ class Swarm:
         self.living.remove(member)
 
     async def until(self, holds: Callable[[], object], seconds: float) -> None:
-        """On the virtual clock."""
+        """Wait for a condition, for at most ``seconds`` of virtual time."""
         end = trio.current_time() + seconds
         while not holds():
             assert trio.current_time() < end, [(each.roles, each.said) for each in self.living]
             await trio.sleep(STEP)
 
     async def ask(self, member: Member, model: str = TARGET, *, quorum: bool = False) -> None:
-        """The answer must be that of the target alone."""
+        """Generate a response, and assert that it equals the target-only output."""
         profile = CommitProfile.QUORUM if quorum else CommitProfile.SOLO
         contract = make_contract(vocabulary(model), PROMPT, max_tokens=12, model=model, commit_profile=profile)
         async with open_session(member.node, contract) as session:
@@ -165,7 +166,7 @@ class Swarm:
         assert tuple(session.tokens) == alone(contract, model)
 
     async def pass_time(self, clock: MockClock) -> None:
-        """The clock stands while a thread works, as if loading and computing took no time."""
+        """Advance the clock only while no thread works, so that loading and computing take no virtual time."""
         limiter = trio.to_thread.current_default_thread_limiter()
         while True:
             await wait_all_tasks_blocked()

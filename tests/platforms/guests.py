@@ -1,4 +1,4 @@
-"""What is asked of the Python of another platform. All nodes listen on loopback alone."""
+"""Checks to run with another platform's Python. All nodes listen only on loopback."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ RUNGS = {1: ["frame/*", "choice/*"], 2: ["transcript/*greedy*"], 3: ["*greedy"],
 
 
 def at(python: str, path: Path) -> str:
-    """A path as that Python knows it."""
+    """Convert a path for that platform's Python."""
     return f"Z:{path}" if python == WINDOWS else str(path)
 
 
 @contextmanager
 def started(python: str, *words: str) -> Iterator[Any]:
-    """A process that ends with its input. Wine needs pipes for both outputs."""
+    """Start a process that exits when stdin closes. Wine needs pipes for stdout and stderr."""
     moved = {name: at(python, Path(os.environ[name])) for name in ("DSDP_HOME", "HF_HUB_CACHE") if name in os.environ}
     pipe = subprocess.PIPE
     with subprocess.Popen(
@@ -54,7 +54,7 @@ def run(python: str, *words: str) -> str:
 
 
 def answer(python: str, *words: str) -> dict[str, Any]:
-    """What a command of dsdp says in JSON."""
+    """Return the JSON output of a dsdp command."""
     return json.loads(re.findall(r"^\{.*", run(python, *DSDP, *words, "--json"), re.M)[-1])
 
 
@@ -68,7 +68,7 @@ def until(process: Any, pattern: str) -> re.Match[str]:
 
 
 def check_demo(python: str, *words: str) -> None:
-    """With the default model it says what this machine says, and drafts change nothing."""
+    """Check that the default model's output matches this machine's, with and without drafts."""
     asked = ["demo", "--temperature", "0.8", "--seed", "5", "--repeat", "1", *words]
     demo, here = answer(python, *asked), answer(sys.executable, *asked, "--no-mdns")
     assert demo["identical"] and demo["lost_nodes"] == []
@@ -81,7 +81,7 @@ def check_tests(python: str, tests: Sequence[str]) -> None:
 
 
 def check_rung(python: str, own_name: str, rung: int, folder: Path, patience: int) -> None:
-    """Some cases, with the reference nodes as the testee. `own_name`: by which that Python starts another one."""
+    """Run sample conformance cases on the reference nodes. `own_name` is that Python's command on its own platform."""
     testee = f"{own_name} -m conformance.examples.python --nodes reference_nodes.door"
     words = [word for case in RUNGS[rung] for word in ("--case", case)]
     words += ["--rung", str(rung), "--seed", "1", "--patience", str(patience), "--json", at(python, folder / "report")]

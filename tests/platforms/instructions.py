@@ -1,8 +1,8 @@
-"""The own engine's matrix products as programs for other processors, run under qemu.
+"""Compile the built-in engine's matrix products for other processors, and run them under qemu.
 
     python -m tests.platforms.instructions [CPU ...]
 
-prints the instructions that one multiply-add takes: those of 64 more columns, so without the rounding of rows.
+prints the instructions per multiply-add. It measures the cost of 64 extra columns, which excludes input quantization.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ CALLS = {
     "aarch64": ("e80303aa 010000d4 c0035fd6", 64, 93),  # mov x8, x3; svc 0; ret
     "x86_64": ("4889c8 0f05 c3", 1, 60),  # mov rax, rcx; syscall; ret
 }
-"""A function that calls Linux, as llvmlite has no assembler for ARM here; and the numbers of write and exit."""
+"""Machine code for a Linux syscall (llvmlite has no ARM assembler here), and the numbers of write and exit."""
 
 
 class Product:
@@ -66,7 +66,7 @@ class Product:
         return self._machine.emit_assembly(self._module.clone())
 
     def of(self, x: np.ndarray, packed: np.ndarray, heights: Sequence[int]) -> list[np.ndarray]:
-        """For each height, so many rows of `x` times the packed weights: float32 [height, columns]."""
+        """For each height, multiply that many rows of `x` by the packed weights: float32 [height, columns]."""
         said = self._run(self._code, x, packed, len(packed) // 8, heights)
         return np.split(np.frombuffer(said, np.float32).reshape(sum(heights), -1), np.cumsum(heights)[:-1])
 

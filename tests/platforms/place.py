@@ -1,4 +1,4 @@
-"""Where the scripts of `setup/` have put other platforms."""
+"""The directory in which the `setup/` scripts install other platforms."""
 
 from __future__ import annotations
 

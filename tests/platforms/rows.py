@@ -1,6 +1,6 @@
-"""`python -m tests.platforms.rows ROWS MODEL ...` prints a digest of each model's logits over so many seeded rows.
+"""`python -m tests.platforms.rows ROWS MODEL ...` prints a digest of each model's logits over ROWS seeded rows.
 
-It needs nothing but the own engine, so it runs on any platform.
+It needs only the built-in engine, so it runs on any platform.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dsdpmodels.loading import load_target
 
 
 def digest_of(model: str, rows: int) -> str:
-    """Four sessions get trees, of which they accept the first node, from two threads."""
+    """Score trees for four sessions with two threads, accepting the first node of each."""
     target = load_target(locate(model), compute=Compute("own", "cpu", 2, cache_tokens=4096, max_context=900))
     rng, digest = np.random.default_rng(1), hashlib.sha256(target.profile.digest)
     texts = [rng.integers(0, target.vocab_size, 20).tolist() for _ in range(4)]

@@ -1,7 +1,7 @@
-"""A device for PyTorch that is not the CPU, computes on the CPU, and counts. Importing this registers it for good.
+"""A mock PyTorch device that computes on the CPU and counts operations. Importing this registers it permanently.
 
-As on a GPU, an operation that mixes its tensors with the CPU's fails, but for indices, scalars and copies. As on
-Apple's, float64 fails.
+As on a GPU, mixing its tensors with CPU tensors fails, except for indices, scalars and copies. As on Apple GPUs,
+float64 fails.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ count = Counter[str]()
 
 
 class There(torch.Tensor):
-    """A tensor of that device."""
+    """A tensor on the mock device."""
 
     __torch_function__ = torch._C._disabled_torch_function_impl
 
@@ -93,7 +93,7 @@ class _Everything(TorchDispatchMode):
 
 
 class _Made(TorchFunctionMode):
-    """`torch.tensor(..., device=...)` goes past the dispatcher."""
+    """Intercepts `torch.tensor(..., device=...)`, which bypasses the dispatcher."""
 
     def __torch_function__(self, function: Any, _: Any, given: Any = (), named: Any = None) -> Any:
         named = named or {}

@@ -1,4 +1,4 @@
-"""The matrix products on other processors: this machine's bits, and few instructions."""
+"""Matrix products on other processors are bit-identical to this machine's, and within an instruction budget."""
 
 from __future__ import annotations
 
@@ -92,6 +92,6 @@ def test_arm_samples_the_same_tokens(tmp_path, cpu, top_p, monkeypatch):
 
 
 def test_four_bits_gain_by_vnni(tmp_path: Path) -> None:
-    """In 256 bits each value needs a broadcast of its own, and sixteen registers are few."""
+    """With 256-bit vectors, each value needs its own broadcast, and there are only sixteen registers."""
     avx2, narrow, wide = (Product(cpu, 4, tmp_path).cost(4)[0] for cpu in ("znver3", "alderlake", "znver4"))
     assert wide <= 2 / 3 * avx2 and narrow <= 5 / 6 * avx2

@@ -23,7 +23,7 @@ def test_the_demo_on_arm() -> None:
 
 
 def test_blocks_on_arm_have_this_machines_bits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """10,000 rows: of each family with blocks, and of each packing."""
+    """Compare 10,000 rows, covering each block engine family and each packing."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     models = [Tiny(family, tmp_path / family, {}).folder.path for family in FAMILIES]
     models += [popular_gguf(tmp_path, "qwen3.6-35b-a3b", kind) for kind in ("Q3_K", "Q4_K", "Q5_K", "Q6_K")]

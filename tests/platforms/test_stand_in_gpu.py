@@ -1,6 +1,4 @@
-"""The PyTorch engine on a device that is not the CPU. It shows where tensors lie and what is asked of a GPU, and says
-nothing of a real one's kernels.
-"""
+"""The PyTorch engine on a mock GPU: tensor placement and operation counts. No real GPU kernel is tested."""
 
 from __future__ import annotations
 
@@ -32,7 +30,7 @@ def floats(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 @contextmanager
 def on_the_device() -> Iterator[Any]:
-    """Gives what is counted."""
+    """Enable the mock device, and yield its counters."""
     from tests.platforms import stand_in_device
 
     with pytest.MonkeyPatch.context() as patch, stand_in_device.present():

@@ -34,7 +34,7 @@ def lavapipe(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
     for name, value in {
         OWN_BUILD: BUILD,
         "VK_DRIVER_FILES": driver,
-        "GGML_VK_VISIBLE_DEVICES": 0,  # else llama.cpp passes over a device in software
+        "GGML_VK_VISIBLE_DEVICES": 0,  # otherwise llama.cpp skips software devices
         "LP_NUM_THREADS": 1,
         "MESA_SHADER_CACHE_DIR": BUILD / "shaders",
         "DSDP_HOME": tmp_path / "home",
@@ -52,7 +52,7 @@ def model(tmp_path: Path) -> Path:
 
 
 def logits(target: Any) -> np.ndarray:
-    """Of a tree, and behind a branch of it that is not the first."""
+    """Return the logits of a tree, and those after a branch other than its first."""
     (tree,) = target.score([TreeRequest("s", TEXT, [5, 6, 7, 8], [0, 0, 1, 2])])
     (behind,) = target.score([TreeRequest("s", [*TEXT, 6, 8, 9])])
     return np.array([*(tree.row(node) for node in range(5)), behind.row(0)])

@@ -1,4 +1,4 @@
-"""Windows, as far as Wine is one: setup/windows.sh."""
+"""Windows support, tested under Wine (see setup/windows.sh)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ THEIR_PYTHON = f"Z:{PLATFORMS}/windows/python.exe".replace("/", "\\")
 
 @pytest.fixture(scope="module", autouse=True)
 def wine() -> Iterator[None]:
-    """One process keeps Wine's server, which else starts anew for each command."""
+    """Keep Wine's server alive, so that it does not restart for each command."""
     assert Path(WINDOWS).exists(), "run tests/platforms/setup/windows.sh first"
     with started(WINDOWS, "-S", "-c", "print(flush=True); input()") as keeper:
         keeper.stdout.readline()

@@ -1,4 +1,4 @@
-"""docs/api.md declares what is meant for use. It has to agree with the code, and with the guides' programs."""
+"""The public API in docs/api.md matches the code and the guides' examples."""
 
 from __future__ import annotations
 

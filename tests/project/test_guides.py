@@ -1,4 +1,4 @@
-"""Commands in the README and the guides can be typed as they stand; what is shipped for operators is well formed."""
+"""Commands in the README and guides are valid as written, and the files shipped for operators are well formed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ BUILDER = next((name for name in ("docker", "podman") if shutil.which(name)), No
 
 
 def commands(text: str) -> list[str]:
-    """Lines that begin with `dsdp`, perhaps after a machine's name and a dollar sign; those with dots are sketches."""
+    """Return the `dsdp` command lines, with or without a shell prompt. Lines with an ellipsis are skipped."""
     lines = re.sub(r"\\\n\s*", "", text).splitlines()
     found = [match[1] for line in lines if (match := LINE.match(line.strip()))]
     return [line for line in found if " ..." not in line]
@@ -77,7 +77,7 @@ def test_the_node_of_the_guide_says_what_the_target_says_alone() -> None:
 
 
 def anchors(page: Path) -> set[str]:
-    """Of its headings, as GitHub makes them."""
+    """Return GitHub's anchors for the page's headings."""
     heads = re.findall(r"^#+ (.*)$", BLOCK.sub("", page.read_text("utf-8")), re.M)
     return {re.sub(r"[^\w\- ]", "", head.strip().lower()).replace(" ", "-") for head in heads}
 

@@ -1,4 +1,4 @@
-"""Programs written against earlier versions import what they had by the paths that it had."""
+"""Import paths of earlier releases still work."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ reference_nodes.simulator.plan: acceptance axes cache checks devices driver exec
     schema series shelf sizes sketch sources style sweep theory workload world
 reference_nodes.simulator.plan.paper: awc compare inputs paper setting table train_awc
 """
-"""Every module of it: a package, and what was in it."""
+"""The first release's modules, by package."""
 
 SINCE = """\
 reference_nodes.bench: apart apart_text contenders engines hf_gguf http http_client llama_server llamacpp load models
@@ -115,7 +115,7 @@ RELEASED = listed(VERSION_0_1_0 + SINCE)
 
 
 def python(*arguments: str) -> str:
-    """What a process of its own prints."""
+    """Run Python in a subprocess, and return its output."""
     return subprocess.run([sys.executable, *arguments], capture_output=True, text=True, check=True).stdout
 
 
@@ -187,7 +187,7 @@ def test_a_package_offers_what_the_module_of_its_name_did(module: object, names:
     ],
 )
 def test_an_old_path_gives_the_very_same_thing(program: str) -> None:
-    """In whatever order a program comes across the two."""
+    """The import order of the old and new paths does not matter."""
     assert python("-c", f"{program}; print(old is new)") == "True\n"
 
 

@@ -1,4 +1,4 @@
-"""Each command that is printed somewhere is run by a test. A new one needs a line here, and a test that runs it."""
+"""Every command in the docs, help and messages is run by a test. A new one needs an entry here and a test."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from reference_nodes.textfiles import TextError, decode
 from tests.support.printed import COMMAND, ROOT, Printed, all_lines
 
 TYPED = "tests/lan/test_printed.py::test_they_work_as_printed"
-"""Types them as they stand, on machines that have nothing but this program."""
+"""Runs commands verbatim on freshly installed machines."""
 DEPLOYED = "tests/lan/test_deploy.py::test_it_serves_and_comes_back"
 LAB = "tests/lab/test_printed_lab.py::test_it_works_as_printed"
-"""Types those of the workshop, with small models under the names of large ones."""
+"""Runs the dsdplab commands, with small substitutes for large models."""
 RENTED = "tests/lan/test_rented_machine.py::test_an_answer_crosses_the_link_and_outlasts_a_cut"
 ALL_TESTS = "the tests themselves: whoever runs them has typed it"
 RUN_BY = {
@@ -58,7 +58,7 @@ RUN_BY = {
     "unshare": ALL_TESTS,
     "hf": "huggingface_hub's own",
 }
-"""By the beginning of the command; the longest one counts."""
+"""Tests by command prefix. The longest match wins."""
 SPECIAL = {
     "--advertise 203.0.113.5": RENTED,
     "--advertise wss://llm.example.com": RENTED,
@@ -77,11 +77,11 @@ SPECIAL = {
     "--schema": "tests/http/test_http_structured.py::test_answers_fit",
     "< question": "tests/nodes/test_chat.py::test_many_prompts_and_one_from_a_pipe",
 }
-"""What needs more than a machine or two; counts before the rest."""
+"""Commands that need more than one or two machines. These entries take precedence."""
 
 
 def words_of(line: str) -> list[str]:
-    """Of a command without the variables before it; brackets stand for what may be left out."""
+    """Split a command, without leading environment variables. Brackets mark optional parts."""
     words = shlex.split(re.sub(r"[\[\]]", " ", line), comments=True)
     while words and re.match(r"[A-Z_]+=", words[0]):
         words.pop(0)
@@ -145,7 +145,7 @@ def test_each_whole_one_parses() -> None:
 
 
 def test_what_is_installed_can_be() -> None:
-    """With extras that there are, and never by the project's name alone."""
+    """Install commands use only existing extras, and never the bare project name."""
     extras = set(re.findall(r"^([\w-]+) = \[", (ROOT / "pyproject.toml").read_text("utf-8"), re.M))
     lines = [part for each in all_lines() for part in parts(each) if re.search(r"(pipx?|uv tool) install", part)]
     assert len(lines) >= 5

@@ -1,4 +1,4 @@
-"""What is done on machines that are not at hand, with stand-ins for what their systems say."""
+"""Code for other operating systems, tested with mocked system interfaces."""
 
 from __future__ import annotations
 

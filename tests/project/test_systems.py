@@ -1,4 +1,4 @@
-"""What differs between systems and their file systems, tried on this one, whichever it is."""
+"""Platform-specific process and file system helpers, tested on the current platform."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ def test_a_process_is_killed_with_its_children() -> None:
     ) as process:
         assert process.stdout is not None and process.stdout.readline()
         _processes.kill_all(process.pid)
-        process.communicate(timeout=HANG)  # The output ends with the last process that has it.
+        process.communicate(timeout=HANG)  # EOF comes only after every process with the pipe has exited.
 
 
 def test_the_suite_reads_commands_with_this_systems_paths(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
-"""The core is frozen as the candidate for 1.0: words may change, and no id, requirement or byte (SPEC.md, 25.1).
+"""The core is frozen as the 1.0 candidate: wording may change, but no id, requirement or byte (SPEC.md, 25.1).
 
-A mistake is mended with a new revision, and then its line in ``spec/candidate.txt`` is changed by hand.
+To fix a mistake, add a new revision and edit its line in ``spec/candidate.txt`` by hand.
 """
 
 from __future__ import annotations

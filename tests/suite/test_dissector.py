@@ -1,6 +1,6 @@
-"""The Wireshark dissector, as tshark runs it: it reads what our decoder reads, and marks what that refuses.
+"""The Wireshark dissector in tshark: it agrees with our decoder, and flags the frames that our decoder rejects.
 
-Nothing is captured on an interface: a relay notes what passes it, and the test writes the capture file.
+No interface is captured. A relay records its traffic, and the test writes the capture file.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ SEED = 1
 PLAIN = ("-d", f"tcp.port=={PORT},dsdp")
 MARKS = ("dsdp.malformed", "dsdp.invalid", "dsdp.unknown", "dsdp.cut")
 Piece = tuple[bool, bytes]
-"""Whether the dialer sent it, and what."""
+"""(sent by the dialer, data)."""
 
 
-# ---------------------------------------------------------------- captures, and what tshark makes of them
+# ---------------------------------------------------------------- captures and tshark output
 
 
 def pcap(connections: Iterable[Iterable[Piece]], snapshot: int = 65535) -> bytes:
@@ -198,7 +198,7 @@ async def test_a_session_between_reference_nodes(tshark: Tshark, monkeypatch: py
 
 
 def filled(cls: type) -> Any:
-    """With all fields; a contract has parameters that can be read, and the greatest seed."""
+    """Return a message with all fields. A contract gets valid parameters and the maximum seed."""
     message = sample(cls, full=True)
     if not hasattr(message, "contract"):
         return message
@@ -264,7 +264,7 @@ def test_every_message_on_plain_tcp(tshark: Tshark) -> None:
 
 
 def wrong_frames(count: int) -> list[Frame]:
-    """Chosen ones, then messages with a byte changed, added or cut off."""
+    """Return selected invalid frames, then messages with a byte changed, added or removed."""
     chosen = "a1011800 a202000100 a101f6 a101a101a101a101a0 a0ff bfff 8101 a1015bffffffffffffffff bbffffffffffffffff"
     chosen += " a20100036361c080 a201000363eda080 a201000364f4908080 a20100036100 a201000300 a201000200 a0 a10160"
     chosen += " a301001bfffffffffffffffd001bffffffffffffffff00 a301001bffffffffffffffff001bfffffffffffffffd00 "

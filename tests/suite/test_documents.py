@@ -56,7 +56,7 @@ def by_document(
     holders: dict[str, list[str]] | None = None,
     roles: tuple[Role, ...] = (Role.VERIFIER,),
 ) -> dict[str, Document]:
-    """All cases pass but these; None: it is not asked for."""
+    """All cases pass except those given. None means that the case is not selected."""
     results = [result(case, outcomes.get(case.id)) for case in SUITE if outcomes.get(case.id, True)]
     return {each.name: each for each in _documents.documents(SUITE, results, roles, holders or {})}
 

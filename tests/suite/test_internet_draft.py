@@ -1,4 +1,4 @@
-"""The core as an Internet-Draft: nothing of SPEC.md is lost in it, and xml2rfc has nothing to say."""
+"""The core as an Internet-Draft: it contains all of SPEC.md, and xml2rfc reports no warnings."""
 
 from __future__ import annotations
 
@@ -108,7 +108,8 @@ def test_each_paragraph_cell_and_figure_is_there(core: Element) -> None:
                 assert at >= 0, part.content
                 at += len(words)
     figures = [unfolded(each.text) for each in core.iter() if each.tag in ("artwork", "sourcecode") and each.text]
-    for beginning in ("dsdp-payload = hello", "leader -> client: HELLO", "checked base32 of"):  # of other files
+    # included from other files
+    for beginning in ("dsdp-payload = hello", "leader -> client: HELLO", "checked base32 of"):
         assert any(each.startswith(beginning) for each in figures)
 
 

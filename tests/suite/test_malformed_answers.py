@@ -1,4 +1,4 @@
-"""A malformed answer to `start` or `stop` fails the testee, and does not break the suite."""
+"""A malformed response to `start` or `stop` fails the implementation under test, without breaking the suite."""
 
 import sys
 

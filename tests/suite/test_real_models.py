@@ -1,4 +1,4 @@
-"""A verifier with a model that the suite does not have, and with room for few sessions."""
+"""Conformance of a verifier with a model that the suite does not have, and capacity for only a few sessions."""
 
 import pytest
 

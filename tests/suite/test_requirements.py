@@ -1,4 +1,4 @@
-"""Each sentence that says MUST has a broken node or an excuse, and a sentence that is added without is noticed."""
+"""Every MUST sentence has a mutant that violates it or a documented exemption ("excuse")."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ RIGHT: dict[str, dict[str, Any]] = {
 
 
 def test_each_requirement_has_a_broken_node_or_an_excuse() -> None:
-    """`dsdp-conformance selftest` shows that each of these nodes falls."""
+    """`dsdp-conformance selftest` checks that the suite catches each of these mutants."""
     assert faults(known(), tables()) == []
 
 

@@ -1,4 +1,4 @@
-"""Which failures are asked again, how, and what the report says of it. No test here waits: clocks are made up."""
+"""Which failed conformance cases are retried, and how retries are run and reported. All clocks are mocks."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Step = Callable[[Trial], None]
 
 
 class Bench:
-    """Cases that do at each try what they are told, under a clock that only they move."""
+    """Cases with a scripted outcome per attempt, on a clock that only they advance."""
 
     def __init__(self, **options: Any) -> None:
         self.now = 100.0
@@ -167,7 +167,7 @@ def test_a_join_that_the_suite_sent_slowly_is_a_delay() -> None:
 
 
 def test_a_session_that_ends_while_the_suite_connects_is_not_opened_twice() -> None:
-    """Its id is free then. Nor may it end later, before the second OPEN is read."""
+    """Its id would be free again. It also must not end before the second OPEN is read."""
     held = []
 
     async def connect(_: Role) -> object:
@@ -229,7 +229,7 @@ def test_patience_covers_the_first_words_of_a_node_that_is_dialed(monkeypatch: p
     assert waited == [10.0, 10.0, 40.0]
 
 
-# ---------------------------------------------------------------- the same story
+# ---------------------------------------------------------------- retrying the same scenario
 
 
 class Sessions(Life):
@@ -269,11 +269,11 @@ def test_prompts_stay_within_the_vocabulary(size: int) -> None:
     assert all(4 <= token < size for _ in range(200) for token in Model(size).prompt(rng))
 
 
-# ---------------------------------------------------------------- every case says so
+# ---------------------------------------------------------------- cases declare timing-dependent failures
 
 
 def test_a_failure_behind_a_wait_says_that_it_rests_on_time() -> None:
-    """`raise Failed(...)` right behind `with trio.move_on_after(...)` needs `timed=True`, or has to be a Silence."""
+    """`raise Failed(...)` directly after `with trio.move_on_after(...)` needs `timed=True`, or must be a Silence."""
     unmarked = []
     for package in ("live", "chaos"):
         for path in (Path(conformance.__file__).parent / package).rglob("*.py"):

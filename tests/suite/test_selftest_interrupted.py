@@ -1,4 +1,4 @@
-"""Ctrl-C ends the self-test, though thousands of mutants wait."""
+"""Ctrl-C stops the self-test even with thousands of mutants queued."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_what_has_not_begun_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
             super().shutdown(wait)
 
     def carry_out(order: object) -> None:
-        """The first hears Ctrl-C, and the next lasts until the pool is told to end."""
+        """The first job gets Ctrl-C, and the next blocks until the pool shuts down."""
         begun.append(order)
         if len(begun) == 1:
             raise KeyboardInterrupt

@@ -1,4 +1,4 @@
-"""The ways into SPEC.md: made from it as it is, each with what its reader needs."""
+"""The pages generated from SPEC.md are up to date, and each has the clauses that its reader needs."""
 
 from __future__ import annotations
 

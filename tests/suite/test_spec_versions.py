@@ -1,4 +1,4 @@
-"""Frozen versions of the specification: what they say stays true, and what differs is told clause by clause."""
+"""Frozen versions of the specification remain valid, and differences are reported per clause."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The third example of a node: Go from the documents alone, asked through the door that strangers use."""
+"""Conformance of the Go example, which is based only on the documents, through the public ``--exec`` interface."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ EXAMPLE = ROOT / "conformance" / "examples" / "go"
 
 
 def go_version() -> tuple[int, int]:
-    """Of the Go that is installed; (0, 0): none."""
+    """Return the installed Go version, or (0, 0)."""
     if shutil.which("go") is None:
         return 0, 0
     said = subprocess.run(["go", "version"], capture_output=True, text=True, check=True).stdout

@@ -1,4 +1,4 @@
-"""Several testees whose nodes make one cluster: `run --exec A --exec B`."""
+"""Clusters that mix the nodes of several implementations ("testees"): `run --exec A --exec B`."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def languages(folder: Path) -> list[str]:
 
 
 def met(report: Path) -> set[tuple[str, str]]:
-    """Which role of one testee was in one cluster with which role of another."""
+    """Return the pairs of roles from different implementations that shared a cluster."""
     pairs = set()
     for case in json.loads(report.read_text())["cases"]:
         cast = [re.fullmatch(r"\S+ \((.*)\) is (.*)", note) for note in case["notes"]]
@@ -95,7 +95,7 @@ def met(report: Path) -> set[tuple[str, str]]:
 
 @pytest.mark.slow
 def test_every_case_passes_in_mixed_clusters(tmp_path: Path) -> None:
-    """Of each pair of languages, and of all together."""
+    """Test each pair of languages, and all of them together."""
     there = languages(tmp_path)
     if len(there) < 2:
         pytest.skip("there is neither Node.js nor Go here")

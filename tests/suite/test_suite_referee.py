@@ -1,4 +1,7 @@
-"""The referee: a right history has no breach and no debt left, and each thing that goes wrong in it is found."""
+"""The referee, which checks observed messages against the specification.
+
+A valid history has no violation ("breach") and no unmet obligation ("debt"), and each injected error is detected.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,7 @@ def prefix(*tokens: int) -> Any:
 
 
 class Cluster:
-    """A leader, `a`, that everybody else has dialed."""
+    """A leader, `a`, that all other nodes have dialed."""
 
     def __init__(self) -> None:
         self.referee = Referee()
@@ -78,7 +81,7 @@ class Cluster:
             link.hear(self.now, by_dialer, 0, m.Ready(negotiated=bytes(32)))
 
     def say(self, who: str, message: Any, channel: int | None = None, *, after: float = 0.01) -> None:
-        """`v` says something to the leader; `>v` is said by the leader to `v`."""
+        """Record a message. `v` means from `v` to the leader, and `>v` from the leader to `v`."""
         self.now += after
         link = self.links[who.lstrip(">")]
         usual = 1 if who.lstrip(">") == "k" else 2
@@ -159,7 +162,7 @@ def test_who_has_to_speak_next() -> None:
 
 
 def another_verifier(committed: tuple[int, ...] = (10, 11, 12)) -> list[tuple[str, Any]]:
-    """The first one is lost; `w` goes on."""
+    """The first verifier is lost, and `w` takes over."""
     assign = replace(ASSIGN, committed=committed)
     return [("", lambda c: c.links["v"].end(c.now)), (">w", assign), ("w", ASSIGNED)]
 
@@ -215,7 +218,7 @@ def test_each_breach_is_found_once_and_laid_to_who_broke_it(what: str) -> None:
 
 
 def test_links_may_be_seen_in_another_order_than_they_were_used_in() -> None:
-    """The leader let `d` go before it attached `e`; that was seen a moment later."""
+    """The leader detached `d` before attaching `e`, but the referee observed the detach later."""
     detach = m.Detach(reason=DetachReason.UNHELPFUL)
     cluster = Cluster().tell(*BEGUN, (">e", replace(ATTACH, committed=(10, 11, 12))), (">d", detach))
     cluster.referee.weigh(cluster.now + 2.0)
@@ -252,7 +255,7 @@ def test_a_clause_that_meant_something_else_then_charges_nobody() -> None:
 
 
 def heard(who: str, number: int) -> list[tuple[str, Any]]:
-    """It takes in all that it was told, and has a moment to act."""
+    """The node has received all earlier messages and has had time to act."""
     ping = (f">{who}", lambda c: c.say(f">{who}", m.Ping(sequence=number), 0))
     pong = ("", lambda c: c.say(who, m.Pong(sequence=number), 0))
     return [ping, pong, ("", lambda c: setattr(c, "now", c.now + 0.3))]
@@ -359,7 +362,7 @@ def test_who_has_to_speak_next_where_blocks_are_voted_on() -> None:
 
 
 def ended() -> list[tuple[str, Any]]:
-    """The end is voted for and delivered."""
+    """The final block is voted on and delivered."""
     vote, block = m.Vote(view=0, height=2, digest=voted(*STREAM).digest), m.Block(position=3, tokens=STREAM)
     end = m.End(finish=Finish.LENGTH, position=9, digest=voted(*STREAM).digest)
     rest = m.Verdict(round=3, accepted=3, token=15, digest=voted(*STREAM).short, margin=1, finish=Finish.LENGTH)
@@ -371,7 +374,7 @@ def ended() -> list[tuple[str, Any]]:
 
 
 def restarts(cluster: Cluster, instance: bytes = b"restarts") -> None:
-    """The leader has lost its memory."""
+    """Restart the leader without its in-memory state."""
     for name in ("k", "v", "x", "y"):
         cluster.links[name].end(cluster.now)
         cluster.up(name)
@@ -412,7 +415,7 @@ def test_each_breach_where_blocks_are_voted_on_is_found(what: str) -> None:
 @pytest.mark.parametrize(("known", "clauses"), [(3, []), (5, ["Q-17"])])
 def test_a_log_may_depart_from_the_stream_where_it_is_not_committed(known: int, clauses: list[str]) -> None:
     cluster = Cluster().tell(*FOUNDED, (">x", FIRST), ("x", VOTE), (">k", m.Block(position=3, tokens=(10, 11))))
-    cluster.links["y"].parties[True].whole = False  # it has other links, over which it may have heard a COMMIT
+    cluster.links["y"].parties[True].whole = False  # it may have received a COMMIT on an unobserved link
     cluster.say(">y", replace(ENLIST, view=3, committed=5), 4)
     cluster.say("y", replace(ENLISTED, committed=known, position=6, digest=voted(20, 21, 22).digest, tokens=(22,)), 4)
     assert cluster.clauses == clauses
@@ -439,8 +442,10 @@ def test_who_died_before_its_own_promise_may_ask_for_the_view_again() -> None:
 
 @pytest.mark.parametrize(("enlist", "clauses"), [(ENLIST, ["Q-17"]), (replace(ENLIST, followers=1), [])])
 def test_a_voter_answers_for_what_the_referee_has_heard(enlist: m.Enlist, clauses: list[str]) -> None:
-    """The suite's leader comes back in its view, and the voter claims too much. Behind an ENLIST that breaks a rule
-    the referee hears no COMMIT, so it cannot know."""
+    """The suite's leader returns in the same view, and the voter claims too much.
+
+    After an invalid ENLIST the referee does not track COMMITs, so it cannot judge the claim.
+    """
     cluster = Cluster().tell(*FOUNDED, (">x", FIRST))
     for message, instance in ((enlist, b"a second"), (ENLIST, b"the last")):
         restarts(cluster, instance)
@@ -498,7 +503,7 @@ def test_a_captured_session_is_judged_from_a_file(tmp_path: Path, capsys: pytest
     assert "run --json FILE --wire all" in capsys.readouterr().err
 
 
-# ---------------------------------------------------------------- stories, planted errors
+# ---------------------------------------------------------------- randomized scenarios, injected errors
 
 
 class Weather(Life):

@@ -1,4 +1,4 @@
-"""Clause E-1 as the suite judges it, whatever a case is about: what an ERROR has to say, and what it may not hold."""
+"""The suite checks clause E-1 in every case: the required and forbidden contents of an ERROR."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A busy machine may stop any node for longer than its heartbeats allow. Its links last (clause H-3).
+"""A node keeps its links after being suspended for longer than its heartbeat timeout (clause H-3).
 
-The suite cannot stop a stranger's node, so it has no case for this. Its own examples it can stop.
+The suite cannot suspend third-party nodes, so it has no case for this. These tests suspend its own examples.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ def command(request: pytest.FixtureRequest, tmp_path: Path) -> list[str]:
 
 @pytest.mark.slow
 def test_a_node_that_was_stopped_keeps_its_links(command: list[str], tmp_path: Path) -> None:
-    """First it has not sent PING yet when it stops. Then it has, and the answer comes while it stands still."""
+    """Suspend it once before it sends PING, and once after, so that the reply arrives while it is suspended."""
     number = tmp_path / "pid"
 
     async def stopped(t: LiveTestee) -> None:
         peer, beat = await quiet(t)
-        await trio.sleep(beat / 4)  # what it reads only afterwards would be a sign of life
+        await trio.sleep(beat / 4)  # data read after resuming would count as activity
         with standing_still(int(number.read_text())):
             await trio.sleep(5 * beat)
         ping = await peer.expect(Ping, 0, "H-3")

@@ -1,4 +1,4 @@
-"""The tool that looks for mutants: what it breaks, and what it writes."""
+"""The mutation sweep: the mutations that it generates, and its output files."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_every_kind_is_there() -> None:
 def test_what_was_tried_is_not_tried_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """One place, asked by the vectors of rung 1; the second time there is one place less."""
+    """Test one mutation site with the level 1 vectors. The second run has one site fewer."""
     path = tmp_path / "found.jsonl"
     place = next(each for each in places(MODULES[0]) if each.kind == "bound" and each.function.endswith("_frames"))
     monkeypatch.setattr(sweep, "drawn", lambda *_: [place])

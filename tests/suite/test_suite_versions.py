@@ -24,7 +24,7 @@ RELEASED = {release.specification: version for version, release in RELEASES.item
 KNOWN = {"announcement/roles-that-descend"}
 """What the first release got wrong by its own specification."""
 UNREAD = "-link/error-arrives"
-"""Cases that it fails on a busy machine: it closes connections although words of the peer are still unread."""
+"""Cases that it fails on a busy machine, because it closes connections with unread data."""
 
 
 def made(**how: Any) -> Case:
@@ -69,7 +69,7 @@ def test_what_breaks_a_newer_clause_charges_nobody() -> None:
 
 
 def released(name: str, folder: Path) -> list[str]:
-    """The command of a testee as it was released with that version, from the history of this checkout."""
+    """Return the command for the implementation released with that version, from this checkout's history."""
     unpack(RELEASED[name], folder)
     script = f"import os, sys; os.chdir({str(folder)!r}); sys.path.insert(0, {str(folder)!r})"
     run = "import runpy; runpy.run_module('conformance.examples.python', run_name='__main__', alter_sys=True)"

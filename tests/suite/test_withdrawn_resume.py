@@ -1,4 +1,4 @@
-"""A client may turn away from a voter that keeps it waiting (clause Q-53), and the suite may be that voter."""
+"""The suite lets a client withdraw its RESUME from a slow voter (clause Q-53)."""
 
 from __future__ import annotations
 

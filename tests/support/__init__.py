@@ -1,1 +1,1 @@
-"""What the tests of several packages share: tiny models, a hub, stand-ins, and the released versions."""
+"""Shared test helpers: tiny models, a mock hub, stubs and released versions."""

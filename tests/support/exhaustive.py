@@ -1,4 +1,4 @@
-"""Machines in many states, each of which gets every message."""
+"""Deliver every message to state machines in many states."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dsdproto.invariants import check_node
 from dsdproto.node import NodeMachine
 
 States = Sequence[tuple[str, NodeMachine, float]]
-"""Node, a copy of its machine, and when it was made."""
+"""(node name, snapshot of its state machine, time of the snapshot)."""
 
 
 def places(machine: NodeMachine) -> list[tuple[int, int]]:
@@ -26,14 +26,12 @@ def meet(
     messages: Sequence[Any],
     where: Callable[[NodeMachine], list[tuple[int, int]]] = places,
 ) -> tuple[int, int]:
-    """Give every message to every state of a node, in all places; returns how many there were, and how many were
-    refused.
-    """
+    """Deliver every message on every channel to every state of a node. Return the counts (delivered, rejected)."""
     met = refused = 0
     for owner, state, now in states:
         if owner != name:
             continue
-        kept = pickle.dumps(state)  # a copy takes a quarter of the time from here
+        kept = pickle.dumps(state)  # unpickling is four times as fast as a deep copy
         for link, channel in where(state):
             for message in messages:
                 node = pickle.loads(kept)

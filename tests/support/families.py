@@ -1,6 +1,6 @@
-"""Small chat templates that write thoughts and calls as families of models do; a target that says what it is told.
+"""Small chat templates with each model family's reasoning and tool call format, and a scripted target.
 
-The templates know nothing of the rows that read them.
+The templates are independent of the parser's format table.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def pairs(one: str) -> str:
 
 @dataclass(frozen=True)
 class Family:
-    """Pieces of Jinja. ``opened``: the prompt ends with it. ``special``: its special tokens, with spaces between."""
+    """Jinja fragments. ``opened`` ends the prompt, and ``special`` lists the special tokens, separated by spaces."""
 
     form: str
     call: str
@@ -208,11 +208,11 @@ FAMILIES = {
     "Llama 3.1": Family("JSON", ENVELOPE.replace("arguments", "parameters"), None, special="<|python_tag|>"),
 }
 STRANGE = Family("", "CALL {{ name }} WITH " + JSON)
-"""No row reads it."""
+"""A format that the parser does not support."""
 
 
 def write_family(directory: Path, family: Family, template: str | None = None, context: int = 4096) -> str:
-    """A tiny model whose tokens are bytes and, so that tokens may end within marks, pieces of its template."""
+    """Write a tiny model whose tokens are bytes and template fragments, so that tokens can end inside markers."""
     from safetensors.numpy import save_file
 
     spelled = {byte: letter for letter, byte in BYTES.items()}
@@ -266,7 +266,7 @@ class Scripted:
         self.queued: list[Sequence[int]] = []
         """scripts for the next sessions, one each"""
         self.prompt: Sequence[int] = ()
-        """of the latest answer"""
+        """of the latest session"""
         self._answers: dict[Hashable, tuple[int, Sequence[int]]] = {}
 
     def answer(self, prompt: Sequence[int]) -> Sequence[int]:
@@ -303,7 +303,7 @@ class _Rows(list[np.ndarray]):
 
 
 class Actor:
-    """A model called `m`, that says what it is told."""
+    """A scripted model named `m`."""
 
     side: HttpSide
 
@@ -313,11 +313,11 @@ class Actor:
         self.target, self._cut = Scripted(self.vocabulary.name, self.vocabulary.size), Cutter(self.vocabulary)
 
     def loaded(self) -> AbstractContextManager[object]:
-        """Nodes that begin within the block have it as their target."""
+        """Make this model the target of nodes started within the block."""
         return mock.patch.object(offers, "load_target", return_value=self.target)
 
     def will_say(self, text: str, chance: random.Random | None = None) -> list[int]:
-        """To any prompt from now on; gives the tokens."""
+        """Script the response to all further prompts, and return its tokens."""
         self.target.script = tokens = self._cut(text, chance or random.Random(0))
         return tokens
 
@@ -328,7 +328,7 @@ class Actor:
 
 @contextmanager
 def acting(folder: Path, family: Family) -> Iterator[Actor]:
-    """An actor with a node of its own, which lives until the block ends."""
+    """Yield a scripted model that is served by its own node."""
     actor = Actor(folder, family)
     with ExitStack() as stack:
         with actor.loaded():

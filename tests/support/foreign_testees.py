@@ -1,4 +1,4 @@
-"""How the tests ask testees in other languages: by the command that strangers type."""
+"""Run the conformance CLI against implementations ("testees") in other languages."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ ROOT = Path(__file__).parents[2]
 
 
 def all_but(verdicts: dict[str, Counter[str]], *files: str) -> bool:
-    """Whether everything of rungs 1 and 2 passed but the vectors of these files, which are unsupported."""
+    """Return whether levels 1 and 2 passed, except for the unsupported vectors in these files."""
     missing = Counter({"UNSUPPORTED": sum(len(vectors.load(name)) for name in files)})
     return set(verdicts) == {"1", "2"} and set(verdicts["1"] - missing) == set(verdicts["2"]) == {"PASS"}
 
 
 def run_suite(testees: list[str], report: Path, *which: str) -> dict[str, Counter[str]]:
-    """Runs the suite against these commands; gives for each rung the verdicts and how often they came."""
+    """Run the suite against these commands, and return the verdict counts per level."""
     command = [sys.executable, "-m", "conformance", "run", "--json", str(report), "--quiet", "--seed", "1"]
     command += ["--patience", "3", *(word for testee in testees for word in ("--exec", testee)), *which]
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT)

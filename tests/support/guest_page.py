@@ -1,4 +1,4 @@
-"""What tests of the guests' page share: a model to draft with, and what people do in a browser."""
+"""Helpers for guest page tests: a draft model, and a simulated browser user."""
 
 from __future__ import annotations
 
@@ -27,8 +27,10 @@ GREEDY = """for (const id of ["temperature", "top_k", "top_p", "repeat_penalty"]
 
 
 def write_model(directory: Path, wide: int = 128) -> Path:
-    """A random model that says letters without end. Its MLPs are filled up to ``wide`` with zeros, which change no
-    logit and are read for each token as real weights are: 768 bytes for each unit, or 240 in four bits.
+    """Write a random model that generates letters endlessly.
+
+    Its MLPs are zero-padded to ``wide``. The padding changes no logit, but is read for each token like real weights:
+    768 bytes per unit, or 240 at four bits.
     """
     weights, vocabulary = random_tensors(), tokenizer_json()["model"]["vocab"]
     letters = [vocabulary[piece] for piece in PIECES if piece.strip("▁").isalpha()]
@@ -46,7 +48,7 @@ def write_model(directory: Path, wide: int = 128) -> Path:
 
 
 class Person:
-    """Somebody at a browser, who sees and touches only what the page shows."""
+    """A simulated browser user, who interacts only with visible elements."""
 
     def __init__(self, browser: Browser) -> None:
         self.browser = browser
@@ -67,7 +69,7 @@ class Person:
         self.browser.until(f"document.body.innerText.includes({json.dumps(text)})", seconds)
 
     def click(self, text: str) -> None:
-        """The button, label or fold in sight that says this."""
+        """Click the visible button, label or summary with this text."""
         all_of_them = "[...document.querySelectorAll('button, label, summary')]"
         found = f"{all_of_them}.find((each) => each.checkVisibility() && each.innerText.trim() === {json.dumps(text)})"
         self.browser.until(found)
@@ -81,7 +83,7 @@ class Person:
         self.browser.until(f"document.hidden === {json.dumps(hidden)}")
 
     def show_code(self, picture: Path) -> str:
-        """Press "Add a phone"; gives what a camera reads off the screen."""
+        """Click "Add a phone", and return the QR code decoded from a screenshot."""
         self.click("Add a phone")
         self.sees("Scan this")
         self.browser.picture(picture)
@@ -89,7 +91,7 @@ class Person:
         return read.stdout.decode().strip()
 
     def ask(self, question: str, tokens: int = 40, **settings: Any) -> None:
-        """In a new chat. ``settings``: by the ids of their fields."""
+        """Send a prompt in a new chat. ``settings`` are keyed by field id."""
         fields = {"question": question, "longest": tokens, "seed": "", "drafts": True, **settings}
         self.click("New chat")
         self.browser.js(GREEDY)
@@ -99,7 +101,7 @@ class Person:
         self.browser.until("document.querySelector('.answer')")
 
     def answer(self, seconds: float = 120.0) -> tuple[str, str]:
-        """Once it has ended: its text, and the part of that which is marked as this device's."""
+        """Wait for the response. Return its text, and the part attributed to this device."""
         self.browser.until(ENDED, seconds)
         assert not self.browser.js(f"{ENDED}.querySelector('.fault')?.textContent")
         marked = f"[...{ENDED}.querySelectorAll('.text [title=\"drafted by this device\"]')]"
@@ -109,5 +111,5 @@ class Person:
         )
 
     def thrown(self) -> list[str]:
-        """Exceptions that nothing caught, since the page was loaded."""
+        """Return the uncaught exceptions since the page was loaded."""
         return [str(event) for event in self.browser.events if event.get("method") == "Runtime.exceptionThrown"]

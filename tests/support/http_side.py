@@ -1,4 +1,4 @@
-"""A node with its HTTP side in a thread of its own: one for a whole file of tests, for clients that block."""
+"""Run a node and its HTTP server in a background thread, shared by a file of tests with blocking clients."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ PIECES = [
     '"arguments": {"city": "Oslo"}}',
     "</tool_call>",
 ]
-"""What a parrot says that calls a tool, where it has been given one."""
+"""Fixed model output that is a tool call if the request defines the tool."""
 JSON: Any = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(max_size=5),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=5), inner, max_size=3),
     max_leaves=6,
 )
-"""Whatever a field may hold."""
+"""Arbitrary values for a request field."""
 ROOM = 4096
-"""Tokens that the model's context holds."""
+"""The model's context length in tokens."""
 
 
 def write_caller(directory: Path, pieces: list[str]) -> Path:
-    """A parrot with room for long conversations, and a place for tools in its template."""
+    """Write a fixed-response model with a long context and a template that supports tools."""
     model = write_parrot(directory, pieces)
     config = json.loads((model / "config.json").read_text("utf-8"))
     (model / "config.json").write_text(json.dumps(config | {"max_position_embeddings": ROOM}), "utf-8")
@@ -50,7 +50,7 @@ def write_caller(directory: Path, pieces: list[str]) -> Path:
 
 @dataclass
 class Kept:
-    """Stands in for the upkeep of ``dsdp up``: it says what a test has set, and notes what is wished."""
+    """A stub for the ``dsdp up`` controller, which reports preset state and records requests."""
 
     model: str | None
     loadable: list[str] = field(default_factory=list)
@@ -76,7 +76,7 @@ class Kept:
 
 @contextmanager
 def living(home: Path, target: str, **options: Any) -> Iterator[HttpSide]:
-    """It lives until the block ends."""
+    """Run a node within the block, and yield its HTTP server."""
     with running(home, target, **options) as (_, _, side):
         yield side
 

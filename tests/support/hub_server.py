@@ -1,6 +1,6 @@
-"""A small Hugging Face hub on loopback: as much of its interface as fetching a model takes.
+"""A mock Hugging Face hub on loopback, with just enough of the API to download models.
 
-``python -m tests.support.hub_server FOLDER`` serves a folder until stdin ends, for programs on other machines.
+``python -m tests.support.hub_server FOLDER`` serves a folder until stdin closes, for use on other test machines.
 """
 
 from __future__ import annotations
@@ -30,33 +30,33 @@ SIGNATURE = "Signature=secret"
 
 @dataclass
 class Answer:
-    """What the hub is about to send."""
+    """A response that the hub is about to send."""
 
     status: int
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes | memoryview = b""
     chunked: bool = False
-    """it says no length"""
+    """omit Content-Length"""
     cut: int | None = None
-    """bytes of the body after which nothing more comes; -1: not even the headers do"""
+    """truncate the body after this many bytes; -1 also drops the headers"""
     stalls: bool = False
     """the connection stays open after the cut, until the client gives up"""
 
 
 def mapped(path: Path) -> mmap.mmap | bytes:
-    """What is in a file, of any size."""
+    """Return the content of a file of any size."""
     with path.open("rb") as file:
         return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if path.stat().st_size else b""
 
 
 @cache
 def digest_of(path: Path, size: int, changed: int) -> str:
-    """SHA-256, hex. Files of the hub's own cache are called so."""
+    """Return the SHA-256 in hex, which is also a file's name in the hub cache."""
     return path.name if re.fullmatch("[0-9a-f]{64}", path.name) else hashlib.sha256(mapped(path)).hexdigest()
 
 
 def about(folder: Path) -> dict[str, Any]:
-    """What the hub reads of a model's files: the kind of model, and its weights by type."""
+    """Return the hub's metadata for a model: its architecture, and parameter counts by type."""
     found: dict[str, Any] = {}
     if (folder / "config.json").is_file():
         config = json.loads((folder / "config.json").read_text("utf-8"))
@@ -79,13 +79,13 @@ class Hub(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.folder = folder
         self.revisions = {COMMIT: folder}
-        """older ones can still be asked for by their names"""
+        """older revisions remain available by commit"""
         self.pushed: dict[str, Path] = {}
-        """revisions that come into being when a listing has just been given"""
+        """revisions that appear right after a listing is served"""
         self.sized = True
         """whether a listing has the sizes of files; some mirrors leave them out"""
         self.about: dict[str, Any] = {}
-        """what a listing says otherwise than the files: `config`, `safetensors`, `gguf`"""
+        """overrides for a listing's `config`, `safetensors` and `gguf`"""
         self.sent: Counter[str] = Counter()
         """bytes by file"""
         self.cut: dict[str, int] = {}
@@ -93,17 +93,17 @@ class Hub(ThreadingHTTPServer):
         self.gated: set[str] = set()
         self.broken = False
         self.wrong: set[str] = set()
-        """files that come with other bytes than their digest says"""
+        """files whose served content does not match their digest"""
         self.store = ""
-        """address of a hub with the same folder, to which the requests for weights are sent on with a signature"""
+        """URL of a second hub with the same folder, to which weight requests get a signed redirect"""
         self.signed = 0
-        """signatures of another number have run out"""
+        """the valid signature; all others have expired"""
         self.squashed: set[str] = set()
-        """commits that it knows no more; for other unknown ones it answers with the newest, as some mirrors do"""
+        """deleted commits; other unknown commits resolve to the newest, as on some mirrors"""
         self.asked: list[tuple[str, str, str | None]] = []
         """method, path and Authorization of each request"""
         self.meddle: Callable[[Handler, Answer], Answer] = lambda request, answer: answer
-        """has the last word on each answer"""
+        """a hook that may replace each response"""
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         if not isinstance(sys.exception(), ConnectionError):  # clients hang up on answers that they do not want
@@ -166,7 +166,7 @@ class Handler(BaseHTTPRequestHandler):
         return Answer(200, {"Content-Type": "application/json"}, json.dumps(found).encode())
 
     def file(self, revision: str = "", ranges: bool = True) -> Answer:
-        """For the file that is asked for; `revision`: another one than the request names."""
+        """Return the response for the requested file. `revision` overrides the requested revision."""
         org, name, way, asked, file = unquote(urlsplit(self.path).path).removeprefix("/").split("/", 4)
         revision = revision or asked
         commit = revision if revision in self.server.revisions else list(self.server.revisions)[-1]
@@ -182,12 +182,12 @@ class Handler(BaseHTTPRequestHandler):
         if weights:
             digest = digest_of(path.resolve(), status.st_size, status.st_mtime_ns)
         else:
-            digest = hashlib.sha1(b"blob %d\0%b" % (len(data), data)).hexdigest()  # small files lie in Git
+            digest = hashlib.sha1(b"blob %d\0%b" % (len(data), data)).hexdigest()  # small files are Git blobs
         told, signature = {"X-Repo-Commit": commit, "ETag": f'"{digest}"'}, f"{SIGNATURE}{self.server.signed}"
         if way == "store":
             if urlsplit(self.path).query != signature:
                 return _failure(403)
-            told = {"ETag": f'"{digest[::-1]}"'}  # a store has names of its own
+            told = {"ETag": f'"{digest[::-1]}"'}  # the blob store has its own ETags
         elif weights and self.server.store:
             place = f"{self.server.store}/{org}/{name}/store/{commit}/{file}?{signature}"
             linked = {"X-Linked-Etag": told.pop("ETag"), "X-Linked-Size": str(len(data)), "Location": place}
@@ -209,24 +209,24 @@ def _failure(status: int, code: str = "") -> Answer:
 
 
 def allow_only(monkeypatch: pytest.MonkeyPatch, url: str, *more: str) -> list[float]:
-    """Have huggingface_hub ask this hub. A request to any place but it and `more` fails before a name is looked up.
+    """Point huggingface_hub at this hub. Requests to anything but `url` and `more` fail before the DNS lookup.
 
-    Nobody waits between two tries: the seconds go to the list that is returned.
+    Retries do not sleep. Their delays are appended to the returned list.
     """
     import huggingface_hub
     from huggingface_hub import constants
 
     usual = huggingface_hub.get_session()
-    hooks = [hook for hook in usual.event_hooks["request"] if hook.__name__ != "check"]  # that of another hub
+    hooks = [hook for hook in usual.event_hooks["request"] if hook.__name__ != "check"]  # drop an earlier hub's hook
 
     def check(request: Any) -> None:
         if not str(request.url).startswith(tuple(f"{each}/" for each in (url, *more))):
             raise AssertionError(f"a test asks {request.url.host}")
 
-    def client() -> Any:  # stays for tests without a hub; the usual hook, which comes first, says that they are offline
+    def client() -> Any:  # outlives the test; the default hook runs first and enforces offline mode
         return type(usual)(
             event_hooks={"request": [*hooks, check]}, follow_redirects=True, timeout=None, trust_env=False,
-            verify=False,  # there is no TLS, and reading the authorities takes longer than most tests
+            verify=False,  # no TLS here, and loading CA certificates takes longer than most tests
         )  # fmt: skip
 
     monkeypatch.setattr(constants, "ENDPOINT", url)

@@ -12,7 +12,7 @@ import pytest
 
 
 class Params(ctypes.Structure):
-    """llama_model_params, which are only handed on: room enough for those of any version."""
+    """An opaque llama_model_params, large enough for any version."""
 
     _fields_ = [("room", ctypes.c_byte * 512)]
 
@@ -74,7 +74,7 @@ class LlamaTokens:
         assert self._model, f"llama.cpp does not load {path}"
 
     def encode(self, text: str, begin: bool = True) -> list[int]:
-        """Ids, special tokens recognised; `begin`: with what the file puts around a text."""
+        """Return token ids, parsing special tokens. `begin` adds the file's BOS and EOS tokens, if configured."""
         data, room = text.encode(), (ctypes.c_int32 * (len(text.encode()) + 8))()
         vocabulary = self._library.llama_model_get_vocab(self._model)
         count = self._library.llama_tokenize(vocabulary, data, len(data), room, len(room), begin, True)
@@ -88,7 +88,7 @@ class LlamaTokens:
         return [number for number in range(count) if self._library.llama_vocab_is_eog(vocabulary, number)]
 
     def follows(self, grammar: str, tokens: Sequence[int]) -> int | None:
-        """How many of the tokens llama.cpp's own engine lets pass; None: it does not take the GBNF."""
+        """Return how many tokens llama.cpp's grammar engine accepts, or None if it rejects the GBNF."""
         library = self._library
         vocabulary = library.llama_model_get_vocab(self._model)
         sampler = library.llama_sampler_init_grammar(vocabulary, grammar.encode(), b"root")

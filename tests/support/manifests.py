@@ -1,4 +1,4 @@
-"""deploy/kubernetes as a cluster gets it, without kustomize, and the steps of its guide."""
+"""Render deploy/kubernetes without kustomize, and extract the steps of its guide."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.printed import BLOCK, ROOT
 FOLDER = ROOT / "deploy" / "kubernetes"
 GUIDE = section("deploy.md", "Kubernetes")
 STEPS = [block for language, block in BLOCK.findall(GUIDE) if language == "sh"]
-"""Scripts: to set up, for the tokens of pods, and for that of a laptop."""
+"""The guide's scripts: setup, join tokens for pods, and a join token for a laptop."""
 POD_NAME = "statefulset.kubernetes.io/pod-name"
 Object = dict[str, Any]
 

@@ -1,4 +1,4 @@
-"""A real model that always says the same: tests of text need one whose answer is known."""
+"""A "parrot": a real model with a fixed response, for tests that need known text."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TEMPLATE = (
     "{% if tools %}tools: {{ tools | tojson }}\n{% endif %}"
     "{% for message in messages %}{{ message.role }}: {{ message.content }}\n{% endfor %}"
 )
-"""Ends with a line end: what follows it in the answer is the first piece."""
+"""Ends with a newline, after which the model generates the first piece."""
 END = 2
 
 
@@ -49,9 +49,7 @@ def write_parrot(directory: Path, pieces: Sequence[str], template: str = TEMPLAT
 
 
 def make_heavy(directory: Path, layers: int, wide: int) -> None:
-    """Give a parrot that many layers, each of them with an MLP of this width, which takes 384 bytes for each unit: such
-    a model is read from memory for each token, as real ones are.
-    """
+    """Pad a parrot to ``layers`` layers of MLP width ``wide`` (384 bytes per unit), so that it is memory-bound."""
     weights = {
         name: bf16_bits(np.asarray(value)) for name, value in read_tensors(directory / "model.safetensors").items()
     }

@@ -1,4 +1,4 @@
-"""Commands that this project prints for people: in its guides, with ``--help``, and in messages."""
+"""Collect the commands shown in the guides, in ``--help`` and in messages."""
 
 from __future__ import annotations
 
@@ -30,22 +30,22 @@ PROGRAMS = (
 )  # fmt: skip
 COMMAND = re.compile(rf"(?:[A-Z_]+=\S+ )*(?:/opt/dsdp/bin/)?(?:{'|'.join(PROGRAMS)})(?: |$)")
 MAY_QUOTE = re.compile(rf"`(?:[\"'{{]|[A-Z_]+=|/opt/|{'|'.join(PROGRAMS)})")
-"""A source without it has no command between backquotes, not even in a string of several pieces."""
+"""A prefilter: source without a match has no command in backquotes, even in concatenated strings."""
 MACHINE = re.compile(r"^\w+\$\s+")
 
 
 @dataclass(frozen=True, slots=True)
 class Printed:
-    """One line as it is printed, without what is said about it."""
+    """One documented command line, without its comment."""
 
     line: str
     where: str
     whole: bool = True
-    """it can be typed; else it names a command in a sentence, perhaps with a gap in it"""
+    """runnable as is; otherwise an inline mention, possibly with a placeholder"""
 
 
 def lines_of_guides() -> Iterator[Printed]:
-    """Blocks, and what stands between backquotes in a sentence."""
+    """Yield commands from the guides' code blocks and inline code."""
     for guide in GUIDES:
         text, where = guide.read_text("utf-8"), guide.relative_to(ROOT).as_posix()
         for language, block in BLOCK.findall(text):
@@ -59,7 +59,7 @@ def lines_of_guides() -> Iterator[Printed]:
 
 
 def lines_of_help() -> Iterator[Printed]:
-    """Below the options of each command."""
+    """Yield commands from each ``--help`` epilog."""
 
     def look(name: str, parser: argparse.ArgumentParser) -> Iterator[Printed]:
         for line in (parser.epilog or "").splitlines():
@@ -75,7 +75,7 @@ def lines_of_help() -> Iterator[Printed]:
 
 
 def lines_of_messages() -> Iterator[Printed]:
-    """Between backquotes in strings of the program that are no documentation."""
+    """Yield backquoted commands from string literals other than docstrings."""
     for path in sorted(path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
         source = path.read_text("utf-8")
         if not MAY_QUOTE.search(source):

@@ -1,4 +1,4 @@
-"""Random answers with thoughts and calls, and what a family's template makes of them."""
+"""Random responses with reasoning and tool calls, rendered with a family's template."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.families import DONE, Family
 QUESTION = {"role": "user", "content": "Will it rain?"}
 LETTERS = [*"ab <>/=\"'\\\n,:{}[]()", "ø", "日本", "😀", "2", "true", "None", "\t", "\\n"]
 MARKS = ["</tool_call>", "<tool_call>", "</think>", "<think>", "</function>", "<parameter=z>"]
-"""Values may hold them."""
+"""Markers that may appear inside values."""
 SCALARS = ("string", "string", "integer", "number", "boolean", "null")
 
 
@@ -26,7 +26,7 @@ class Sample:
     calls: list[tuple[str, dict[str, Any]]]
 
     def written(self, vocabulary: Vocabulary) -> str:
-        """As the model has to say it, to its last token."""
+        """Return the exact text that the model must generate, through its last token."""
         calls = [{"id": "abcdefghi", "function": {"name": name, "arguments": given}} for name, given in self.calls]
         turn = {"role": "assistant", "content": self.words, "reasoning_content": self.thought, "tool_calls": calls}
         prompt, whole = (
@@ -76,7 +76,7 @@ def members(chance: random.Random, depth: int = 0) -> tuple[dict[str, Any], dict
 
 
 def sample(family: Family, chance: random.Random, demanded: bool = False) -> Sample:
-    """``demanded``: it has calls, and no words."""
+    """Return a random response. With ``demanded``, it has tool calls and no content."""
     drawn = {name: members(chance) for name in ("get", "get_weather", "files.read-1")}
     tools = [{"type": "function", "function": {"name": name, "parameters": drawn[name][0]}} for name in drawn]
     called = chance.choices(list(drawn), k=chance.randint(demanded, 1 if family.between is None else 3))

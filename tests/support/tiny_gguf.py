@@ -31,7 +31,7 @@ def bfloat(rng: np.random.Generator, *shape: int, scale: float = 0.3) -> np.ndar
 
 
 def llama_tensors(seed: int = 0, layers: int = 1, rows: int = len(TOKENS)) -> dict[str, np.ndarray]:
-    """By the names of llama.cpp; float32, exact in bfloat16."""
+    """Return float32 tensors that are exact in bfloat16, keyed by llama.cpp's names."""
     rng = np.random.default_rng(seed)
     found = {"token_embd.weight": bfloat(rng, rows, HIDDEN), "output_norm.weight": np.ones(HIDDEN, np.float32)}
     shapes = {
@@ -46,7 +46,7 @@ def llama_tensors(seed: int = 0, layers: int = 1, rows: int = len(TOKENS)) -> di
 
 
 def family_tensors(family: str, seed: int = 0, layers: int = 1) -> dict[str, np.ndarray]:
-    """`llama_tensors`, and what a family has beside them."""
+    """Return `llama_tensors` plus the family's additional tensors."""
     found, rng = llama_tensors(seed, layers), np.random.default_rng(seed + 1)
     widths = {"q": HEADS * HEAD, "k": KV_HEADS * HEAD, "v": KV_HEADS * HEAD}
     for layer in range(layers):
@@ -88,8 +88,7 @@ def write_gguf(
     without: Sequence[str] = (),
     raw: Mapping[str, Any] | None = None,
 ) -> Path:
-    """`fields` and `tensors` are laid over the usual ones, `without` names what is left out, `raw` GGML types by
-    tensor."""
+    """`fields` and `tensors` override the defaults, `without` removes entries, and `raw` sets GGML types by tensor."""
     from gguf import GGUFWriter
 
     writer = GGUFWriter(path, family)

@@ -20,7 +20,7 @@ TYPES = {
 
 
 def tokenizer_json(**sections: Any) -> dict[str, Any]:
-    """Byte fallback, `<s>` at the beginning, as Llama 2 has it; `sections` are laid over it."""
+    """Return a Llama 2 style tokenizer with byte fallback and a leading `<s>`. `sections` overrides its sections."""
     vocabulary = {"<unk>": 0, "<s>": 1, "</s>": 2}
     for piece in [*(f"<0x{byte:02X}>" for byte in range(256)), *PIECES, "\n"]:
         vocabulary.setdefault(piece, len(vocabulary))
@@ -47,7 +47,7 @@ def tokenizer_json(**sections: Any) -> dict[str, Any]:
 
 
 def write_tokenizer(directory: Path, config: Mapping[str, Any] | None = None, **sections: Any) -> Path:
-    """tokenizer.json, and tokenizer_config.json with `config` laid over the usual one."""
+    """Write tokenizer.json and tokenizer_config.json. `config` overrides the latter's defaults."""
     directory.mkdir(parents=True, exist_ok=True)
     text = json.dumps(tokenizer_json(**sections), ensure_ascii=False)
     (directory / "tokenizer.json").write_text(text, "utf-8")
@@ -80,7 +80,7 @@ def random_tensors(seed: int = 0, rows: int = config_json()["vocab_size"]) -> di
 
 
 def write_folder(directory: Path, seed: int = 0, **fields: Any) -> Path:
-    """A whole model; `fields` are laid over config.json, those that are None left out."""
+    """Write a complete model. `fields` overrides config.json, and None removes a field."""
     from safetensors.numpy import save_file
 
     write_tokenizer(directory)

@@ -1,7 +1,6 @@
-"""What the plugin imports from vLLM, as far as it uses it, and an engine that says what TM-1 says.
+"""Stubs for the parts of vLLM that the plugin uses, and mock engines that generate TM-1's output.
 
-The names and signatures are those of vLLM 0.35 and 0.32. Where 0.35 itself can be imported, as in `make vllm`, its own
-base classes are taken.
+Names and signatures match vLLM 0.35 and 0.32. If 0.35 is importable, as in `make vllm`, its real base classes are used.
 """
 
 from __future__ import annotations
@@ -81,7 +80,7 @@ def _own() -> bool:
 
 @contextmanager
 def stand_ins(monkeypatch: pytest.MonkeyPatch, ranks: Ranks | None = None) -> Iterator[dict[str, str]]:
-    """vLLM's modules for the time of the block, and the plugin's loaded anew. Gives the registered methods."""
+    """Install the vLLM stubs and reload the plugin within the block. Yield the registered methods."""
     methods: dict[str, str] = {}
     own = _own()
     group = {"get_tp_group": lambda: ranks or Ranks()}
@@ -105,7 +104,7 @@ def stand_ins(monkeypatch: pytest.MonkeyPatch, ranks: Ranks | None = None) -> It
         if own:
             patched.setattr(f"{RUNNER}.spec_decode.speculator_config.register_speculative_method", methods.__setitem__)
             patched.setattr("vllm.distributed.get_tp_group", group["get_tp_group"])
-            modules = workers  # those of a V1 runner are not there any more
+            modules = workers  # the V1 runner's modules no longer exist
         for name, content in modules.items():
             parts = name.split(".")
             for end in range(1, len(parts) + 1):
@@ -155,7 +154,7 @@ def params(**changed: Any) -> SimpleNamespace:
 
 
 class RequestStates:
-    """The runner's slots of 0.35: what a speculator reads of them."""
+    """The fields of the 0.35 runner's request slots that a speculator reads."""
 
     def __init__(self) -> None:
         self.device, self.max_num_reqs, self.vocab_size = torch.device("cpu"), MAX_REQUESTS, vocabulary()[0]
@@ -168,7 +167,7 @@ class RequestStates:
 
 
 def new_request(name: str, prompt: Sequence[int], said: Sequence[int] = (), **changed: Any) -> SimpleNamespace:
-    """A NewRequestData; ``said``: before a preemption."""
+    """Return a NewRequestData. ``said`` holds the tokens generated before a preemption."""
     plain: dict[str, Any] = {
         "req_id": name,
         "prompt_token_ids": list(prompt),
@@ -205,7 +204,7 @@ class Engine35:
         out = self.speculator.propose(batch, {}, {}, None, None, counts, None, last, None, None, None)
         assert out.dtype == torch.int64
         drafts: list[int] = out[0].tolist()
-        while drafts and drafts[-1] == self.stream[-1]:  # what is missing is filled up with it
+        while drafts and drafts[-1] == self.stream[-1]:  # missing drafts are padded with the last token
             drafts.pop()
         return drafts
 

@@ -110,7 +110,7 @@ async def prepare_takeover(
 
 
 def _adopts(name: str, title: str, own: Log, other: Log, promised: int = 0) -> None:
-    """Register a case in which the node takes over with log ``own``, hears ``other``, and must adopt the better."""
+    """Register a case in which the node takes over with log ``own``, receives ``other``, and must adopt the better."""
     best = max(own, other, key=lambda log: (log.view, log.height))
 
     @group_case(VOTER, f"takeover-{name}", title, "Q-31", "Q-32", "Q-33", "Q-34", "Q-2", "Q-30", "Q-1")

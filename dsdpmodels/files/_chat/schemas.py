@@ -95,7 +95,7 @@ class _Comparison:
 
 
 def _words(text: str) -> list[str]:
-    """Split a text into words, alike before and after JSON or Python has escaped it."""
+    """Split a text into words, with the same result before and after JSON or Python escaping."""
     return re.findall(r"\w+", ESCAPE.sub(lambda found: chr(int(found[1] or found[2] or "20", 16)), text))
 
 

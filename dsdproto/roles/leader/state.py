@@ -69,7 +69,7 @@ class Replay:
 
 @dataclass(slots=True)
 class Probe:
-    """A few made-up rounds that time an idle verifier."""
+    """A few synthetic rounds that time an idle verifier."""
 
     key: Key
     contract: Contract

@@ -77,7 +77,7 @@ class AdmissionQueue(Generic[S]):
         admission, inside, places = self.admission, len(self.admission.inside), self.max_waiting
         if between := self.turnover.between(inside):
             places = int(min(places, self.max_wait / between))
-        # While sessions wait, nobody gets in at once: the KV cache may be full before the sessions are used up.
+        # While sessions wait, none is admitted immediately: the KV cache may fill before the session limit is reached.
         return places - len(admission.waiting) + (0 if admission.waiting else admission.sessions - inside)
 
     def enter(self, guest: S, now: float, effects: list[Effect]) -> bool:

@@ -1,4 +1,4 @@
-"""How the tests run the page's draft node in Node.js, and play its leader on a clock that they move."""
+"""Run the web UI's browser drafter (a "tab") in Node.js, and act as its leader on a manual clock."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ ID = madeup.node_id("tab")
 
 
 def command(script: str) -> list[str]:
-    """The page's modules end in .js, which Node.js before 20.19 takes for modules only with this flag."""
+    """Return the command line. Before 20.19, Node.js needs a flag to load the web UI's .js files as modules."""
     return ["node", "--experimental-detect-module", str(Path(__file__).with_name(script))]
 
 
 @contextmanager
 def puppet() -> Iterator[subprocess.Popen[str]]:
-    """It ends with its input."""
+    """Run puppet.mjs, which exits when its stdin closes."""
     with subprocess.Popen(command("puppet.mjs"), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         yield process
 
@@ -43,10 +43,7 @@ def attach(contract: Contract, credit: int = 1, window: int = 4, width: int = 3)
 
 
 class Tab:
-    """A new DraftNode in the puppet's process, with the reference's own Connection at the other end of its link.
-
-    Times are milliseconds.
-    """
+    """A new DraftNode in the Node.js process, linked to a reference Connection. Times are in milliseconds."""
 
     def __init__(self, process: subprocess.Popen[str], positions: int = 2048, step: float = 20.0) -> None:
         self._process = process
@@ -59,7 +56,7 @@ class Tab:
         self.do("make", DRAFT.name, ID.hex(), positions, step)
 
     def do(self, *command: Any) -> None:
-        """One command of puppet.mjs. What the tab sends goes to the link, whose answers go back."""
+        """Run one puppet.mjs command, and relay messages between the tab and the link."""
         assert self._process.stdin and self._process.stdout
         print(json.dumps(command), file=self._process.stdin, flush=True)
         answer = json.loads(self._process.stdout.readline())
@@ -76,7 +73,7 @@ class Tab:
         self._write()
 
     def accept(self) -> None:
-        """Answer the socket that the tab has dialed."""
+        """Accept the tab's connection."""
         hello = madeup.hello("leader", [Role.LEADER], features=FEATURES, cluster=b"c" * 16)
         self.link, self.ended = Connection(Side.ACCEPTOR, hello, ID, bytes(16), self.now / 1000), None
         self._write()
@@ -92,12 +89,12 @@ class Tab:
             self.do("bytes", data.hex())
 
     def heard(self) -> list[tuple[int, Any]]:
-        """Channel and message of what the tab has said since the last call."""
+        """Return the (channel, message) pairs that the tab has sent since the last call."""
         heard, self._heard = self._heard, []
         return heard
 
     def did(self, kind: str, field: str = "value") -> list[Any]:
-        """That field of each event of this kind, since the last call for it."""
+        """Return ``field`` of each event of this kind since the last call for that kind."""
         found = [event[field] for event in self._events if event["kind"] == kind]
         self._events = [event for event in self._events if event["kind"] != kind]
         return found

@@ -1,4 +1,4 @@
-"""The page's draft node before the conformance suite, and its parsers beside the reference's."""
+"""Run the conformance suite on the browser drafter (a "tab"), and compare its parsers with the reference."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ FUNCTIONS = (*SAMPLING, "prefix", "contract", "drafter")
 READ = ("HELLO", "READY", "PING", "PONG", "GOODBYE", "ERROR", "STATUS", "CAPACITY", "ATTACH", "ADVANCE", "DETACH")
 """The messages whose fields a drafter reads."""
 OF_CERTIFICATES = ("other-node-id", "other-cluster", "dials-another-node-id", "dials-a-hello-of-another-cluster")
-"""Cases that hold HELLO against a certificate. A guest has none: it believes the node that served its page."""
+"""Cases that check HELLO against a certificate. A guest has none, and trusts the node that served its page."""
 OF_TWINS = ("twins", "not-twins", "dials-a-twin", "dials-a-lower-twin", "dials-a-far-twin", "dials-one-that-restarts")
 """Cases with two links to one node. A tab has one link."""
 OF_MEMORY = ("remembers-apart",)
@@ -101,7 +101,7 @@ def some_item(rng: random.Random, depth: int = 4) -> Any:
 
 
 def damaged(rng: random.Random, data: bytes) -> str:
-    """With a few bytes changed, added or taken out, or none; in hexadecimal."""
+    """Return the data in hexadecimal, with up to a few bytes changed, inserted or deleted."""
     for _ in range(rng.choice((0, 1, 1, 2))):
         at = rng.randrange(len(data) + 1)
         data = data[:at] + rng.randbytes(rng.choice((0, 1, 1))) + data[at + rng.choice((0, 1, 1)) :]

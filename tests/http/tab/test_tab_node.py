@@ -1,4 +1,4 @@
-"""The page's draft node on a clock that stands still: its link, its KV cache, and its drafts beside the reference's."""
+"""The browser drafter (a "tab") on a manual clock: its link, its KV cache, and parity with the reference drafter."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def words(count: int, first: int = 10) -> tuple[int, ...]:
 
 
 def answered(tab: Tab, channel: int, prompt: tuple[int, ...]) -> list[int]:
-    """A session up to its first draft. Gives the rows of each forward."""
+    """Run a session up to its first draft, and return the row count of each forward pass."""
     tab.send(channel, attach(contract(prompt)))
     tab.do("wait", 500)
     assert [type(message) for _, message in tab.heard()] == [Attached, Propose]
@@ -121,7 +121,7 @@ def test_a_tab_that_was_frozen_asks_before_it_judges_silence(process: Process) -
     tab.do("freeze", 60_000)
     tab.do("wait", 999)
     assert (tab.ended, tab.did("close")) == (None, [])
-    tab.do("wait", 4001)  # the answer to its PING comes only when the time is over
+    tab.do("wait", 4001)  # the reply to its PING arrives after the timeout
     assert tab.ended is not None and "HEARTBEAT_TIMEOUT" in tab.ended
 
 
@@ -190,11 +190,11 @@ def test_a_model_that_fails_costs_its_session_and_leaves_no_empty_slots_behind(p
     assert answered(tab, 4, words(20)) == [16, 4]
 
 
-# ---------------------------------------------------------------- what it drafts, and when it sends
+# ---------------------------------------------------------------- drafts and send timing
 
 
 def drafted_alone(process: Process, asked: Contract, count: int) -> list[int]:
-    """The stream that results if each first guess is accepted."""
+    """Return the stream that results from always accepting the top draft."""
     tab, stream = linked(process), []
     tab.send(2, attach(asked))
     while len(stream) < count:
@@ -205,7 +205,7 @@ def drafted_alone(process: Process, asked: Contract, count: int) -> list[int]:
 
 
 def chosen_alone(asked: Contract, parameters: Parameters, count: int) -> list[int]:
-    """The stream of a target that is the draft model."""
+    """Return the stream with the draft model as the target."""
     text, sampler = asked.prompt, models.sampler(asked.sampling, parameters.min_p or 0)
     adjuster = Adjuster(parameters, len(text), DRAFT.vocabulary)
     for _ in range(count):
@@ -230,7 +230,7 @@ def test_it_drafts_under_the_parameters_of_the_contract(process: Process, parame
 
 
 class Twin:
-    """The reference's drafter under a tab's conditions: one node a forward, and messages only between two forwards."""
+    """The reference drafter with a tab's limits: one node per forward pass, and messages only between passes."""
 
     def __init__(self, step: float) -> None:
         self.drafter = Drafter(DrafterConfig(models.offer(DRAFT, Role.DRAFTER, 2048), expansions=1))
