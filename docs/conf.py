@@ -10,6 +10,7 @@ import os
 import re
 import shutil
 from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
 
 from pygments.lexers import TextLexer
@@ -17,7 +18,6 @@ from sphinx.application import Sphinx
 
 from conformance.cli import parser as suite_parser
 from dsdproto import old_paths
-from reference_nodes import _moved
 from reference_nodes.cli.main import make_parser
 
 project = html_title = "DSDP"
@@ -75,7 +75,10 @@ def docstrings(page: str) -> Iterator[str]:
 
 
 def moved_modules() -> str:
-    rows = [f"| `{old}` | `{new}` |\n" for old, new in sorted((old_paths.MOVED | _moved.MOVED).items())]
+    moved = dict(old_paths.MOVED)
+    for package in ("conformance", "dsdplab", "dsdpmodels", "reference_nodes"):
+        moved |= import_module(f"{package}._moved").MOVED
+    rows = [f"| `{old}` | `{old_paths.current_path(old)}` |\n" for old in sorted(moved)]
     return "".join(["\n| Old path | Current path |\n|---|---|\n", *rows])
 
 

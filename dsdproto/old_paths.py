@@ -1,6 +1,7 @@
-"""Import hook that keeps the import paths of earlier releases working, as aliases of the moved modules.
+"""Import hook that keeps the import paths and names of earlier releases working, as aliases.
 
-The old paths are for external programs. Code in this repository uses the new ones.
+The tables of ``dsdproto`` are here, and those of other packages in their ``_moved.py``. The aliases are for external
+programs and the files in ``.ci/untyped``. All other code uses the new paths and names.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import importlib.util
 import sys
 from collections.abc import Mapping, Sequence
 from importlib.abc import InspectLoader, Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 
 LEADER = "balance commit following rounds session totals waiting workers"
@@ -23,11 +24,14 @@ MOVED |= {
     "dsdproto.roles.verifier_state": "dsdproto.roles.verifier.exchange",
     "dsdproto.roles.leader_seats": "dsdproto.roles.leader.choosing",
 }
+MOVED |= {}
 """New import path by old path, for the modules of ``dsdproto``."""
+OLD_NAMES: dict[str, dict[str, str]] = {}
+"""For each module, the new name by old name."""
 CHANGED = frozenset(
-    f"dsdproto.roles.leader.{name}" for name in ["balance", "choosing", "commit", "following", "waiting", "workers"]
+    f"dsdproto.roles.leader_{name}" for name in ["balance", "commit", "following", "seats", "waiting", "workers"]
 )
-"""Modules whose function signatures changed. Their old paths provide wrappers with the old signatures."""
+"""Old paths of modules whose function signatures changed. They provide wrappers with the old signatures."""
 
 
 def present(path: str, moved: Mapping[str, str]) -> str | None:
@@ -35,7 +39,8 @@ def present(path: str, moved: Mapping[str, str]) -> str | None:
     parts = path.split(".")
     for end in range(len(parts), 1, -1):
         if now := moved.get(".".join(parts[:end])):
-            return ".".join([now, *parts[end:]])
+            now = ".".join([now, *parts[end:]])
+            return present(now, moved) or now  # It may have moved again.
     return None
 
 
@@ -49,7 +54,7 @@ class _Loader(Loader):
         # The import system returns whatever is in sys.modules after this call. Returning the module from create_module
         # instead would overwrite its __spec__ with that of the old name.
         now = importlib.import_module(self.now)
-        if self.now in CHANGED:
+        if module.__name__ in CHANGED:
             vars(module).update(importlib.import_module("dsdproto.roles.leader.old_calls").offered(now))
         else:
             sys.modules[module.__name__] = now
@@ -61,16 +66,46 @@ class _Loader(Loader):
         return spec.loader.get_code(self.now)
 
 
+class AliasingLoader(SourceFileLoader):
+    """Source loader that also gives a module its old names, and a package its old submodules."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        for old, new in _FINDER.old_names.get(self.name, {}).items():
+            setattr(module, old, getattr(module, new))
+        if self.name in _FINDER.parents:
+            _expose_submodules(module)
+
+
+def _expose_submodules(package: ModuleType) -> None:
+    """Resolve ``package.old`` on first use. Importing a module used to set that attribute as a side effect."""
+
+    def resolve(name: str) -> ModuleType:
+        path = f"{package.__name__}.{name}"
+        if path not in _FINDER.moved:
+            raise AttributeError(f"module {package.__name__!r} has no attribute {name!r}")
+        return importlib.import_module(path)
+
+    vars(package).setdefault("__getattr__", resolve)
+
+
 class _Finder(MetaPathFinder):
     """Finder for old paths. It runs first, so that a stale file from another version is not imported as a duplicate."""
 
-    def __init__(self, moved: Mapping[str, str]) -> None:
-        self.moved = moved
+    def __init__(self) -> None:
+        self.moved: dict[str, str] = {}
+        self.old_names: dict[str, Mapping[str, str]] = {}
+        self.parents: set[str] = set()  # packages that a module has moved out of
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         now = present(fullname, self.moved)
+        if now is None and (fullname in self.old_names or fullname in self.parents):
+            spec = PathFinder.find_spec(fullname, path)
+            if spec is not None and isinstance(spec.loader, SourceFileLoader):
+                spec.loader = AliasingLoader(fullname, spec.loader.path)
+            return spec
         there = importlib.util.find_spec(now) if now else None
         if there is None:
             return None
@@ -78,7 +113,22 @@ class _Finder(MetaPathFinder):
         return ModuleSpec(fullname, _Loader(there.name), origin=there.origin, is_package=package)
 
 
-def install(moved: Mapping[str, str]) -> None:
-    """Make the old paths in ``moved`` importable."""
-    if not any(isinstance(finder, _Finder) and finder.moved is moved for finder in sys.meta_path):
-        sys.meta_path.insert(0, _Finder(moved))
+_FINDER = _Finder()
+
+
+def current_path(path: str) -> str:
+    """Return the path under which a module is loaded. Its top-level package must have been imported."""
+    return present(path, _FINDER.moved) or path
+
+
+def install(moved: Mapping[str, str], old_names: Mapping[str, Mapping[str, str]] = OLD_NAMES) -> None:
+    """Make old paths and names importable. Call this before the modules in ``old_names`` are imported."""
+    _FINDER.moved.update(moved)
+    _FINDER.old_names.update(old_names)
+    for path in moved:
+        parent = path.rpartition(".")[0]
+        _FINDER.parents.add(parent)
+        if parent in sys.modules:
+            _expose_submodules(sys.modules[parent])
+    if _FINDER not in sys.meta_path:
+        sys.meta_path.insert(0, _FINDER)

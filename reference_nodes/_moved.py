@@ -1,6 +1,6 @@
 """Aliases for moved modules: ``import reference_nodes.tls`` returns the module ``reference_nodes.network.tls``.
 
-Programs written against earlier versions import the old paths; this repository uses the new ones. The alias of a moved
+Programs written against earlier versions, and the files in ``.ci/untyped``, import the old paths. The alias of a moved
 package also covers its submodules. Where a package replaced a module of the same name (``trust``, ``votes``, ``door``),
 its ``__init__`` exports that module's names.
 """
@@ -59,9 +59,12 @@ MOVED = {
 }
 MOVED |= {f"{HERE}.{name}": f"dsdplab.{name}" for name in MOVED_TO_LAB.split()}
 MOVED |= {f"{HERE}.{name}": now for name, now in RENAMED.items()}
+MOVED |= {}
 """Maps old import paths to new ones, for modules and whole packages."""
+OLD_NAMES: dict[str, dict[str, str]] = {}
+"""For each module, the new name by old name."""
 
 
 def install() -> None:
-    """Make the old paths importable."""
-    old_paths.install(MOVED)
+    """Make the old paths and names importable."""
+    old_paths.install(MOVED, OLD_NAMES)

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from dsdproto import old_paths
-from reference_nodes._moved import MOVED
+from tests.support.aliases import MOVED, OLD_NAMES
 
 ROOT = Path(__file__).resolve().parents[1]
 CORE = sorted((ROOT / "dsdproto").rglob("*.py"))
@@ -65,7 +65,7 @@ dsdproto.policy.pace dsdproto.policy.worth
 dsdproto.roles
 dsdproto._verifiers dsdproto.invariants
 
-dsdpsystem
+conformance._moved dsdplab._moved dsdpmodels._moved dsdpsystem
 
 dsdpmodels.disk dsdpmodels.groups dsdpmodels.shipped
 dsdpmodels.base dsdpmodels.compute dsdpmodels.cores dsdpmodels.memory dsdpmodels.repeats
@@ -370,7 +370,8 @@ def package_of(path: Path) -> str:
 
 
 def known_to(path: Path) -> list[tuple[int, str]]:
-    return _scan(path)[1]
+    """Return (line, name) of each import, with old paths resolved so that an alias cannot hide a dependency."""
+    return [(line, old_paths.current_path(name)) for line, name in _scan(path)[1]]
 
 
 def order_faults(module: str, known: Iterable[tuple[int, str]]) -> list[str]:
@@ -460,13 +461,15 @@ def test_a_circle_is_found_and_what_hangs_on_it_is_not() -> None:
 
 
 def test_sources_use_the_present_paths() -> None:
-    """Old paths exist only for backward compatibility."""
-    moved = MOVED | old_paths.MOVED
+    """Old paths exist only for backward compatibility, and for the files in .ci/untyped."""
+    exempt = {ROOT / name for name in (ROOT / ".ci" / "untyped").read_text("utf-8").split()}
+    renamed = {f"{module}.{old}": new for module, names in OLD_NAMES.items() for old, new in names.items()}
     old = [
         f"{path.relative_to(ROOT)}, line {line}: {name} is {now} now"
-        for path in (*CORE, *NODES, *LAB, *SUITE, *(ROOT / "tests").rglob("*.py"))
-        for line, name in known_to(path)
-        if (now := old_paths.present(name, moved))
+        for path in (*CORE, *MODELS, *NODES, *LAB, *SUITE, *(ROOT / "tests").rglob("*.py"))
+        if path not in exempt
+        for line, name in _scan(path)[1]
+        if (now := old_paths.present(name, MOVED) or renamed.get(name))
     ]
     assert old == []
 

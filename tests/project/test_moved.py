@@ -12,7 +12,7 @@ import pytest
 
 from dsdproto import old_paths
 from reference_nodes import door, trust, votes
-from reference_nodes._moved import MOVED
+from tests.support.aliases import MOVED, OLD_NAMES
 
 VERSION_0_1_0 = """\
 conformance: __main__ case chaos clauses cli commands coverage door example_identity example_session examples
@@ -100,7 +100,6 @@ dsdproto.roles: leader_balance leader_following leader_fronts leader_totals lead
 """
 """Modules that came later and have moved since."""
 
-EVERY = MOVED | old_paths.MOVED
 
 NOW = {"conformance.door.pki": "conformance.reach.pki", "conformance.door.process": "conformance.reach.process"}
 
@@ -121,15 +120,15 @@ def python(*arguments: str) -> str:
 
 def test_the_list_is_whole() -> None:
     assert sum(len(names) for _, names in listed(VERSION_0_1_0)) == 438
-    assert {f"{package}.{name}" for package, names in RELEASED for name in names} > set(EVERY)
+    assert {f"{package}.{name}" for package, names in RELEASED for name in names} > set(MOVED)
 
 
 @pytest.mark.parametrize(("package", "names"), RELEASED, ids=[package for package, _ in RELEASED])
 def test_every_module_is_imported_by_its_old_path(package: str, names: list[str]) -> None:
     for name in names:
         path = f"{package}.{name}"
-        module, now = importlib.import_module(path), NOW.get(path) or old_paths.present(path, EVERY) or path
-        if now in old_paths.CHANGED:
+        module, now = importlib.import_module(path), NOW.get(path) or old_paths.present(path, MOVED) or path
+        if path in old_paths.CHANGED:
             now = path
         assert module is importlib.import_module(now)
         assert module.__name__ == module.__spec__.name == now
@@ -214,3 +213,10 @@ def test_importing_the_package_loads_nothing_that_moved() -> None:
     loaded = python("-c", "import reference_nodes, sys; print(*sys.modules)").split()
     found = {name for name in loaded if name.startswith(("reference_nodes.", "dsdplab", "dsdproto", "trio"))}
     assert found == {"reference_nodes._moved", "dsdproto", "dsdproto.old_paths"}
+
+
+def test_old_names_are_aliases() -> None:
+    for path, names in OLD_NAMES.items():
+        module = importlib.import_module(path)
+        for old, new in names.items():
+            assert getattr(module, old) is getattr(module, new)
