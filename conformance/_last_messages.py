@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from conformance._formatting import name_of, shown
 from conformance.wirelog import Direction, Entry
-from conformance.wording import name_of, shown
 from dsdproto.errors import PeerError
 from dsdproto.registry import FRAME_HEADER_BYTES, GREASE_TYPES, MessageType
 from dsdproto.wire.codec import decode_message

@@ -2,7 +2,32 @@
 
 from dsdproto import old_paths
 
-MOVED: dict[str, str] = {}
+MOVED: dict[str, str] = {
+    "conformance.chaos.casting": "conformance.chaos._node_assignment",
+    "conformance.live.cases_lives.around": "conformance.live.cases_lives._mock_peers",
+    "conformance.live.cases_room": "conformance.live.cases_resource_leaks",
+    "conformance.live.foreign": "conformance.live._other_models",
+    "conformance.live.refusals": "conformance.live._error_checks",
+    "conformance.live.seating": "conformance.live._mock_head",
+    "conformance.live.settling": "conformance.live._final_checks",
+    "conformance.live.story": "conformance.live._random_scenario",
+    "conformance.mutants._entrance": "conformance.mutants._access",
+    "conformance.mutants._guesses": "conformance.mutants._draft_head",
+    "conformance.mutants._remembering": "conformance.mutants._response_history",
+    "conformance.mutants.broken_company": "conformance.mutants._peer_changes",
+    "conformance.mutants.broken_guesses": "conformance.mutants._spec_misreadings",
+    "conformance.mutants.places": "conformance.mutants._mutation_sites",
+    "conformance.mutants.warm": "conformance.mutants._fork_server",
+    "conformance.reach._answers": "conformance.reach._responses",
+    "conformance.reach.places": "conformance.reach._listen_addresses",
+    "conformance.referee.counting": "conformance.referee._vote_tally",
+    "conformance.referee.leads": "conformance.referee._leader_state",
+    "conformance.referee.seats": "conformance.referee._channels",
+    "conformance.stories": "conformance._extra_scenarios",
+    "conformance.teaching": "conformance._implementation_order",
+    "conformance.versions.asked": "conformance.versions._case_selection",
+    "conformance.wording": "conformance._formatting",
+}
 """New import path by old path."""
 OLD_NAMES: dict[str, dict[str, str]] = {}
 """For each module, the new name by old name."""

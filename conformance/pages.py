@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Any
 
 import dsdproto.wire.messages  # noqa: F401  (fills the table)
+from conformance._implementation_order import FIRST, VECTORS
 from conformance._role_pages.outlines import page_clauses
 from conformance._role_pages.rendering import render
 from conformance.case import Case, Rung, load
 from conformance.clauses import Clause, Level, excused, read
 from conformance.requirements import HELD, Requirement, requirements, sentences
 from conformance.spec_files import direct, whole
-from conformance.teaching import FIRST, VECTORS
 from dsdproto import registry
 from dsdproto.channels import PLANES
 from dsdproto.phases import FEATURE_FIELDS, FEATURE_MESSAGES

@@ -2,7 +2,31 @@
 
 from dsdproto import old_paths
 
-MOVED: dict[str, str] = {}
+MOVED: dict[str, str] = {
+    "dsdplab.bench.apart": "dsdplab.bench._separate_machines",
+    "dsdplab.bench.apart_text": "dsdplab.bench._separate_machines_report",
+    "dsdplab.bench.contenders": "dsdplab.bench._engine_adapters",
+    "dsdplab.bench.load_beside": "dsdplab.bench._prefill_stalls",
+    "dsdplab.bench.part_memory": "dsdplab.bench._stage_memory",
+    "dsdplab.bench.receipt_changes": "dsdplab.bench._receipt_tampering",
+    "dsdplab.bench.stage": "dsdplab.bench._simulated_cluster",
+    "dsdplab.bench.state_fronts": "dsdplab.bench._state_prefixes",
+    "dsdplab.bench.structured_beside": "dsdplab.bench._structured_baseline",
+    "dsdplab.bench.structured_questions": "dsdplab.bench._structured_requests",
+    "dsdplab.bench.takeover_stage": "dsdplab.bench._takeover_cluster",
+    "dsdplab.bench.vllm_made_up": "dsdplab.bench._vllm_synthetic",
+    "dsdplab.simulator.mutants.planting": "dsdplab.simulator.mutants._injection",
+    "dsdplab.simulator.parts": "dsdplab.simulator._split_model",
+    "dsdplab.simulator.plan.lanes": "dsdplab.simulator.plan._transit",
+    "dsdplab.simulator.plan.newcomers": "dsdplab.simulator.plan._join_metrics",
+    "dsdplab.simulator.plan.rounds.asking": "dsdplab.simulator.plan.rounds._clients",
+    "dsdplab.simulator.plan.rounds.drafting": "dsdplab.simulator.plan.rounds._drafters",
+    "dsdplab.simulator.plan.rounds.leading": "dsdplab.simulator.plan.rounds._leaders",
+    "dsdplab.simulator.plan.rounds.verifying": "dsdplab.simulator.plan.rounds._verifiers",
+    "dsdplab.simulator.plan.wishes": "dsdplab.simulator.plan._deployment_spec",
+    "dsdplab.simulator.plan.words": "dsdplab.simulator.plan._labels",
+    "dsdplab.simulator.watched": "dsdplab.simulator._instrumented",
+}
 """New import path by old path."""
 OLD_NAMES: dict[str, dict[str, str]] = {}
 """For each module, the new name by old name."""

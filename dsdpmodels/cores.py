@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dsdpsystem import _processors
 
-from .groups import folders
+from ._cgroups import folders
 
 NO_QUOTA = 1 << 16
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dsdpsystem import _memory
 
-from .groups import folders
+from ._cgroups import folders
 
 SHARE = 1 / 3
 """Fraction of free memory that one model's cache may use, leaving space for a drafter and another node."""

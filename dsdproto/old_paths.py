@@ -24,7 +24,33 @@ MOVED |= {
     "dsdproto.roles.verifier_state": "dsdproto.roles.verifier.exchange",
     "dsdproto.roles.leader_seats": "dsdproto.roles.leader.choosing",
 }
-MOVED |= {}
+MOVED |= {
+    "dsdproto.madeup": "dsdproto._testing",
+    "dsdproto.policy.abreast": "dsdproto.policy._micro_batching",
+    "dsdproto.policy.following": "dsdproto.policy._followers",
+    "dsdproto.policy.gathering": "dsdproto.policy._batch_delay",
+    "dsdproto.policy.pace": "dsdproto.policy._draft_speedup",
+    "dsdproto.policy.pieces": "dsdproto.policy._prefill_chunking",
+    "dsdproto.policy.placement": "dsdproto.policy._migration",
+    "dsdproto.policy.splitting": "dsdproto.policy._layer_split",
+    "dsdproto.policy.worth": "dsdproto.policy._drafter_backoff",
+    "dsdproto.roles.engine_seat": "dsdproto.roles._external_verifier",
+    "dsdproto.roles.group": "dsdproto.roles._pipeline_stages",
+    "dsdproto.roles.judging": "dsdproto.roles._tree_verification",
+    "dsdproto.roles.leader.audit_book": "dsdproto.roles.leader._audit_queue",
+    "dsdproto.roles.leader.changing_over": "dsdproto.roles.leader._failover",
+    "dsdproto.roles.leader.choosing": "dsdproto.roles.leader._worker_selection",
+    "dsdproto.roles.leader.following": "dsdproto.roles.leader._followers",
+    "dsdproto.roles.part": "dsdproto.roles._pipeline_state",
+    "dsdproto.roles.stage_seat": "dsdproto.roles._stage_client",
+    "dsdproto.roles.verifier.exchange": "dsdproto.roles.verifier._kv_transfer",
+    "dsdproto.roles.verifier.memory": "dsdproto.roles.verifier._prefix_reuse",
+    "dsdproto.roles.verifier.reading": "dsdproto.roles.verifier._prefill_tail",
+    "dsdproto.roles.verifier.room": "dsdproto.roles.verifier._admission",
+    "dsdproto.roles.verifier.turns": "dsdproto.roles.verifier._task_selection",
+    "dsdproto.state.holder": "dsdproto.state._sender",
+    "dsdproto.state.taker": "dsdproto.state._receiver",
+}
 """New import path by old path, for the modules of ``dsdproto``."""
 OLD_NAMES: dict[str, dict[str, str]] = {}
 """For each module, the new name by old name."""

@@ -12,7 +12,7 @@ import pytest
 from dsdpmodels import memory
 from dsdpmodels.files.gguf_files import write_safetensors
 from dsdpmodels.files.hf_files import bf16_bits
-from dsdpmodels.own import opening, portion
+from dsdpmodels.own import _loader, _stage_memory
 
 SMALL = {
     "layers": 4,
@@ -99,8 +99,8 @@ def write_model(
 
 def free_memory(monkeypatch: pytest.MonkeyPatch, room: float) -> None:
     """Mock ``room`` bytes of free memory for model layers, with nothing reserved for a KV cache."""
-    monkeypatch.setattr(opening, "USEFUL", -memory.ROOM)
+    monkeypatch.setattr(_loader, "USEFUL", -memory.ROOM)
     monkeypatch.setattr(memory, "taken_bytes", lambda: 0)
-    monkeypatch.setattr(memory, "free_bytes", lambda: int(room / portion.FILLED))
-    monkeypatch.setattr(portion, "PROGRAM", 0)
+    monkeypatch.setattr(memory, "free_bytes", lambda: int(room / _stage_memory.FILLED))
+    monkeypatch.setattr(_stage_memory, "PROGRAM", 0)
     monkeypatch.setattr(memory, "reachable_bytes", memory.free_bytes)

@@ -15,7 +15,7 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import ALPN_JOIN, TUNNEL_PROTOCOL
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Join, Ping
-from reference_nodes import renewal
+from reference_nodes._lifecycle import renewal
 from reference_nodes.cli.main import main
 from reference_nodes.joining import _handler, _recovery, join, join_service, join_wire
 from reference_nodes.joining.join_service import JoinDesk

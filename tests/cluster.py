@@ -7,14 +7,15 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from dsdplab.simulator.parts import HeadTable, StageTable, one_by_one
+from dsdplab.simulator._split_model import HeadTable, StageTable, one_by_one
 from dsdplab.simulator.world import SimNode, World
+from dsdpmodels._testmodel.pipeline import Tm1Head
 from dsdpmodels.tm1 import tm1_draft, tm1_target
-from dsdpmodels.tm1_parts import Tm1Head
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto.invariants import check_node, check_records, check_stream
 from dsdproto.node import NodeMachine
 from dsdproto.registry import CommitProfile, Role
+from dsdproto.roles._pipeline_stages import Group, GroupConfig
 from dsdproto.roles.client import (
     Client,
     Clients,
@@ -26,7 +27,6 @@ from dsdproto.roles.client import (
     SessionItem,
 )
 from dsdproto.roles.drafter import Drafter, DrafterConfig
-from dsdproto.roles.group import Group, GroupConfig
 from dsdproto.roles.head import Head
 from dsdproto.roles.layout import Layout
 from dsdproto.roles.leader import Leader, LeaderConfig
@@ -42,8 +42,8 @@ from dsdproto.testmodel import LAYERS, TestModel, advance, context_of
 from dsdproto.wire.logprobs import Logprob
 from dsdproto.wire.messages import Contract, Hello, ModelOffer
 from dsdproto.wire.parameters import Parameters
+from reference_nodes.runtime._head_executor import HeadExecutor
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
-from reference_nodes.runtime.parted import HeadExecutor
 
 VOCABULARY = 512
 VOCABULARY_DIGEST = bytes(range(32))
@@ -54,7 +54,7 @@ EXPAND = 0.003
 
 def hello(name: str, roles: list[Role], models: list[ModelOffer]) -> Hello:
     instance = name.encode()[:8].ljust(8, b"\0")
-    return madeup.hello(name, roles, models, instance=instance, features=(1, 3, 5), agent="test")
+    return _testing.hello(name, roles, models, instance=instance, features=(1, 3, 5), agent="test")
 
 
 def offer(
@@ -98,7 +98,7 @@ def contract(
     commit: CommitProfile = CommitProfile.SOLO,
     **more: Any,
 ) -> Contract:
-    return madeup.contract(
+    return _testing.contract(
         prompt,
         max_tokens,
         (VOCABULARY, digest),

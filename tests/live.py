@@ -17,9 +17,9 @@ import trio
 
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import vocabulary_of
+from dsdproto._testing import hello
 from dsdproto.connection import Connection, Side
 from dsdproto.effects import Effect, Event, LinkDown, LinkUp, Received
-from dsdproto.madeup import hello
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.work import VerifyDone, VerifyWork

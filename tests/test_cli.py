@@ -24,7 +24,7 @@ from reference_nodes.cli.output import RESET, Painter, Progress, colours_wanted,
 from reference_nodes.cli.packages import missing_text
 from reference_nodes.cli.processes import tail
 from reference_nodes.cli.run_command import Shower
-from reference_nodes.text.figures import Generation, drafter_list, summary
+from reference_nodes.text._session_stats import Generation, drafter_list, summary
 from reference_nodes.text.vocabulary import Vocabulary
 
 TM1 = "tm-1:v=512,s=7"

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 import trio
 
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.frames import encode_frame
@@ -56,7 +56,7 @@ def bob(cluster, home):
 
 def hello(identity, **changes) -> Hello:
     known = {"node_id": identity.node_id, "cluster": identity.cluster_id}
-    return madeup.hello("", [Role.DRAFTER], **(known | changes))
+    return _testing.hello("", [Role.DRAFTER], **(known | changes))
 
 
 @asynccontextmanager

@@ -14,6 +14,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from dsdproto._testing import hello
 from dsdproto.effects import (
     CancelTimer,
     CloseLink,
@@ -32,7 +33,6 @@ from dsdproto.effects import (
     TimerFired,
 )
 from dsdproto.errors import LocalError, PeerError
-from dsdproto.madeup import hello
 from dsdproto.node import NodeMachine
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Propose

@@ -57,26 +57,27 @@ dsdproto.errors
 dsdproto.wire
 dsdproto.channels dsdproto.effects dsdproto.grease dsdproto.identity dsdproto.phases dsdproto.prefix dsdproto.sampling
     dsdproto.versions dsdproto._coordinates dsdproto._images dsdproto._placement dsdproto._weights
-dsdproto.connection dsdproto.madeup dsdproto.session dsdproto.testmodel dsdproto.trie_types dsdproto._image_transfer
+dsdproto.connection dsdproto._testing dsdproto.session dsdproto.testmodel dsdproto.trie_types dsdproto._image_transfer
 dsdproto.commit dsdproto.node dsdproto.state dsdproto.trie
 dsdproto.policy
 dsdproto._scheduler
-dsdproto.policy.pace dsdproto.policy.worth
+dsdproto.policy._draft_speedup dsdproto.policy._drafter_backoff
 dsdproto.roles
 dsdproto._verifiers dsdproto.invariants
 
 conformance._moved dsdplab._moved dsdpmodels._moved dsdpsystem
 
-dsdpmodels.disk dsdpmodels.groups dsdpmodels.shipped
-dsdpmodels.base dsdpmodels.compute dsdpmodels.cores dsdpmodels.memory dsdpmodels.repeats
+dsdpmodels.disk dsdpmodels._cgroups dsdpmodels.shipped
+dsdpmodels.base dsdpmodels.compute dsdpmodels.cores dsdpmodels.memory dsdpmodels._ngram_index
 dsdpmodels.files dsdpmodels.parts
 dsdpmodels.own
 dsdpmodels
 
-reference_nodes.control.placement reference_nodes.plain reference_nodes.up
+reference_nodes.control.placement reference_nodes._local.terminal_output reference_nodes.up
+reference_nodes._lifecycle reference_nodes._local
 reference_nodes._moved reference_nodes.about reference_nodes.addresses reference_nodes.errors
-reference_nodes._drafter_status reference_nodes._polling reference_nodes._problems reference_nodes.locks
-reference_nodes.paths reference_nodes.process_file reference_nodes.textfiles
+reference_nodes._drafter_status reference_nodes._polling reference_nodes._problems reference_nodes._local.locks
+reference_nodes.paths reference_nodes._local.pid_file reference_nodes._local.text_files
 reference_nodes._display reference_nodes.trust reference_nodes.votes
 reference_nodes.runtime
 reference_nodes.draft_models
@@ -84,8 +85,9 @@ reference_nodes.network reference_nodes.sessions
 reference_nodes.config reference_nodes.joining reference_nodes.receipts
 reference_nodes.assembly reference_nodes.running
 reference_nodes._display.names
-reference_nodes.leaving reference_nodes.notices reference_nodes.redrafting reference_nodes.renewal
-    reference_nodes.revocation reference_nodes._voting
+reference_nodes._lifecycle.draining reference_nodes._lifecycle.notices reference_nodes._lifecycle.draft_swap
+    reference_nodes._lifecycle.renewal
+    reference_nodes._lifecycle.revocation reference_nodes._lifecycle.voter_supervisor
 reference_nodes.resume reference_nodes.status
 reference_nodes.client reference_nodes.node
 reference_nodes.text
@@ -112,35 +114,36 @@ dsdplab.bench
 dsdplab.cli
 
 conformance.spec_files
-conformance.wording
+conformance._formatting
 conformance.clauses conformance.mutants.results conformance.reference conformance.slowness conformance.stalls
     conformance.verdict conformance.wirelog
 conformance.mutants.checks
 conformance.mutants.patching
 conformance.mutants.kinds
 conformance.mutants._linking conformance.mutants._one_killer
-conformance.mutants._guesses conformance.mutants._links_open
-conformance.mutants._drafts conformance.mutants._entrance conformance.mutants._links conformance.mutants._sessions
+conformance.mutants._draft_head conformance.mutants._links_open
+conformance.mutants._drafts conformance.mutants._access conformance.mutants._links conformance.mutants._sessions
     conformance.mutants._verdicts conformance.mutants._views conformance.mutants._voters
-    conformance.mutants.broken_audits conformance.mutants.broken_bytes conformance.mutants.broken_company
-    conformance.mutants.broken_details conformance.mutants.broken_followers conformance.mutants.broken_guesses
+    conformance.mutants.broken_audits conformance.mutants.broken_bytes conformance.mutants._peer_changes
+    conformance.mutants.broken_details conformance.mutants.broken_followers conformance.mutants._spec_misreadings
     conformance.mutants.broken_histories conformance.mutants.broken_leaders conformance.mutants.broken_links
     conformance.mutants.broken_numbers conformance.mutants.broken_parameters conformance.mutants.broken_readers
     conformance.mutants.broken_receipts conformance.mutants.broken_stages conformance.mutants.broken_state
     conformance.mutants.broken_workers conformance.mutants.odd_nodes
-conformance.mutants._bytes conformance.mutants._guests conformance.mutants._prefill conformance.mutants._remembering
+conformance.mutants._bytes conformance.mutants._guests conformance.mutants._prefill
+    conformance.mutants._response_history
     conformance.mutants._images conformance.mutants._probes conformance.mutants._retention conformance.mutants._weights
 conformance.mutants.table
 conformance.requirements
 conformance.referee
 conformance.case
-conformance._role_scope conformance.teaching
+conformance._role_scope conformance._implementation_order
 conformance.coverage conformance.expectations conformance.lanes conformance.selection conformance.trial
 conformance._last_messages conformance._retry conformance.reach conformance.testee
 conformance.runner
 conformance.live
 conformance.chaos
-conformance.stories
+conformance._extra_scenarios
 conformance.door
 conformance.static
 conformance.example_identity conformance.example_session conformance.examples

@@ -13,7 +13,7 @@ import trio
 from live import contract
 from trio.testing import MockClock, memory_stream_pair
 
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto.connection import Connection, Side
 from dsdproto.effects import Event, LinkDown, LinkUp, Received
 from dsdproto.errors import PeerError
@@ -40,7 +40,7 @@ HEARTBEAT = 1.0
 
 def hello(name: str, *roles: Role) -> Hello:
     limits = Limits(max_payload=1 << 20, max_channels=64, heartbeat_ms=int(1000 * HEARTBEAT))
-    return madeup.hello(name, roles, features=(1, 3, 5), limits=limits)
+    return _testing.hello(name, roles, features=(1, 3, 5), limits=limits)
 
 
 def attach(number: int) -> Attach:

@@ -16,10 +16,10 @@ from huggingface_hub import constants
 
 from dsdpmodels.base import TreeRequest, UnsupportedModel
 from dsdpmodels.files import models_store
+from dsdpmodels.files._builtin_models import Pullable
+from dsdpmodels.files._hub.cache import HubName
 from dsdpmodels.files.hf_files import from_bf16, read_safetensors
-from dsdpmodels.files.hub_cache import HubName
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate, progress_style, pull
-from dsdpmodels.files.rounded import Pullable
 from dsdpmodels.files.tokens import Text, vocabulary, vocabulary_of
 from dsdpmodels.loading import load_target
 from tests.support.hub_server import Hub, allow_only, serving

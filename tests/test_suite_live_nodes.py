@@ -13,7 +13,7 @@ from live_testees import cases_of, faults, judged, judged_exec, running, some_ca
 
 from conformance.case import load
 from conformance.door.exec import ExecDoor
-from conformance.reach.places import free_places
+from conformance.reach._listen_addresses import free_places
 from conformance.runner import Options, Result, Runner
 from conformance.verdict import Verdict
 from conformance.wirelog import Direction

@@ -126,8 +126,8 @@ def test_a_mutant_is_the_reference_and_one_difference() -> None:
     """In a process of its own: the patched module differs, and no other."""
     script = (
         "from conformance.mutants.patching import Patch, install\n"
-        "install([Patch('conformance.wording', 'SHOWN = 2000', 'SHOWN = 7')])\n"
-        "from conformance.wording import SHOWN, shown\n"
+        "install([Patch('conformance._formatting', 'SHOWN = 2000', 'SHOWN = 7')])\n"
+        "from conformance._formatting import SHOWN, shown\n"
         "print(SHOWN, shown(5))\n"
     )
     said = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
+from conformance._implementation_order import FIRST
 from conformance._role_pages.outlines import EXTENSIONS, OUTLINES, page_items
 from conformance.clauses import CORE, START, known
 from conformance.spec_files import ADDED, files
-from conformance.teaching import FIRST
 from dsdproto.registry import Role
 
 _HEADING = re.compile(r"#{1,4} (.+?)\s*$")

@@ -17,7 +17,7 @@ from conformance.live.cases_client import content
 from conformance.live.serving import Serving, model_of, serve
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee
-from conformance.reach._answers import outcomes_of
+from conformance.reach._responses import outcomes_of
 from conformance.verdict import Skipped
 from dsdproto.registry import CommitProfile, ErrorCode, Finish, Role
 from dsdproto.wire import messages as m

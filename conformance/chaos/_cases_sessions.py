@@ -12,7 +12,7 @@ from conformance.chaos.town import Node, Town
 from conformance.live._session_helpers import flip_last_bit
 from conformance.live.serving import Serving, serve_over
 from conformance.live.sessions import Session
-from conformance.reach._answers import outcomes_of
+from conformance.reach._responses import outcomes_of
 from conformance.verdict import Failed, Inconclusive, Skipped
 from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.wire.messages import Contract, End, Error

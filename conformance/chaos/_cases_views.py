@@ -11,7 +11,7 @@ from conformance.live.members import MemberHand
 from conformance.live.peer import Peer
 from conformance.live.streams import Stream
 from conformance.live.voting import resume_at
-from conformance.referee.counting import members_of
+from conformance.referee._vote_tally import members_of
 from conformance.verdict import Inconclusive
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Open

@@ -8,7 +8,7 @@ from conformance.case import Rung
 from conformance.chaos import schedule
 from conformance.chaos.reader import Reader
 from conformance.chaos.town import Node, Town
-from conformance.live.story import Life, act, life_cases
+from conformance.live._random_scenario import Life, act, life_cases
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
 

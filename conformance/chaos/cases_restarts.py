@@ -5,10 +5,10 @@ from __future__ import annotations
 from conformance.case import Rung
 from conformance.chaos.cases_voter import Road
 from conformance.chaos.town import Node, Town
+from conformance.live._random_scenario import act, life_cases
 from conformance.live.cases_lives.voter import BOTH, Voting
 from conformance.live.members import Member
 from conformance.live.peer import Peer
-from conformance.live.story import act, life_cases
 from conformance.live.voting import Group
 from dsdproto.registry import Finish, Role
 

@@ -16,8 +16,8 @@ from typing import Any, ClassVar
 import trio
 
 from conformance.case import Rung, case
+from conformance.live._final_checks import settled
 from conformance.live.peer import Peer
-from conformance.live.settling import settled
 from conformance.live.testee import LiveTestee
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Error

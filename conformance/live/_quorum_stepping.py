@@ -6,6 +6,7 @@ from collections.abc import Callable, Container
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
+from conformance._formatting import name_of
 from conformance.case import CheckFunction, Rung, case
 from conformance.live import hands
 from conformance.live.peer import Peer, described
@@ -14,7 +15,6 @@ from conformance.live.streams import Stream, open_stream
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Group
 from conformance.verdict import Failed, Inconclusive
-from conformance.wording import name_of
 from dsdproto.registry import DismissReason, ErrorCode, Feature, Role
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Commit, Dismiss, Enlist, Enlisted, Error, Goodbye, Prepare, Verdict, Verify, Vote

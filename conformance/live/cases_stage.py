@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from conformance.case import Rung, case
+from conformance.live._mock_head import CONTEXT, FEATURES, SLOTS, START, Place, chain, offer_of, seat, seat_of
 from conformance.live._recovery import Recovery, repeat_after
-from conformance.live.seating import CONTEXT, FEATURES, SLOTS, START, Place, chain, offer_of, seat, seat_of
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, MessageType, Role

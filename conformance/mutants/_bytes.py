@@ -154,7 +154,7 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("prefix-of-no-contract", "begins all chains with one digest", "S-PFX-1", "verifier/one-prompt-twice", PREFIX, "sha256(contract)", "sha256(b'')", hopeless=True),
     broken("prefix-of-three-bytes-in-four", "leaves the highest byte of a token out of the digest", "S-PFX-1", "prefix/beyond-24-bits", PREFIX, "                digest = sha256(digest + _pack_token(token))", "                digest = sha256(digest + _pack_token(token & 0xFFFFFF))"),
     # S-PFX-2.1
-    broken("noise-without-the-prompt", "draws noise at positions that do not count the prompt", "S-PFX-2", "verifier/verify-position-of-stream", "dsdproto.roles.judging", "sampler, len(item.prefix),", "sampler, len(item.prefix) - item.prompt,"),
+    broken("noise-without-the-prompt", "draws noise at positions that do not count the prompt", "S-PFX-2", "verifier/verify-position-of-stream", "dsdproto.roles._tree_verification", "sampler, len(item.prefix),", "sampler, len(item.prefix) - item.prompt,"),
     broken("base-without-the-prompt", "takes a base whose position does not count the prompt", "S-PFX-2", "verifier/verify-position-of-stream", VERIFY_CHECKS, f"    if {BASE}:",
            f"    if verify.position == session.chain.position - len(session.contract.prompt):\n        object.__setattr__(verify, 'position', session.chain.position)\n    if {BASE}:"),
     broken("blocks-without-the-prompt", "gives its blocks positions that do not count the prompt", "S-PFX-2", "leader/rounds-many", ROUNDS, "Block(position=session.chain.position,", "Block(position=session.chain.position - len(session.contract.prompt),", hopeless=True),

@@ -172,7 +172,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("leader-assigns-without-role", "opens a verify channel to a node that offers a target and has not the role", "C-9", "leader/offer-without-role",
            Patch("dsdproto.roles.leader.links", "return role in self.up.peer.roles", "return True"), unless("role not in hello.roles", "sender_is_me")),
     mutant("leader-attaches-without-role", "opens a draft channel to a node that offers a draft model and has not the role", "C-9", "leader/offer-without-role",
-           Patch("dsdproto.roles.leader.choosing", "if Role.DRAFTER not in peer.roles:", "if False:"), unless("role not in hello.roles", "sender_is_me")),
+           Patch("dsdproto.roles.leader._worker_selection", "if Role.DRAFTER not in peer.roles:", "if False:"), unless("role not in hello.roles", "sender_is_me")),
     mutant("client-opens-at-anybody", "opens a session at a node that is no leader", "C-9", "client-link/opens-at-leaders",
            Patch("reference_nodes.running", " and set(roles) <= set(link.peer.roles)", ""), unless("role not in hello.roles", "sender_is_me")),
     mutant("client-hides-its-role", "leaves the role client out of each HELLO but its first, and opens sessions", "C-9", "client-link/opens-at-leaders",

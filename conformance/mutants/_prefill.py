@@ -19,5 +19,5 @@ MUTANTS: tuple[Mutant, ...] = (
     _stage("stage-state-unasked", "sends state for each ROWS", "PF-1", Patch(STAGE, "bool(rows.state) and", "")),
     _stage("stage-state-behind-the-answer", "sends PASSED first", "PF-1", Patch(STAGE, "tenant.answers += _passed(batch, result.rows, took)", "tenant.answers.extendleft(_passed(batch, result.rows, took))")),
     _stage("stage-state-by-place", "orders its state by place", "PF-2", Patch("reference_nodes.runtime._stage_executor", "self.backend.state(work.slots)", "self.backend.state(sorted(work.slots))")),
-    Mutant("stage-restores-by-place", "stores restored state in the order of its places", "PF-7", "stage", ("stage/restores-state",), (Patch("dsdpmodels._tm1_layers", "self._layers.restore(slots, state)", "self._layers.restore(sorted(slots), state)"),)),
+    Mutant("stage-restores-by-place", "stores restored state in the order of its places", "PF-7", "stage", ("stage/restores-state",), (Patch("dsdpmodels._testmodel.layers", "self._layers.restore(slots, state)", "self._layers.restore(sorted(slots), state)"),)),
 )  # fmt: skip

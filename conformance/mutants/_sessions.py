@@ -9,7 +9,7 @@ from conformance.mutants.patching import Patch, Unchecked
 
 MACHINE = "dsdproto.roles.leader.machine"
 OPENING = "dsdproto.roles.leader.opening"
-CHOOSING = "dsdproto.roles.leader.choosing"
+CHOOSING = "dsdproto.roles.leader._worker_selection"
 WORKERS = "dsdproto.roles.leader.workers"
 ROUNDS = "dsdproto.roles.leader.rounds"
 ENDING = "dsdproto.roles.leader.ending"
@@ -502,7 +502,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Patch(NUMBERS, "kernels=tm-1 {target.name}", "kernels={target.name}")),
     # ---------------------------------------------------------------- S-17
     _broken("verifier-noise-by-drafts", "draws other noise in rounds with drafts", "S-17", "verifier/drafts-change-nothing",
-            Patch("dsdproto.roles.judging", "sampler, len(item.prefix), item.limit", "sampler, len(item.prefix) + bool(item.tokens), item.limit")),
+            Patch("dsdproto.roles._tree_verification", "sampler, len(item.prefix), item.limit", "sampler, len(item.prefix) + bool(item.tokens), item.limit")),
     _broken("leader-commits-the-dead-drafters-token", "delivers another token than was verified once a drafter is lost", "S-17", "leader/drafter-dies",
             _delivers("[replace(block, tokens=(*block.tokens[:-1], block.tokens[-1] ^ 1)) if session.entries and not session.drafters else block]")),
     # ---------------------------------------------------------------- S-18
@@ -533,7 +533,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Patch(REQUESTS, "verifier.config.offer, Method.COUPLED)", "verifier.config.offer, Method.COUPLED, Method.OWN)")),
     # ---------------------------------------------------------------- L-1
     _broken("leader-newcomer-verifies-too", "has a verifier that connects verify a session, without letting go of the first", "L-1", "leader/one-verifier-at-a-time",
-            _before(MACHINE, ATTACHING, "if session.in_flight and any(o.name == session.contract.model for o in event.peer.models):\n    changing_over.unseat_verifier(self, session)\n    workers.assign(self, session, now, link=event.link)")),
+            _before(MACHINE, ATTACHING, "if session.in_flight and any(o.name == session.contract.model for o in event.peer.models):\n    _failover.unseat_verifier(self, session)\n    workers.assign(self, session, now, link=event.link)")),
     _broken("leader-assigns-to-a-draft-model", "assigns a session to a verifier that offers the model as a drafter", "L-1", "leader/offers-that-do-not-fit",
             Patch(CHOOSING, "for offer in neighbour.offers(Role.VERIFIER):\n            names", "for offer in neighbour.up.peer.models:\n            names")),
     _broken("leader-assigns-by-digest", "assigns a session to a verifier whose vocabulary has another size", "L-1", "leader/offers-that-do-not-fit",
@@ -553,7 +553,7 @@ MUTANTS: tuple[Mutant, ...] = (
             Patch(OPENING, "ErrorCode.OVERLOADED, \"L-2\", text, retry", "ErrorCode.INTERNAL, \"L-2\", text, retry")),
     # ---------------------------------------------------------------- L-3
     _broken("leader-open-waits-for-a-verifier", "lets an OPEN wait that no verifier fits", "L-3", "leader/open-no-verifier",
-            Patch(OPENING, "    link, answers = choosing.choose_verifier(leader, session)\n", "    try: link, answers = choosing.choose_verifier(leader, session)\n    except PeerError: return _register(leader, session)\n")),
+            Patch(OPENING, "    link, answers = _worker_selection.choose_verifier(leader, session)\n", "    try: link, answers = _worker_selection.choose_verifier(leader, session)\n    except PeerError: return _register(leader, session)\n")),
     _broken("leader-hides-what-there-is", "does not say which models there are", "L-3", "leader/open-says-what-there-is",
             Patch(CHOOSING, "; there is {', '.join(names)}", "")),
     _broken("leader-refusal-with-its-own-code", "tells the client MODEL_UNAVAILABLE, whatever the verifier said", "L-3", "leader/verifier-refuses",
@@ -570,7 +570,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _broken("leader-failed-verifier-ends-it", "asks no other verifier when its own says ERROR", "L-4", "leader/verifier-fails",
             _only_if(WORKERS, "    assign(leader, session, now, error)", "error is None or not session.opened")),
     _broken("leader-one-successor-only", "asks no third verifier", "L-4", "leader/verifiers-in-turn",
-            _before(WORKERS, "    changing_over.make_way(", "session.held[b'asked'] = session.held.get(b'asked', 0) + 1\nif session.held[b'asked'] > 2: return")),
+            _before(WORKERS, "    _failover.make_way(", "session.held[b'asked'] = session.held.get(b'asked', 0) + 1\nif session.held[b'asked'] > 2: return")),
     _broken("leader-successor-one-token-behind", "leaves the last verified token out of `committed`", "L-4", "leader/verifiers-in-turn",
             Patch(CHOOSING, "committed=session.committed,", "committed=session.committed[:-1],")),
     _broken("leader-lost-before-a-verdict", "ends a session whose verifier is lost before its first verdict", "L-4", "leader/verifiers-in-turn",
@@ -633,7 +633,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _broken("leader-verifiers-fault-ends-all", "ends all sessions at a verifier for a wrong verdict in one", "L-7", "leader/others-go-on",
             _at_fault("VERIFIER", _fails("self.served_at(key[0]) if s is not seat.session"))),
     _broken("leader-verifiers-error-ends-all", "ends all sessions at a verifier whose model failed in one", "L-7", "leader/others-go-on",
-            _before(MACHINE, "                following.failed(", _fails("self.served_at(seat.key[0]) if s is not session"))),
+            _before(MACHINE, "                _followers.failed(", _fails("self.served_at(seat.key[0]) if s is not session"))),
     _broken("leader-drafters-fault-ends-others", "ends the other sessions of a drafter for its fault in one", "L-7", "leader/others-go-on",
             _at_fault("DRAFTER", _fails("self.served_at(key[0]) if s is not seat.session"))),
     _broken("leader-clients-fault-ends-its-others", "ends all sessions of a client for its fault in one", "L-7", "leader/others-go-on",

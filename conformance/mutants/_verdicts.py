@@ -9,9 +9,9 @@ from conformance.mutants.patching import Patch, Unchecked
 
 CHECKS, REQUESTS, RESULTS = (f"dsdproto.roles.verifier.{name}" for name in ("checks", "requests", "results"))
 VERIFIER, LEAVING, ITEM = (f"dsdproto.roles.verifier.{name}" for name in ("machine", "leaving", "session"))
-MEMORY, CACHE, TURNS = (f"dsdproto.roles.verifier.{name}" for name in ("memory", "cache", "turns"))
+MEMORY, CACHE, TURNS = (f"dsdproto.roles.verifier.{name}" for name in ("_prefix_reuse", "cache", "_task_selection"))
 LEADER, ROUNDS, WORKERS = (f"dsdproto.roles.leader.{name}" for name in ("machine", "rounds", "workers"))
-CHOOSING, DOMAINS = "dsdproto.roles.leader.choosing", "dsdproto.roles.leader.shared_prefixes"
+CHOOSING, DOMAINS = "dsdproto.roles.leader._worker_selection", "dsdproto.roles.leader.shared_prefixes"
 VERDICT, SESSION, WALK = "dsdproto.roles.verdict_check", "dsdproto.session", "dsdproto.sampling.walk"
 CHANNELS, EXECUTORS = "dsdproto.channels", "reference_nodes.runtime._verify_executor"
 
@@ -56,8 +56,8 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("ignores-a-verdict-twice", "passes over a VERDICT that it has had already", "V-1", "leader/verdict-unasked", LEADER,
            "            case Verdict() if session.in_flight is not None:\n", "            case Verdict() if session.in_flight is None or message.round < seat.round:\n                return\n            case Verdict():\n"),
     # V-9.1
-    broken("full-and-failing", "says COMPUTE_FAILED where it has no room", "V-9", "verifier/overloaded", "dsdproto.roles.verifier.room", "PeerError(ErrorCode.OVERLOADED, ", "PeerError(ErrorCode.COMPUTE_FAILED, "),
-    broken("full-and-silent", "leaves an ASSIGN without an answer where it has no room", "V-9", "verifier/overloaded", "dsdproto.roles.verifier.room", "            raise self._full(now)\n", "            return False\n"),
+    broken("full-and-failing", "says COMPUTE_FAILED where it has no room", "V-9", "verifier/overloaded", "dsdproto.roles.verifier._admission", "PeerError(ErrorCode.OVERLOADED, ", "PeerError(ErrorCode.COMPUTE_FAILED, "),
+    broken("full-and-silent", "leaves an ASSIGN without an answer where it has no room", "V-9", "verifier/overloaded", "dsdproto.roles.verifier._admission", "            raise self._full(now)\n", "            return False\n"),
     # V-9.2
     broken("assigned-at-a-stop-token", "takes a prefix whose last token is a stop token", "V-9", "verifier/assign-ended-by-stop", CHECKS,
            "    if finish is not None:\n        raise PeerError(\n", "    if finish:\n        raise PeerError(\n"),
@@ -105,7 +105,7 @@ MUTANTS: tuple[Mutant, ...] = (
            f"    if {BASE}:", f"    if not session.round and verify.position == len(session.contract.prompt):\n        session.chain.truncate(verify.position)\n    if {BASE}:"),
     # V-4.4
     broken("gives-up-on-a-prefix", "ends the session when a verifier does not know its prefix", "V-4", "leader/prefix-unknown", LEADER, "Error(code=ErrorCode.GRAMMAR_INVALID)", "Error(code=ErrorCode.GRAMMAR_INVALID | ErrorCode.PREFIX_UNKNOWN)"),
-    broken("never-there-again", "does not assign the session to the only verifier after PREFIX_UNKNOWN", "V-4", "leader/prefix-unknown-alone", "dsdproto.roles.leader.following", Unchecked(within="failed", about="PREFIX_UNKNOWN")),
+    broken("never-there-again", "does not assign the session to the only verifier after PREFIX_UNKNOWN", "V-4", "leader/prefix-unknown-alone", "dsdproto.roles.leader._followers", Unchecked(within="failed", about="PREFIX_UNKNOWN")),
     # V-5.1
     broken("first-max-nodes", "keeps max_nodes of the first verifier at a later one", "V-5", "leader/bounds-of-a-later-verifier", ROUNDS, "best_subtree(seat.max_nodes,", f"best_subtree({_keeps_the_first('seat.max_nodes')},", FIRST),
     broken("nodes-where-none-are", "takes max_nodes 0 for no bound", "V-5", "leader/max-nodes", ROUNDS, "best_subtree(seat.max_nodes,", "best_subtree(seat.max_nodes or 255,"),
@@ -130,8 +130,8 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("parents-of-a-chain", "sends `parents` with its chains to a verifier without TREES", "V-5", "leader/chains-for-the-old", ROUNDS, "parents_field(subtree.parents)", "bytes(subtree.parents) or None",
            Patch("dsdproto.connection", "if read(message) is not None:", "if read(message) is not None and kind is not m.Verify:")),
     # V-10.1
-    broken("noise-from-the-assign", "draws the noise of a session that it took over as if nothing were committed", "V-10", "verifier/ends-every-way", "dsdproto.roles.judging",
-           "sampler, len(item.prefix),", "sampler, len(item.prefix) - _LATE.setdefault(item.session, len(item.prefix) - item.prompt),", Patch("dsdproto.roles.judging", "def judged(", "_LATE = {}\ndef judged(")),
+    broken("noise-from-the-assign", "draws the noise of a session that it took over as if nothing were committed", "V-10", "verifier/ends-every-way", "dsdproto.roles._tree_verification",
+           "sampler, len(item.prefix),", "sampler, len(item.prefix) - _LATE.setdefault(item.session, len(item.prefix) - item.prompt),", Patch("dsdproto.roles._tree_verification", "def judged(", "_LATE = {}\ndef judged(")),
     broken("walks-without-top-k", "leaves top_k of the session out", "V-10", "verifier/one-prompt-twice", "reference_nodes.runtime._execution", "sampling.temperature, sampling.top_k,", "sampling.temperature, 0,"),
     broken("walks-a-chain", "walks a tree as if it were a chain", "V-10", "verifier/tree", ITEM, "parents_of(request.tokens, request.parents)", "parents_of(request.tokens, None)"),
     # V-10.2

@@ -9,7 +9,7 @@ from conformance.mutants.patching import Patch, Unchecked
 
 BALLOT, LEDGER, QUORUM = "dsdproto.commit.ballot", "dsdproto.commit.ledger", "dsdproto.commit.quorum"
 COMMIT, ENDING, OPENING = "dsdproto.roles.leader.commit", "dsdproto.roles.leader.ending", "dsdproto.roles.leader.opening"
-LEADER, WORKERS, CHOOSING = "dsdproto.roles.leader.machine", "dsdproto.roles.leader.workers", "dsdproto.roles.leader.choosing"
+LEADER, WORKERS, CHOOSING = "dsdproto.roles.leader.machine", "dsdproto.roles.leader.workers", "dsdproto.roles.leader._worker_selection"
 VOTER, READERS, CLIENT = "dsdproto.roles.voter", "dsdproto.roles.readers", "dsdproto.roles.client"
 GROUPS, CONFIG, CONNECTION = "dsdproto.wire.groups", "dsdproto.roles.leader.config", "dsdproto.connection"
 BESIDES = {"leader": ("voter",), "voter": ("leader",)}
@@ -417,7 +417,7 @@ MUTANTS = (
     _m("enlist-made-up-profile", "names a profile in ENLIST where the verifier claims none", "Q-45", "leader/quorum-enlist-target",
        _enlists("profile", "session.answers.profile", "session.answers.profile if any(session.answers.profile) else __import__('hashlib').sha256().digest()")),
     _m("enlist-profile-of-view-before", "names in ENLIST the profile of the view before, and goes on with another", "Q-45", "voter/takeover-same-model",
-       Patch(OPENING, "_, session.answers = choosing.choose_verifier(leader, session, any_profile=True)", "choosing.choose_verifier(leader, session, any_profile=True)")),
+       Patch(OPENING, "_, session.answers = _worker_selection.choose_verifier(leader, session, any_profile=True)", "_worker_selection.choose_verifier(leader, session, any_profile=True)")),
     _m("founder-leaves-profile", "takes an ASSIGNED before OPENED whose profile is not that of ENLIST", "Q-45", "leader/quorum-assigned-otherwise",
        Patch(CHOOSING, "if began is not None and not same_target(began, Answers(", "if session.opened and not same_target(began, Answers(")),
     _m("later-view-leaves-profile", "goes on with another profile than its ENLIST named when that verifier is lost", "Q-45", "voter/takeover-keeps-profile",

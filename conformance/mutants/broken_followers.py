@@ -11,9 +11,9 @@ VERIFIER = "dsdproto.roles.verifier.machine"
 REQUESTS = "dsdproto.roles.verifier.requests"
 CHECKS = "dsdproto.roles.verifier.checks"
 OPENING = "dsdproto.roles.leader.opening"
-FOLLOWING = "dsdproto.roles.leader.following"
-CHANGING_OVER = "dsdproto.roles.leader.changing_over"
-SEATS = "dsdproto.roles.leader.choosing"
+FOLLOWING = "dsdproto.roles.leader._followers"
+CHANGING_OVER = "dsdproto.roles.leader._failover"
+SEATS = "dsdproto.roles.leader._worker_selection"
 
 MUTANTS = (
     Mutant("follower-any-base", "takes FOLLOW from any prefix", "V-14", "verifier",

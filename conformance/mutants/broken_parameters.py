@@ -9,13 +9,13 @@ from conformance.mutants.patching import Patch, Unchecked
 
 ADJUST = "dsdproto.sampling.adjust"
 GRAMMAR = "dsdproto.sampling.grammar"
-JUDGING = "dsdproto.roles.judging"
+JUDGING = "dsdproto.roles._tree_verification"
 COUPLED = "dsdproto.sampling.coupled"
 SESSION = "dsdproto.session"
 VERDICT = "dsdproto.roles.verdict_check"
 VERIFIER = "dsdproto.roles.verifier"
 WORKERS = "dsdproto.roles.leader.workers"
-SEATS = "dsdproto.roles.leader.choosing"
+SEATS = "dsdproto.roles.leader._worker_selection"
 
 MUTANTS = (
     Mutant("grammar-a-position-late", "masks each row by what the token before it allowed", "S-PAR-4", "verifier",

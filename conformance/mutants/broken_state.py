@@ -8,8 +8,8 @@ from conformance.mutants.kinds import Mutant
 from conformance.mutants.patching import Patch, Unchecked
 
 NAMES = "dsdproto.state.names"
-HOLDER = "dsdproto.state.holder"
-TAKER = "dsdproto.state.taker"
+HOLDER = "dsdproto.state._sender"
+TAKER = "dsdproto.state._receiver"
 SESSION = "dsdproto.roles.verifier.session"
 TM1 = "dsdpmodels.tm1"
 PHASES = "dsdproto.phases"

@@ -9,9 +9,9 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from conformance.mutants._mutation_sites import source_of
 from conformance.mutants.kinds import Mutant, Odd
 from conformance.mutants.patching import PatchError
-from conformance.mutants.places import source_of
 from conformance.mutants.survivors import SURVIVORS, Survivor
 from conformance.mutants.table import MUTANTS, ODD
 

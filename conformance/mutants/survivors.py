@@ -75,7 +75,7 @@ SURVIVORS = (
     Survivor(
         "any-verifier", "assigns every session to the first matching verifier, regardless of load", "L-1",
         "A leader estimates load from its own timing measurements, and may have many valid reasons to prefer one verifier.",
-        LEADER, _in("dsdproto.roles.leader.choosing", "    return fit[_scheduling.choose(leader, session, fit)]\n", "    return min(fit, key=lambda each: each[0])\n"), (VOTER,),
+        LEADER, _in("dsdproto.roles.leader._worker_selection", "    return fit[_scheduling.choose(leader, session, fit)]\n", "    return min(fit, key=lambda each: each[0])\n"), (VOTER,),
     ),
     Survivor(
         "invents-times", "reports that every forward pass took one microsecond", "V-13",

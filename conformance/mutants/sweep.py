@@ -2,9 +2,10 @@
 
     python -m conformance.mutants.sweep FILE [--module dsdproto.roles.voter] [--seconds 80] [--seed 1]
 
-Each comparison, check, limit and attribute assignment is a site (:mod:`conformance.mutants.places`). Sites are tried in
-an order derived from the seed. Each result is a line of FILE, and sites already in FILE are skipped, so a sweep can be
-resumed. An undetected mutation means that a case is missing, or that the change is not externally observable.
+Each comparison, check, limit and attribute assignment is a site (:mod:`conformance.mutants._mutation_sites`). Sites are
+tried in an order derived from the seed. Each result is a line of FILE, and sites already in FILE are skipped, so a
+sweep can be resumed. An undetected mutation means that a case is missing, or that the change is not externally
+observable.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from conformance.case import Case, Rung, load
+from conformance.mutants._mutation_sites import Place, places
 from conformance.mutants.kinds import EXEC
-from conformance.mutants.places import Place, places
 from conformance.mutants.trial_runs import PROBES, Order, carry_out
 
 LEADER, VOTER = ("leader", ("voter",)), ("voter", ("leader",))
@@ -51,11 +52,11 @@ WHO: dict[str, tuple[tuple[str, ...], tuple[Role, ...]]] = {
     "dsdproto.roles.client": ((), (CLIENT,)),
     "dsdproto.roles.draft_tree": ((), (DRAFTER,)),
     "dsdproto.roles.drafter": ((), (DRAFTER,)),
-    "dsdproto.roles.leader.changing_over": ((), (LEADER,)),
-    "dsdproto.roles.leader.choosing": ((), (LEADER,)),
+    "dsdproto.roles.leader._failover": ((), (LEADER,)),
+    "dsdproto.roles.leader._worker_selection": ((), (LEADER,)),
     "dsdproto.roles.leader.commit": ((), (LEADER, VOTER)),
     "dsdproto.roles.leader.ending": ((), (LEADER, VOTER)),
-    "dsdproto.roles.leader.following": ((), (LEADER,)),
+    "dsdproto.roles.leader._followers": ((), (LEADER,)),
     "dsdproto.roles.leader.machine": ((), (LEADER, VOTER)),
     "dsdproto.roles.leader.opening": ((), (LEADER, VOTER)),
     "dsdproto.roles.leader.rounds": ((), (LEADER,)),

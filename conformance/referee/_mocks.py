@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from operator import attrgetter
 
+from conformance._formatting import name_of
 from conformance.referee.history import Broken, LinkView, Told
-from conformance.wording import name_of
 from dsdproto.channels import OPENING
 from dsdproto.phases import FEATURE_FIELDS, FEATURE_MESSAGES
 from dsdproto.registry import Feature, Role

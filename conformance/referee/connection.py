@@ -6,9 +6,9 @@ import hashlib
 from operator import attrgetter
 from typing import Any
 
+from conformance._formatting import name_of
 from conformance.referee._code_points import unassigned
 from conformance.verdict import Failed, Wrong
-from conformance.wording import name_of
 from dsdproto.channels import OPENING, Channels
 from dsdproto.errors import PeerError
 from dsdproto.phases import FEATURE_FIELDS, FEATURE_MESSAGES

@@ -6,11 +6,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from conformance.referee.counting import Ballot, members_of
+from conformance.referee._channels import Seat
+from conformance.referee._leader_state import Lead, Stream, finish_of
+from conformance.referee._vote_tally import Ballot, members_of
 from conformance.referee.drafts import DraftSeat
 from conformance.referee.history import Broken, Debt, Party, Told
-from conformance.referee.leads import Lead, Stream, finish_of
-from conformance.referee.seats import Seat
 from conformance.referee.verdicts import VerifySeat
 from conformance.referee.votes import CommitSeat
 from dsdproto.registry import CommitProfile, ErrorCode, Finish

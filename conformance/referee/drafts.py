@@ -7,9 +7,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from conformance.referee._channels import Seat
+from conformance.referee._leader_state import Lead, Tokens, prompt_of
 from conformance.referee.history import SLACK, Broken, Debt, LinkView, Told
-from conformance.referee.leads import Lead, Tokens, prompt_of
-from conformance.referee.seats import Seat
 from dsdproto.prefix import PrefixChain, extend_digest
 from dsdproto.wire.messages import Advance, Attach, Attached, Detach, Propose
 

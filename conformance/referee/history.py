@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from conformance.wording import name_of, shown
+from conformance._formatting import name_of, shown
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Hello
 
@@ -43,7 +43,7 @@ class Party:
 
 
 class SeatView(Protocol):
-    """The channel interface used by leader and voter records; see :class:`conformance.referee.seats.Seat`."""
+    """The channel interface used by leader and voter records; see :class:`conformance.referee._channels.Seat`."""
 
     @property
     def fair(self) -> bool: ...

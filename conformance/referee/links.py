@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any, Protocol
 
+from conformance.referee._channels import Seat
 from conformance.referee._mocks import MockAudit, connection_violations
 from conformance.referee.connection import Judge
 from conformance.referee.history import SLACK, Breach, Broken, Debt, Party, RefereeView, Suspicion, Told
-from conformance.referee.seats import Seat
 from dsdproto.channels import OPENING
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from conformance.referee._channels import Seat
+from conformance.referee._leader_state import Lead, Stream, prompt_of
 from conformance.referee._mocks import MockAudit
-from conformance.referee.counting import Ballot
+from conformance.referee._vote_tally import Ballot
 from conformance.referee.deliveries import ClientSeat, ReaderSeat
 from conformance.referee.drafts import DraftSeat
 from conformance.referee.history import SLACK, Breach, Broken, Debt, Party, Suspicion, Told
-from conformance.referee.leads import Lead, Stream, prompt_of
 from conformance.referee.links import Link
-from conformance.referee.seats import Seat
 from conformance.referee.verdicts import VerifySeat
 from conformance.referee.votes import CommitSeat
 from dsdproto.wire.messages import Assign, Attach, Contract, Enlist, Open, Resume

@@ -6,9 +6,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from conformance.referee._channels import Seat
+from conformance.referee._leader_state import NO_PROFILE, Lead, Tokens, finish_of, prompt_of
 from conformance.referee.history import SLACK, Broken, Debt, Told
-from conformance.referee.leads import NO_PROFILE, Lead, Tokens, finish_of, prompt_of
-from conformance.referee.seats import Seat
 from dsdproto.prefix import PrefixChain, extend_digest, short_digest
 from dsdproto.registry import Role
 from dsdproto.wire.messages import (

@@ -6,10 +6,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from conformance.referee.counting import Ballot, Count, Proposed, members_of
+from conformance.referee._channels import Seat
+from conformance.referee._leader_state import Lead
+from conformance.referee._vote_tally import Ballot, Count, Proposed, members_of
 from conformance.referee.history import SLACK, Broken, Debt, Told
-from conformance.referee.leads import Lead
-from conformance.referee.seats import Seat
 from dsdproto.prefix import extend_digest
 from dsdproto.registry import DismissReason, ErrorCode
 from dsdproto.wire.messages import Commit, Dismiss, Enlist, Enlisted, Error, Prepare, Vote

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cache
 
+from conformance._implementation_order import FIRST
 from conformance._role_scope import adds_evidence, binds
 from conformance.case import WELCOME, Case, Rung
 from conformance.clauses import ADVICE, CORE, DOCUMENTS, known
 from conformance.report.model import BadgeState, Document, counts
 from conformance.requirements import requirements
 from conformance.runner import Result
-from conformance.teaching import FIRST
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
 

@@ -4,7 +4,7 @@
 ``python -m conformance.versions draft-7`` freezes the current version. `said` selects the cases for a version.
 """
 
-from conformance.versions.asked import said
+from conformance.versions._case_selection import said
 from conformance.versions.changes import Changes, changes, text
 from conformance.versions.frozen import NOW, Version, VersionError, load, names
 

@@ -22,7 +22,7 @@ from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import Progress, say, table
 from reference_nodes.runtime.executors import DraftExecutor, choices_at
 from reference_nodes.runtime.offers import load_drafter
-from reference_nodes.text.figures import Generation, ratio, summary
+from reference_nodes.text._session_stats import Generation, ratio, summary
 from reference_nodes.text.vocabulary import Vocabulary
 
 SERVER_CONTEXT = 2048

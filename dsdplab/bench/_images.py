@@ -23,8 +23,8 @@ from dsdplab.bench._up_cluster import DSDP, _free_ports, cores, start_machine
 from dsdplab.bench._vision_files import draw_picture, export_projector
 from dsdpmodels._vision._config import processor_settings
 from dsdpmodels.files._encoder_names import PROCESSOR_FILES
+from dsdpmodels.files._gguf.export import write_gguf
 from dsdpmodels.files.dense import MULTIMODAL
-from dsdpmodels.files.gguf_export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_json, read_weights
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import Text

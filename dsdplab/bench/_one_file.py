@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from dsdplab.bench.contenders import LLAMA4, OWN4, SLOTS
+from dsdplab.bench._engine_adapters import LLAMA4, OWN4, SLOTS
 from dsdpmodels.base import TreeRequest
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles

@@ -20,7 +20,7 @@ from dsdplab.simulator.world import SimLink
 from dsdpmodels.base import TreeRequest
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.loading import layers_of
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto.effects import Send
 from dsdproto.node import NodeMachine
 from dsdproto.prefix import short_digest
@@ -32,7 +32,7 @@ from dsdproto.wire.messages import Assign, Verify
 from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import table
 from reference_nodes.control._prefill_assist import share
-from reference_nodes.runtime.holding import LoadedStage, load_some, pipeline_of
+from reference_nodes.runtime._stage_loading import LoadedStage, load_some, pipeline_of
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -98,7 +98,7 @@ class Machines:
         """
         world, offer, verdicts = self.world, self.target.offer, self._listener.verdicts
         leader, link = world.nodes[LEADER].machine, self._listener.links[node_id(VERIFIER)]
-        contract = madeup.contract(prompt, 2, (offer.vocabulary_size, offer.vocabulary_digest))
+        contract = _testing.contract(prompt, 2, (offer.vocabulary_size, offer.vocabulary_digest))
         channel, chain, begin, before = leader.channel(link), chain_of(contract), world.now, len(verdicts)
         assign = Assign(session=bytes(16), contract=contract, committed=())
         verify = Verify(round=1, position=chain.position, base=short_digest(chain.digest), tokens=())

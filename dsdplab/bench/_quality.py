@@ -19,14 +19,14 @@ import numpy as np
 
 from dsdpmodels.base import TreeRequest
 from dsdpmodels.compute import Compute
-from dsdpmodels.files.gguf_export import write_gguf
+from dsdpmodels.files._gguf.export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights
 from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.files.tokens import Text
 from dsdpmodels.loading import load_target
+from dsdpmodels.own._loader import open_model
+from dsdpmodels.own._stage_memory import size_of
 from dsdpmodels.own.layers import plan
-from dsdpmodels.own.opening import open_model
-from dsdpmodels.own.portion import size_of
 from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import Progress, table
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from dsdpmodels.files.spelling import BYTES
+from dsdpmodels.files._tokenizer.token_bytes import BYTES
 
 if TYPE_CHECKING:
     from gguf import GGUFWriter

@@ -21,13 +21,13 @@ from dsdproto.registry import Role
 from dsdproto.roles.client import NOBODY, Waiting
 from dsdproto.wire.messages import Contract
 from dsdpsystem._processes import kill_all
+from reference_nodes._local.terminal_output import plain
 from reference_nodes.about import agent
 from reference_nodes.cli.leader import leader_status
 from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import say, table
 from reference_nodes.node import Node
-from reference_nodes.plain import plain
-from reference_nodes.text.figures import Generation
+from reference_nodes.text._session_stats import Generation
 from reference_nodes.text.generation import News, generate
 from reference_nodes.text.request import FOLLOWERS
 

@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.bench import _one_file
+from dsdplab.bench._engine_adapters import FOUR, LLAMA4, OWN4, SIXTEEN, opened, random_ids, together
 from dsdplab.bench._random_families import FAMILY_SLICES, write_slice
 from dsdplab.bench._random_qwen import REAL_WIDTHS, write_qwen
 from dsdplab.bench._temporary_home import temporary_home
-from dsdplab.bench.contenders import FOUR, LLAMA4, OWN4, SIXTEEN, opened, random_ids, together
 from dsdplab.bench.random_llama import SIZES, write_random
 from dsdplab.bench.spread import spread, spread_text
 from dsdplab.profile.measure import machine

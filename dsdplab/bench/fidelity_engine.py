@@ -22,12 +22,12 @@ from dsdplab.simulator.plan.world import PlanNode
 from dsdproto.effects import LOCAL_NEAR, Compute, Computed, Effect, Event
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
+from dsdproto.roles._external_verifier import EngineSeats, drafts_after
 from dsdproto.roles.client import Client, Clients
-from dsdproto.roles.engine_seat import EngineSeats, drafts_after
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.roles.work import ScoreItem, VerifyDone, VerifyWork, Walked
 from dsdproto.wire.messages import Contract
-from reference_nodes.engine.board import WIDTH
+from reference_nodes.engine._shared_drafts import WIDTH
 from reference_nodes.engine.process import leader_config
 
 NODE = "target-0"

@@ -48,7 +48,7 @@ DRAFTS = 6
 """Drafts per request and step."""
 MODELS = 2
 """Number of models running at once, each on one CPU."""
-PROPOSER = "dsdplab.bench.vllm_made_up.Proposer"
+PROPOSER = "dsdplab.bench._vllm_synthetic.Proposer"
 
 
 def bench_fidelity_vllm(args: argparse.Namespace, prompts: list[Prompt], logs: Path) -> dict[str, Any]:

@@ -11,7 +11,7 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._families import DRAFT_HEAD
-from dsdpmodels.files.gguf_export import interleaved
+from dsdpmodels.files._gguf.export import interleaved
 from dsdpmodels.llamacpp.quantise import quantise
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from urllib.request import Request, urlopen
 from dsdplab.bench.delay import SlowRelay
 from dsdplab.bench.llamacpp import TRIAL_PROMPT, TRIAL_TOKENS, kinds_of
 from dsdpmodels.base import BackendError
-from dsdpmodels.files.gguf_export import write_gguf
+from dsdpmodels.files._gguf.export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights
 from dsdpmodels.files.models_store import ModelFiles
 from reference_nodes.errors import UsageError

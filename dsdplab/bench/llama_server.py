@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dsdplab.bench.llamacpp import flash_attention_is_faster, kinds_of
 from dsdpmodels.base import BackendError
-from dsdpmodels.files.gguf_export import write_gguf
+from dsdpmodels.files._gguf.export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights
 from dsdpmodels.files.models_store import ModelFiles
 

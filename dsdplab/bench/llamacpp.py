@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from dsdpmodels.base import BackendError
-from dsdpmodels.files.gguf_export import fits_four_bits, write_gguf
+from dsdpmodels.files._gguf.export import fits_four_bits, write_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import read_draft

@@ -17,7 +17,7 @@ from typing import Any
 
 import trio
 
-from dsdplab.bench.load_beside import CHATS, ENOUGH, measure_beside
+from dsdplab.bench._prefill_stalls import CHATS, ENOUGH, measure_beside
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import vocabulary_of

@@ -15,8 +15,8 @@ from dsdplab.bench.hf_gguf import write_gguf_of
 from dsdplab.bench.path_identity import decode, identical_positions
 from dsdplab.bench.random_models import FAMILIES, random_model, write_folder
 from dsdplab.profile.measure import machine
+from dsdpmodels._engine_selection import LLAMA_CPP, OWN, TORCH
 from dsdpmodels.base import BackendError, TargetBackend, TreeRequest, UnsupportedModel
-from dsdpmodels.choice import LLAMA_CPP, OWN, TORCH
 from dsdpmodels.compute import Compute
 from dsdpmodels.cores import usual_threads
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate

@@ -22,8 +22,8 @@ from starlette.types import Receive, Scope, Send
 from dsdplab.bench.chromium import Browser, needed
 from dsdplab.bench.spread import spread, spread_text
 from reference_nodes.cli.output import say, table
+from reference_nodes.http._asgi import Sender
 from reference_nodes.http.chat import Heard, markdown, tell
-from reference_nodes.http.exchange import Sender
 from reference_nodes.http.options import LOOPBACK
 from reference_nodes.http.server import open_listeners, serve_app
 from reference_nodes.http.static import page_routes

@@ -20,11 +20,11 @@ from typing import Any
 
 import trio
 
+from dsdplab.bench._receipt_tampering import CHANGES, broken_copy, changed, is_found, signed
+from dsdplab.bench._structured_requests import questions as structured_questions
 from dsdplab.bench.cluster import contracts, open_bench
-from dsdplab.bench.receipt_changes import CHANGES, broken_copy, changed, is_found, signed
 from dsdplab.bench.spread import spread, spread_text
 from dsdplab.bench.structured import CHAINS, KEY, KILL_AT, SECOND, plain
-from dsdplab.bench.structured_questions import questions as structured_questions
 from dsdproto.roles.client import NOBODY
 from dsdproto.roles.work import VerifyWork
 from dsdproto.wire.messages import Contract
@@ -32,12 +32,12 @@ from reference_nodes.cli.local import LocalCluster, Member, draft_names
 from reference_nodes.cli.output import Progress, say, table
 from reference_nodes.receipts import Receipt, check_signatures, replay
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
-from reference_nodes.text.figures import ratio
+from reference_nodes.text._default_prompts import questions
+from reference_nodes.text._session_stats import ratio
 from reference_nodes.text.generation import generate
-from reference_nodes.text.usual_prompts import questions
 from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import create_identity, init_cluster
-from reference_nodes.trust.notary import NodeNotary
+from reference_nodes.trust._receipt_signer import NodeNotary
 
 WAYS = ("chains", "trees", "verifier killed")
 """The conditions under which responses are generated: draft chains, draft trees, and a verifier failing mid-stream."""

@@ -19,11 +19,11 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from dsdplab.bench._simulated_cluster import Machines, Nodes, Stage, Told
+from dsdplab.bench._stage_memory import measured
 from dsdplab.bench.alone import decode_alone
 from dsdplab.bench.llama_rpc import Parted, Programs, open_parted
-from dsdplab.bench.part_memory import measured
 from dsdplab.bench.spread import spread
-from dsdplab.bench.stage import Machines, Nodes, Stage, Told
 from dsdplab.simulator.plan.contracts import Asked
 from dsdplab.simulator.plan.live import Clock, LiveModels
 from dsdplab.simulator.plan.run import seldom_collected

@@ -15,7 +15,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
-from dsdplab.bench.state_fronts import QUESTION, Front, fronts_text, llamacpp_seconds, questions_of
+from dsdplab.bench._state_prefixes import QUESTION, Front, fronts_text, llamacpp_seconds, questions_of
 from dsdplab.bench.state_world import COMPARED, Stage, Target, ask, cipher_cost, equal_rows, node_id
 from dsdplab.bench.takeover import contract_of
 from dsdpmodels.files.models_store import ModelError

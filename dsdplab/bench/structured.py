@@ -18,10 +18,10 @@ from typing import Any
 
 import trio
 
+from dsdplab.bench._structured_baseline import Beside, open_beside
+from dsdplab.bench._structured_requests import Question, questions
 from dsdplab.bench.cluster import open_bench, stream
 from dsdplab.bench.spread import spread, spread_text
-from dsdplab.bench.structured_beside import Beside, open_beside
-from dsdplab.bench.structured_questions import Question, questions
 from dsdpmodels.base import BackendError
 from dsdpmodels.compute import Compute
 from dsdproto.roles.work import GrammarWork, ScoreItem, VerifyWork
@@ -33,7 +33,7 @@ from reference_nodes.cli.output import Progress, say, table
 from reference_nodes.cli.processes import Child
 from reference_nodes.runtime.executors import VerifyExecutor
 from reference_nodes.runtime.offers import load_verifier
-from reference_nodes.text.figures import Generation, ratio
+from reference_nodes.text._session_stats import Generation, ratio
 from reference_nodes.text.vocabulary import Vocabulary
 
 TEMPERATURES = (0.0, 0.8)

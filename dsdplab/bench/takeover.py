@@ -25,21 +25,21 @@ from typing import Any
 
 import trio
 
+from dsdplab.bench._takeover_cluster import Stage, open_stage
 from dsdplab.bench.alone import decode_alone
 from dsdplab.bench.failover import Run, with_quorum
-from dsdplab.bench.takeover_stage import Stage, open_stage
+from dsdpmodels._testmodel.latency import Device
 from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.loading import load_target
-from dsdpmodels.pretended import Device
 from dsdproto.identity import parse_node_id
 from dsdproto.roles.client import NOBODY, Committed
 from dsdproto.wire.messages import Contract
+from reference_nodes._lifecycle.draining import DRAIN
 from reference_nodes.cli.options import Prompt
 from reference_nodes.cli.output import Progress, table
 from reference_nodes.cli.processes import Child
 from reference_nodes.client import Session, SessionFailed, end_session, make_contract, open_session
-from reference_nodes.leaving import DRAIN
-from reference_nodes.text.usual_prompts import QUESTIONS
+from reference_nodes.text._default_prompts import QUESTIONS
 from reference_nodes.text.vocabulary import Vocabulary
 
 ABREAST = 32

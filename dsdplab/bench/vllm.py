@@ -30,7 +30,7 @@ from reference_nodes.cli.local import draft_names
 from reference_nodes.cli.options import Prompt
 from reference_nodes.cli.output import Progress, say, table
 from reference_nodes.cli.processes import ONE_THREAD
-from reference_nodes.text.figures import ratio
+from reference_nodes.text._session_stats import ratio
 from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import create_identity, init_cluster
 

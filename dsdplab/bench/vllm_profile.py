@@ -21,7 +21,7 @@ UNSEEN = {"dsdp_max_drafters": 0}
 
 @dataclass(slots=True)
 class EngineStepper:
-    """Times steps with synthetic drafts (:mod:`dsdplab.bench.vllm_made_up`), which cost the same as correct ones.
+    """Times steps with synthetic drafts (:mod:`dsdplab.bench._vllm_synthetic`), which cost the same as correct ones.
 
     :param text: token ids to build prompts from.
     """

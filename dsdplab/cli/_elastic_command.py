@@ -57,7 +57,7 @@ def add(kinds: Any) -> None:
 def run(args: argparse.Namespace) -> int:
     from dsdplab.bench._elastic import bench_elastic, elastic_text
     from dsdplab.bench._private_dns import namespace_run_dir, run_inside
-    from dsdpmodels.pretended import Device
+    from dsdpmodels._testmodel.latency import Device
     from reference_nodes.cli.demo_command import log_directory
 
     Device.parse(args.device)

@@ -55,7 +55,7 @@ def add(kinds: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdplab.bench._phone import Plan, bench_phone
-    from dsdplab.bench._phone.questions import EVERYDAY
+    from dsdplab.bench._phone.prompts import EVERYDAY
     from dsdplab.bench._phone.report import faults, phone_text
     from dsdplab.bench.chromium import needed
     from reference_nodes._display.fetching import ensure_model

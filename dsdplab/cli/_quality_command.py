@@ -46,8 +46,8 @@ def add(kinds: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdplab.bench._quality import bench_quality, default_text, quality_text
+    from reference_nodes._local.text_files import read
     from reference_nodes.cli.fetching import ensure_model
-    from reference_nodes.textfiles import read
 
     files, text = ensure_model(args.model), read(args.text) if args.text else default_text()
     with tempfile.TemporaryDirectory(prefix="dsdp-quality-") as scratch:

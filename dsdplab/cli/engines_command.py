@@ -59,7 +59,7 @@ def numbers(text: str) -> tuple[int, ...]:
 
 
 def run(args: argparse.Namespace) -> int:
-    from dsdplab.bench.contenders import FOUR, SIXTEEN
+    from dsdplab.bench._engine_adapters import FOUR, SIXTEEN
     from dsdplab.bench.engines import bench_engines, engines_text
 
     found = bench_engines(args.models, args.rounds, args.threads, (FOUR,) if args.four_bits else (FOUR, SIXTEEN))

@@ -22,7 +22,7 @@ from reference_nodes.cli.options import (
     read_prompts,
 )
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.text.usual_prompts import questions
+from reference_nodes.text._default_prompts import questions
 
 MODEL = "smollm2"
 PROMPTS = 10
@@ -315,9 +315,9 @@ def _together(args: argparse.Namespace, prompts: list[Prompt]) -> int:
 
 def _apart(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     from dsdplab.bench._mix import EARLIER_REQUESTS, tool_request
-    from dsdplab.bench.apart import Plan, bench_apart
-    from dsdplab.bench.apart_text import apart_text, differing
-    from dsdplab.bench.stage import Nodes
+    from dsdplab.bench._separate_machines import Plan, bench_apart
+    from dsdplab.bench._separate_machines_report import apart_text, differing
+    from dsdplab.bench._simulated_cluster import Nodes
     from dsdplab.profile.overhead import middle, pair_costs
     from reference_nodes.cli.local import check_models, draft_names
     from reference_nodes.cli.output import Progress, say

@@ -12,7 +12,7 @@ from dsdplab.cli._report import print_report
 from dsdplab.cli.fidelity_command import delays
 from reference_nodes.cli.options import add_command, add_json, count, counts
 from reference_nodes.cli.output import Progress, table
-from reference_nodes.text.usual_prompts import questions
+from reference_nodes.text._default_prompts import questions
 
 THEIRS = ("llamacpp_tokens_per_s", "alone_over_llamacpp", "over_llamacpp")
 

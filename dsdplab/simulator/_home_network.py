@@ -15,7 +15,7 @@ from math import exp, log
 from typing import Any
 
 from dsdplab.simulator.world import ALL_FEATURES, SimNode, World
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto.effects import LOCAL_NEAR, Computed, Received
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Feature, Role
@@ -266,7 +266,7 @@ class HomeNetwork(World):
     def _node(self, name: str, machine: Machine) -> SimNode:
         roles = [Role.VERIFIER] + [Role.DRAFTER] * machine.drafts + [Role.CLIENT, Role.LEADER] * (name == "0")
         target = replace(TARGET, max_context=machine.context)
-        core = NodeMachine(madeup.hello(name, roles, [target] + [DRAFT] * machine.drafts))
+        core = NodeMachine(_testing.hello(name, roles, [target] + [DRAFT] * machine.drafts))
         pipeline = Pipeline(PipelineConfig(STAGE, ROW_BYTES, ROW_BYTES, core.channel, TARGET.profile))
         config = VerifierConfig(target, remembers=True)
         self.verifiers.append(Verifier(config, pipeline=pipeline, assistant=Assistant(Stage((STAGE,)))))
@@ -323,7 +323,7 @@ class HomeNetwork(World):
             for _, after, share in [load for load in machine.loads if load[0] == number]:
                 self.at(self.now + after, self._computers[name].set_share, share)
         prompt = (number, *[500 + position % 11 for position in range(request.prompt - 1)])
-        contract = madeup.contract(prompt, request.tokens, (TARGET.vocabulary_size, TARGET.vocabulary_digest))
+        contract = _testing.contract(prompt, request.tokens, (TARGET.vocabulary_size, TARGET.vocabulary_digest))
         client = Client(self._rng.randbytes(16), contract, 8, False, domain=bytes(32), followers=1)
         core = self._first.machine
         effects = self._clients.open(client, LOCAL_NEAR, core.channel(LOCAL_NEAR), ALL_FEATURES)

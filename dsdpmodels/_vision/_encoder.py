@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from dsdpmodels import memory
+from dsdpmodels._engine_selection import EXTRAS, ON_WINDOWS, is_installed
+from dsdpmodels._memory_check import DEFAULT
 from dsdpmodels._worker_process import WorkerProcess
 from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
-from dsdpmodels.choice import EXTRAS, ON_WINDOWS, is_installed
 from dsdpmodels.compute import Compute
 from dsdpmodels.engines import LLAMA_CPP, TORCH
 from dsdpmodels.files._settings import MALFORMED
 from dsdpmodels.files.models_store import ModelFiles
-from dsdpmodels.room import DEFAULT
 from dsdpsystem._install import install_command
 
 from ._base import DECODE_CPU_S, DECODE_MEMORY_BYTES, MAX_FILE_BYTES, Detail, EncodedImage, ImageError

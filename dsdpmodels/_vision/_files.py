@@ -13,18 +13,19 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dsdpmodels.base import ModelError, UnsupportedModel
-from dsdpmodels.files import _peers, hub_layers
+from dsdpmodels.files import _peers
+from dsdpmodels.files._digest_cache import noted
 from dsdpmodels.files._encoder_names import ENCODER_SUFFIX, PROCESSOR_FILES, PROJECTOR, VISION_TENSOR, encoder_files_of
-from dsdpmodels.files._hub_requests import Remote, RemoteFile
+from dsdpmodels.files._gguf.conversion_cache import FORMAT, mark_of, place
+from dsdpmodels.files._hub import partial_download as hub_layers
+from dsdpmodels.files._hub.cache import Q4, is_intact, parse_name
+from dsdpmodels.files._hub.client import Remote, RemoteFile
+from dsdpmodels.files._hub.download import explained
+from dsdpmodels.files._hub.listing import chosen
 from dsdpmodels.files._store import ENCODER_OF, PART_OF, encoder_path, part_path, path_of, projectors_of
 from dsdpmodels.files._unsupported import text_fields
-from dsdpmodels.files.converted import FORMAT, mark_of, place
 from dsdpmodels.files.gguf_files import Progress
 from dsdpmodels.files.hf_weights import INDEX, weight_files
-from dsdpmodels.files.hub import explained
-from dsdpmodels.files.hub_cache import Q4, is_intact, parse_name
-from dsdpmodels.files.hub_listing import chosen
-from dsdpmodels.files.known import noted
 from dsdpmodels.files.models_store import ModelFiles, quiet
 from dsdpmodels.files.safetensors_files import tensor_places, tensor_types
 from dsdpmodels.files.scratch import check_space, silent

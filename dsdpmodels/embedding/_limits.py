@@ -10,9 +10,9 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files import _families, dense
+from dsdpmodels.files._gguf.conversion_cache import header_of
 from dsdpmodels.files._settings import MALFORMED, Settings
 from dsdpmodels.files._unsupported import text_fields, unsupported_key
-from dsdpmodels.files.converted import header_of
 from dsdpmodels.files.safetensors_files import read_json
 
 from ._base import BATCH_TOKENS, MAX_CONTEXT

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 
-from dsdpmodels import shelf
+from dsdpmodels import _model_info
+from dsdpmodels._engine_selection import EXTRAS, ON_WINDOWS, is_installed
 from dsdpmodels.base import ModelError, UnsupportedModel
-from dsdpmodels.choice import EXTRAS, ON_WINDOWS, is_installed
 from dsdpmodels.engines import LLAMA_CPP, TORCH
 from dsdpmodels.files._embedding import is_embedding
+from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._store import resolve, resolve_hub, served_name, weights_in
-from dsdpmodels.files.hub_cache import parse_name
 from dsdpmodels.files.models_store import meant
 from dsdpmodels.files.ollama_models import PREFIX
 from dsdpsystem._install import install_command
@@ -91,7 +91,7 @@ def _inspect(path: Path, version: int) -> tuple[Limits, str]:
 
 def stored_models() -> list[EmbeddingModel]:
     """Return the complete embedding models in the store."""
-    models = (EmbeddingModel.at(served_name(each.name), each.path) for each in shelf.stored() if each.ready)
+    models = (EmbeddingModel.at(served_name(each.name), each.path) for each in _model_info.stored() if each.ready)
     return list(filter(None, models))
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dsdpmodels import llamacpp
 from dsdpmodels.base import DraftBackend, TargetBackend
-from dsdpmodels.files.converted import header_of
-from dsdpmodels.files.gguf_export import unwritten
+from dsdpmodels.files._gguf.conversion_cache import header_of
+from dsdpmodels.files._gguf.export import unwritten
 from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.models_store import ModelFiles
 

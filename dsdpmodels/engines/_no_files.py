@@ -8,14 +8,14 @@ TM-1 can also be split into pipeline stages: the first is the *head*, and all `L
 
 from __future__ import annotations
 
+from dsdpmodels._testmodel.latency import pretended_target
+from dsdpmodels._testmodel.pipeline import Tm1Head, Tm1Stage
 from dsdpmodels.base import DraftBackend, TargetBackend
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.ngram import ngram_draft
 from dsdpmodels.parts import ComputesHead, ComputesPart
-from dsdpmodels.pretended import pretended_target
 from dsdpmodels.tm1 import tm1_draft, tm1_target
-from dsdpmodels.tm1_parts import Tm1Head, Tm1Stage
 from dsdproto.testmodel import LAYERS
 
 from ._request import LoadRequest

@@ -17,23 +17,23 @@ from pathlib import Path
 import numpy as np
 
 from dsdpmodels.base import DraftBackend, ModelError, TargetBackend, UnsupportedModel
+from dsdpmodels.files._gguf.conversion_cache import mark_of
+from dsdpmodels.files._gguf.weight_types import FOUR_BITS, bits_per_weight
 from dsdpmodels.files._shipped_draft import read_shipped
-from dsdpmodels.files._weight_types import FOUR_BITS, bits_per_weight
-from dsdpmodels.files.converted import mark_of
 from dsdpmodels.files.hf_files import LlamaConfig, function_digest, read_config
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import vocabulary
 from dsdpmodels.own._blocks import open_draft_head
+from dsdpmodels.own._loader import Opened, build, open_model
+from dsdpmodels.own._loader import fitting as fitting
 from dsdpmodels.own._logit_cap import capped_candidates, output_head
+from dsdpmodels.own._pipeline import LlamaHead, held
+from dsdpmodels.own._stage_memory import cell_bytes, session_size
 from dsdpmodels.own.draft import LlamaDraft
 from dsdpmodels.own.heads import ShortHead, WholeHead, common_ids
 from dsdpmodels.own.idle_layers import with_idle_layers
 from dsdpmodels.own.llama import Head, Llama
-from dsdpmodels.own.opening import Opened, build, open_model
-from dsdpmodels.own.opening import fitting as fitting
 from dsdpmodels.own.packing import FOUR
-from dsdpmodels.own.parted import LlamaHead, held
-from dsdpmodels.own.portion import cell_bytes, session_size
 from dsdpmodels.own.stage import LlamaStage
 from dsdpmodels.own.target import LlamaTarget
 from dsdpmodels.parts import ComputesHead, ComputesPart

@@ -9,8 +9,8 @@ import numpy as np
 from dsdpmodels.base import UnsupportedModel
 
 from ._families import ROPE_TENSORS, family_of_gguf, from_folder, from_gguf
-from ._weight_types import MXFP4
-from .gguf_blocks import BLOCK, Blocks, Matrix, halved
+from ._gguf.blocks import BLOCK, Blocks, Matrix, halved
+from ._gguf.weight_types import MXFP4
 from .gguf_files import GgufFile
 from .hf_files import LlamaConfig, block_family
 from .hf_weights import open_weights

@@ -12,7 +12,7 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import from_json
 from dsdpsystem._files import changed
 
-from .gguf_reader import read_gguf
+from ._gguf.reader import read_gguf
 
 MODULES = "modules.json"
 ADAPTER = "adapter_config.json"

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from .known import noted
+from ._digest_cache import noted
 
 FILE = "generation_config.json"
 SETTINGS = {

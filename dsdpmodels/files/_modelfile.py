@@ -14,10 +14,10 @@ from typing import Any
 from dsdpmodels.base import ModelError
 from dsdpmodels.disk import from_json
 
+from ._digest_cache import note, noted
 from ._generation_config import FILE
+from ._hub.cache import Q4
 from ._store import COPY_OF, PART_OF, TEXT_OF, find_part, part_path
-from .hub_cache import Q4
-from .known import note, noted
 from .ollama_models import MEDIA_TYPE, PREFIX, ollama_layers
 
 KEY = "modelfile"

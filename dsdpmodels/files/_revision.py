@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import hashlib
 
+from ._gguf.conversion_cache import mark_of
 from ._store import weights_in
-from .converted import mark_of
 from .models_store import ModelFiles
 
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
 
-from .gguf_blocks import Blocks, Matrix, floats
+from ._gguf.blocks import Blocks, Matrix, floats
 from .safetensors_files import Rounded
 
 Parts = Sequence[Matrix]

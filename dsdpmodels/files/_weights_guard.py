@@ -11,8 +11,8 @@ from contextlib import suppress
 
 from dsdpmodels.base import ModelError
 
+from ._gguf.conversion_cache import mark_of
 from ._store import weights_in
-from .converted import mark_of
 from .models_store import ModelFiles
 
 

@@ -18,6 +18,7 @@ from ._chat.check import Render, check
 from ._chat.images import render_with_images
 from ._chat.normalize import REASONING_KEYS, Message, Tool, normalize
 from ._chat.probe import Capabilities, probe
+from ._chat.sandbox import Program, Steps
 from ._chat.schemas import adapt_tools
 from ._chat.segments import CLOSE as CLOSE
 from ._chat.segments import INTERNAL as INTERNAL
@@ -26,7 +27,6 @@ from ._chat.segments import Markup, Output, escape
 from ._chat.segments import either as either
 from ._chat.segments import unescaped as unescaped
 from ._chat.segments import whole as whole
-from .sandbox import Program, Steps
 
 _REMOVAL = re.compile(r"""\breplace\(\s*["']([^"']+)["']\s*,\s*(?:""|'')""")
 """Matches where a template deletes a string from a message, as SmolLM3's does with `/no_think`."""

@@ -12,10 +12,10 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
 
+from ._gguf.blocks import pieces
+from ._gguf.config import TENSORS, TOP
+from ._gguf.conversion_cache import add_weights, mark_of
 from ._unsupported import mlx_layout
-from .converted import add_weights, mark_of
-from .gguf_blocks import pieces
-from .gguf_config import TENSORS, TOP
 from .layer_names import LAYER, llama_name, wanted
 from .safetensors_files import MXFP4_PARTS, Rounded, bf16_bits, from_bf16, read_json, read_tensors, tensor_types
 

@@ -8,9 +8,9 @@ import hashlib
 import json
 from collections.abc import Mapping, Sequence
 
-from .gguf_blocks import Matrix
+from ._digest_cache import Seen
+from ._gguf.blocks import Matrix
 from .hf_files import LARGE, weights_digest
-from .known import Seen
 from .layer_names import LAYER
 
 REST = ""

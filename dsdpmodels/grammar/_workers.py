@@ -2,7 +2,7 @@
 
 A grammar is an untrusted program. llguidance cannot be interrupted, and aborts its process when memory runs out. So
 each matcher has its own worker, with limits on CPU time and memory, and a grammar that exceeds them fails only its own
-response. :mod:`dsdpmodels.grammar.trial` is the worker's side.
+response. :mod:`dsdpmodels.grammar._worker_process` is the worker's side.
 
 A worker's state can always be rebuilt from the grammar and the token stream. So a worker may be reused for the next
 matcher, or be stopped to free memory.
@@ -340,7 +340,7 @@ class _Starter:
     """Starts workers: by forking a process that has loaded the tokenizer or, without ``fork``, as new processes."""
 
     def __init__(self, directory: Path | None) -> None:
-        program = "from dsdpmodels.grammar.trial import main; main()"
+        program = "from dsdpmodels.grammar._worker_process import main; main()"
         self._command = [sys.executable, "-P", "-c", program, "" if directory is None else str(directory.absolute())]
         self._lock = threading.Lock()
         self._parent: tuple[subprocess.Popen[bytes], socket.socket] | None = None

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, TypeVar
 
 from dsdproto.sampling.grammar import GrammarError
 
+from ._compile_limits import try_heavy
 from ._matcher import LIMITS as LIMITS
 from ._matcher import STACK_BYTES, build, text_of
 from ._matcher import fault_of as fault_of
-from .heavy import try_heavy
 
 if TYPE_CHECKING:
     from llguidance import LLMatcher, LLTokenizer

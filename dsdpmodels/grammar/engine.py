@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import BackendError
+from dsdpmodels.files._tokenizer.loader import TokenizerFiles
 from dsdpmodels.files.safetensors_files import read_json
-from dsdpmodels.files.tokenizer_files import TokenizerFiles
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
 
+from ._compile_limits import opened
 from ._matcher import LibraryMatcher as LibraryMatcher
+from ._vocabulary import check_kind
 from ._workers import Workers
 from .digits import MOST_DIGITS
-from .heavy import opened
-from .words import check_kind
 
 OPEN_SECONDS = 2.0
 """CPU seconds allowed for compiling a grammar for a real vocabulary and computing its first mask."""

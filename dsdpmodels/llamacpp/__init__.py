@@ -5,7 +5,7 @@ padding prevent that (see :mod:`.loading`), a startup probe checks it, and the n
 """
 
 from ._footprint import state_bytes
-from ._verdict import refusal
+from ._support import refusal
 from .loading import load_draft, load_target, open_draft, open_target
 
 __all__ = ["load_draft", "load_target", "open_draft", "open_target", "refusal", "state_bytes"]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dsdpmodels.base import unreadable
 from dsdpmodels.compute import Compute
-from dsdpmodels.files.gguf_reader import parts_of, read_gguf
+from dsdpmodels.files._gguf.reader import parts_of, read_gguf
 
 from ._footprint import CELLS_PER_POSITION, state_bytes
 

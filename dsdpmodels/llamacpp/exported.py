@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import ModelError, UnsupportedModel
-from dsdpmodels.files.converted import mark_of, place, sha256_of
-from dsdpmodels.files.gguf_export import write_gguf
+from dsdpmodels.files._gguf.conversion_cache import mark_of, place, sha256_of
+from dsdpmodels.files._gguf.export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights, weights_digest
 from dsdpmodels.files.models_store import Q4, ModelFiles, home
 from dsdpmodels.files.scratch import Say, check_space, silent
-from dsdpmodels.own.opening import open_model
+from dsdpmodels.own._loader import open_model
 
 KIND = "BF16"
 """The export type, which exactly represents the weights that the built-in engine reads."""

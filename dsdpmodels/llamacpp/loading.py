@@ -11,16 +11,16 @@ import struct
 from pathlib import Path
 
 from dsdpmodels import memory
+from dsdpmodels._invariance_probe import Probed
 from dsdpmodels.base import BackendError, Counters, DraftBackend, NumericProfile, TargetBackend, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.cores import usable_processors, usual_threads
-from dsdpmodels.files._weight_types import FLOATS
-from dsdpmodels.files.converted import header_of, mark_of, sha256_of
-from dsdpmodels.files.gguf_reader import parts_of
+from dsdpmodels.files._gguf.conversion_cache import header_of, mark_of, sha256_of
+from dsdpmodels.files._gguf.reader import parts_of
+from dsdpmodels.files._gguf.weight_types import FLOATS
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.scratch import Say, silent
 from dsdpmodels.files.tokens import vocabulary
-from dsdpmodels.probe import Probed
 
 from ._chains import ChainEngine
 from ._draft_head import has_heads, use_head

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from dsdpmodels.base import BackendError, UnsupportedModel
-from dsdpmodels.files.gguf_config import other_purpose
+from dsdpmodels.files._gguf.config import other_purpose
 
 from ._footprint import WINDOW_SLACK_CELLS, Footprint
 from ._reference_kernels import reference_switch

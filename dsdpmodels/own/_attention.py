@@ -22,10 +22,10 @@ from functools import reduce
 from llvmlite import ir
 
 from ._compilation_units import compile_separately
+from ._thread_pool import Part, share, thread_count
 from .jit import LANES, Emitter, f32, f32p, f32x8, i16, i16p, i32, i32p, i64, i64p
 from .panels import least, parts
 from .shape import Shape
-from .team import Part, share, thread_count
 
 AHEAD = 24
 """Prefetch distance for keys and values, in positions."""

@@ -8,7 +8,7 @@ from functools import cache
 import numpy as np
 from llvmlite import ir
 
-from dsdpmodels.files.gguf_blocks import Matrix, floats
+from dsdpmodels.files._gguf.blocks import Matrix, floats
 
 from ._selection import SCRATCH_WORDS, emit_top_k
 from .jit import LANES, Emitter, Library, f32p, i16p, i16x8, i32p, i64

@@ -9,7 +9,7 @@ import numpy as np
 from llvmlite import ir
 
 from dsdpmodels.base import Candidates
-from dsdpmodels.files.gguf_blocks import Matrix
+from dsdpmodels.files._gguf.blocks import Matrix
 
 from ._steps import sigmoid
 from .heads import CandidatesOf

@@ -11,14 +11,14 @@ from collections.abc import Sequence
 import numpy as np
 from llvmlite import ir
 
-from dsdpmodels.files.gguf_blocks import Blocks, Matrix
+from dsdpmodels.files._gguf.blocks import Blocks, Matrix
 
 from ._isa import InstructionSet
 from ._planes import EACH_BYTE, Planes
+from ._quantization import part_by_part
 from .jit import LANES, Allocate, Emitter, i32x8
 from .panels import padded
 from .quantised import BLOCK
-from .rounding import part_by_part
 
 KERNEL = "4mx"
 """Stands for the bit width in the names of this kernel, since four bits alone mean `quantised`."""

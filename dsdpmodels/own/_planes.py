@@ -14,15 +14,15 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 from llvmlite import ir
 
-from dsdpmodels.files._k_quants import K_QUANTS
-from dsdpmodels.files.gguf_blocks import Blocks, Matrix
+from dsdpmodels.files._gguf.blocks import Blocks, Matrix
+from dsdpmodels.files._gguf.k_quants import K_QUANTS
 
 from ._isa import InstructionSet
+from ._quantization import part_by_part
 from .jit import LANES, Allocate, Emitter, f32p, i32, i32p, i32x8, i64
 from .panels import TILE, Kind, RowUpdate, keep_sums, padded, sums_before, wide_tile
 from .products import i8
 from .quantised import BLOCK, RECORD, Nibbles, block_scales, row_scales
-from .rounding import part_by_part
 
 PLANES = {3: (2, 1), 5: (4, 1), 6: (4, 2)}
 """Bit widths of the planes, by bits per weight."""

@@ -16,10 +16,10 @@ from functools import cache
 import numpy as np
 from llvmlite import ir
 
-from dsdpmodels.files.gguf_blocks import Matrix
+from dsdpmodels.files._gguf.blocks import Matrix
 
+from ._quantization import GROUP, in_panels, part_by_part
 from .jit import LANES, Emitter, Library, f32, f32p, f32x8, i16p, i32, i64
-from .rounding import GROUP, in_panels, part_by_part
 
 LEVELS = 15.0
 """Steps between the ends of a grid."""

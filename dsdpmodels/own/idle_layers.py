@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from dsdpmodels.base import BadRequest
-from dsdpmodels.files.gguf_blocks import Matrix, zeros_like
+from dsdpmodels.files._gguf.blocks import Matrix, zeros_like
 from dsdpmodels.files.hf_files import LlamaConfig
 
 LAYER = "model.layers."

@@ -16,12 +16,12 @@ import numpy as np
 from llvmlite import ir
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files.gguf_blocks import Matrix
+from dsdpmodels.files._gguf.blocks import Matrix
 
 from ._isa import X86, InstructionSet
+from ._quantization import heaviest, in_panels, part_by_part, side_by_side, sixteen_bits, sizes
 from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, i16, i32p, i32x8, i64
 from .panels import CHUNK_ROWS, TILE, TOGETHER, Kind, keep_sums, least, padded, product, sums_before
-from .rounding import heaviest, in_panels, part_by_part, side_by_side, sixteen_bits, sizes
 
 BLOCK = 192  # k that are summed as integers
 LARGEST = 8191  # maximum quantized activation

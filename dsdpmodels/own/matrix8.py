@@ -14,12 +14,12 @@ from collections.abc import Sequence
 import numpy as np
 from llvmlite import ir
 
-from dsdpmodels.files.gguf_blocks import Blocks, Matrix
+from dsdpmodels.files._gguf.blocks import Blocks, Matrix
 
 from ._isa import X86, InstructionSet
+from ._quantization import part_by_part
 from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, i16x8, i32p, i32x8, i64
 from .panels import TILE, Kind, keep_sums, padded, product, sums_before
-from .rounding import part_by_part
 
 BLOCK = 32  # k per scale
 LARGEST = 32767  # maximum quantized activation: 32 products with 128 stay far below 2^31

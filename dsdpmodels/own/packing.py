@@ -10,9 +10,9 @@ from typing import Protocol
 import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files._k_quants import K_QUANTS
+from dsdpmodels.files._gguf.blocks import FOUR_BITS, Blocks, Matrix
+from dsdpmodels.files._gguf.k_quants import K_QUANTS
 from dsdpmodels.files._tensors import is_matrix as is_matrix
-from dsdpmodels.files.gguf_blocks import FOUR_BITS, Blocks, Matrix
 
 from . import _mxfp4, matrix8, matrix16, quantised
 from ._planes import PLANES, pack_planes, planes_bytes

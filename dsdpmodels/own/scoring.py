@@ -12,7 +12,7 @@ import numpy as np
 
 from dsdpmodels.base import CacheLayout, Choose, NumericProfile, Rows, TreeRequest
 
-from ._guessing import ComputesGuesses, DraftHeadRunner
+from ._head_drafting import ComputesGuesses, DraftHeadRunner
 from .engine import Engine, Tree
 from .rows import ComputesRows, TakesRows
 

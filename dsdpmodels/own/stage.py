@@ -16,7 +16,7 @@ from llvmlite import ir
 
 from dsdpmodels.base import BadRequest
 from dsdpmodels.parts import Held
-from dsdpmodels.parts.places import Places
+from dsdpmodels.parts._slots import Places
 
 from .jit import Emitter, Library, i32p, i64
 from .llama import Llama

@@ -2,7 +2,7 @@
 
 The *head* has the first layers, the embeddings and the output head. It owns the sessions and assigns each token
 position a KV cache *slot* (`split`). The other machines are *stages*: they transform *rows* (hidden states, one per
-position), and store their layers' KV cache in the slots that the head names (`places`).
+position), and store their layers' KV cache in the slots that the head names (`_slots`).
 """
 
 from __future__ import annotations

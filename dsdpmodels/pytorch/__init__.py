@@ -6,7 +6,7 @@ of a target. :func:`refusal`, :func:`state_bytes` and :func:`weight_bytes` need 
 silences transformers for code that calls it directly.
 """
 
-from ._verdict import refusal, state_bytes, weight_bytes
+from ._support import refusal, state_bytes, weight_bytes
 from .loading import layers_of, load_draft, load_head, load_stage, load_target
 from .quiet import quietly
 

@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 import torch
 
+from dsdpmodels._invariance_probe import Compute, ComputesChains, Probed, answers, probe, probe_chains, sizes
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.own._trail import Advice
-from dsdpmodels.probe import Compute, ComputesChains, Probed, answers, probe, probe_chains, sizes
+from dsdpmodels.own._recurrent_cache import Advice
 
 from ._recurrent import without_kernels
 from .model import PathModel

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.completion import Response, Route
-from dsdproto.policy.placement import Placement, Stay
+from dsdproto.policy._migration import Placement, Stay
 
 
 class Move(NamedTuple):

@@ -13,7 +13,7 @@ from math import inf
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.estimates import Ratio
 from dsdproto._scheduler.forward_time import ChunkTime
-from dsdproto.policy.splitting import Holding
+from dsdproto.policy._layer_split import Holding
 from dsdproto.registry import UNANSWERED_ROWS
 
 

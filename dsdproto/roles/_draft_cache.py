@@ -16,8 +16,8 @@ from typing import NamedTuple
 from dsdproto.effects import Key
 from dsdproto.policy._draft_context import positions_to_skip_when_idle
 from dsdproto.roles._draft_session import DraftSession
+from dsdproto.roles.verifier._prefix_reuse import Memory
 from dsdproto.roles.verifier.cache import LEAST, Left, common
-from dsdproto.roles.verifier.memory import Memory
 from dsdproto.roles.work import CacheLayout, DraftWork, ExpandItem
 
 CATCH_UP_TOKENS = 16

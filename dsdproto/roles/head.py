@@ -1,7 +1,7 @@
 """The head: the verifier of a model that is split across several machines (SPEC.md, 14.7 to 14.9).
 
 Once all layers are assigned, leaders see an ordinary verifier. The head's model computes the first layers and requests
-the others during the forward pass. :class:`~dsdproto.roles.group.Group` has remote stages compute them.
+the others during the forward pass. :class:`~dsdproto.roles._pipeline_stages.Group` has remote stages compute them.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 
 from dsdproto.effects import Compute, Computed, Effect, Event, Key, LinkDown, LinkUp, Received, Send, Show, TimerFired
 from dsdproto.errors import PeerError
-from dsdproto.policy.abreast import Stopwatch, abreast
+from dsdproto.policy._micro_batching import Stopwatch, abreast
 from dsdproto.registry import ErrorCode, Feature
-from dsdproto.roles.group import GROUP, Group
+from dsdproto.roles._pipeline_stages import GROUP, Group
 from dsdproto.roles.layout import Layout
 from dsdproto.roles.verifier import Verifier, VerifierConfig
+from dsdproto.roles.verifier._admission import LATEST
 from dsdproto.roles.verifier.jobs import begin
-from dsdproto.roles.verifier.room import LATEST
 from dsdproto.roles.work import RowsWanted, VerifyDone
 from dsdproto.wire.messages import Assign, Progress
 

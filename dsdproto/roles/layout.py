@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from dsdproto.policy.splitting import Holding, usable
+from dsdproto.policy._layer_split import Holding, usable
 from dsdproto.registry import DIGEST_BYTES, MAX_VOCABULARY, Role
 from dsdproto.wire.messages import ModelOffer
 

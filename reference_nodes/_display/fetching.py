@@ -22,12 +22,12 @@ def ensure_model(
     option: str = "--model",
     in_part: bool = False,
 ) -> ModelFiles:
-    """Call :func:`dsdpmodels.obtaining.obtain` with a progress bar, and return the model's files.
+    """Call :func:`dsdpmodels._download.obtain` with a progress bar, and return the model's files.
 
     Raises ModelError and UnsupportedModel.
     """
-    from dsdpmodels.obtaining import obtain
-    from dsdpmodels.room import DEFAULT
+    from dsdpmodels._download import obtain
+    from dsdpmodels._memory_check import DEFAULT
 
     progress = Progress()
     try:
@@ -45,9 +45,9 @@ def ensure_layers(name: str, layers: str | None = None, compute: Compute | None 
 
     Raises ModelError and UnsupportedModel.
     """
-    from dsdpmodels.obtaining import obtain_layers
-    from dsdpmodels.room import DEFAULT
-    from reference_nodes.runtime.holding import part_of
+    from dsdpmodels._download import obtain_layers
+    from dsdpmodels._memory_check import DEFAULT
+    from reference_nodes.runtime._stage_loading import part_of
 
     progress = Progress()
     try:
@@ -83,7 +83,7 @@ def ensure_models(
 
     Raises ModelError and UnsupportedModel, including when the models do not fit in memory together.
     """
-    from dsdpmodels.room import check_room, wanted
+    from dsdpmodels._memory_check import check_room, wanted
 
     loaded, shared, whole = [], False, Role.VERIFIER in roles or Role.STAGE in roles
     if Role.DRAFTER in roles and draft_model is not None:

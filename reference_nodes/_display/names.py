@@ -26,7 +26,7 @@ from reference_nodes.trust.certificates import certificate_name
 MAX_NAME_CHARS = 48
 """Maximum characters of a name to display. DSDP's own certificate authority issues no longer names."""
 NODE_ID_PREFIX_CHARS = 13
-"""Length of the node ID prefix that :mod:`dsdproto.roles.group` uses in its messages."""
+"""Length of the node ID prefix that :mod:`dsdproto.roles._pipeline_stages` uses in its messages."""
 STATUS_TIMEOUT_S = 1.0
 """Seconds to wait for a peer's status document."""
 

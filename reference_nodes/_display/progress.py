@@ -6,7 +6,7 @@ import sys
 import time
 from typing import Any, TextIO
 
-from reference_nodes.plain import COLOR, Styled, echo, indented, one_line, write
+from reference_nodes._local.terminal_output import COLOR, Styled, echo, indented, one_line, write
 
 COLOUR = COLOR
 BAR = 24

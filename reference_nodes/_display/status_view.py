@@ -12,8 +12,8 @@ from typing import Any
 
 from dsdproto.identity import SHORT_CHARACTERS, node_id_text
 from dsdproto.registry import Role
+from reference_nodes._local.terminal_output import plain
 from reference_nodes.paths import DEFAULT_NAME, name_of_host
-from reference_nodes.plain import plain
 
 MAX_NUMBER = 1 << 63
 """Upper bound on accepted numbers. No counter gets this large, and sums of smaller numbers still fit a float."""

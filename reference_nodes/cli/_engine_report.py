@@ -20,10 +20,10 @@ NOT_IDENTICAL_WARNING = (
 def engine_rows(model: str | None, compute: Compute, in_part: bool = False) -> dict[str, str]:
     """Return the start screen's ``engine`` and ``gpu`` rows, if any. Call this before the model takes GPU memory.
 
-    Blocks and raises like :func:`dsdpmodels.choice.choose`.
+    Blocks and raises like :func:`dsdpmodels._engine_selection.choose`.
     """
-    from dsdpmodels._gpu_advice import gpu_text
-    from dsdpmodels.choice import choose
+    from dsdpmodels._engine_selection import choose
+    from dsdpmodels._gpu.advice import gpu_text
     from dsdpmodels.files.models_store import locate_some
 
     if model is None or (files := locate_some(model)).path is None:
@@ -57,7 +57,7 @@ def gpu_findings() -> list[Finding]:
         return []
     names = ", ".join(map(str, gpus))
     try:
-        from dsdpmodels._gpu_advice import gpu_setup_advice
+        from dsdpmodels._gpu.advice import gpu_setup_advice
 
         advice = gpu_setup_advice(gpus[0])
     except ImportError:

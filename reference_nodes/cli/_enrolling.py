@@ -14,6 +14,7 @@ from pathlib import Path
 import trio
 
 from dsdproto.identity import JoinToken
+from reference_nodes._lifecycle.renewal import authority_of, is_invalid, recover
 from reference_nodes._problems import backoff
 from reference_nodes.addresses import address_text
 from reference_nodes.cli.options import home_of
@@ -23,7 +24,6 @@ from reference_nodes.joining.join import JoinBroken, JoinError, JoinUnreachable,
 from reference_nodes.network.discovery import MulticastUnavailable
 from reference_nodes.network.interfaces import InterfaceError
 from reference_nodes.paths import CLIENT_NAME, NoHome, asking_name
-from reference_nodes.renewal import authority_of, is_invalid, recover
 from reference_nodes.trust import NodeIdentity, TrustError, load_identity
 
 TEMPORARY_ERRORS = (JoinUnreachable, JoinBroken, InterfaceError, MulticastUnavailable, OSError)

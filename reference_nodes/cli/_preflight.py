@@ -9,16 +9,16 @@ from contextlib import suppress
 from pathlib import Path
 
 from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.files._hub.cache import SHORT
 from dsdpmodels.files._store import stored
-from dsdpmodels.files.hub_cache import SHORT
 from dsdpmodels.files.models_store import PULLABLE, Q4, meant
 from dsdpmodels.files.ollama_models import PREFIX, ollama_file
 from dsdpsystem._processes import quoted
+from reference_nodes._local.pid_file import Elsewhere, process_of
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import UsageError, home_of, was_given
 from reference_nodes.node import open_node
 from reference_nodes.paths import node_dir, node_names
-from reference_nodes.process_file import Elsewhere, process_of
 from reference_nodes.sessions import NoLeader
 
 DISCOVERY_TIMEOUT_S = 1.5

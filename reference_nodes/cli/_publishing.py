@@ -18,13 +18,13 @@ import trio
 
 from dsdproto.identity import IdentityError, node_id_text, parse_node_id, short_node_id
 from dsdproto.registry import Role
+from reference_nodes._lifecycle.renewal import renew_here
+from reference_nodes._lifecycle.revocation import Revocation
+from reference_nodes._local.terminal_output import one_line
 from reference_nodes.cli.network import client_config
 from reference_nodes.network._known_addresses import known_here, load_known
 from reference_nodes.node import open_node
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
-from reference_nodes.plain import one_line
-from reference_nodes.renewal import renew_here
-from reference_nodes.revocation import Revocation
 from reference_nodes.trust import Cluster, NodeIdentity, NoIdentity, create_identity
 from reference_nodes.trust._home import local_identities
 from reference_nodes.trust._lists import fleet_entry

@@ -11,10 +11,10 @@ from typing import Any
 from dsdproto.registry import Finish, GrammarKind
 from dsdproto.session import finish_at, parameters_of
 from dsdproto.wire.parameters import BIAS_ZERO, PENALTY_ZERO, Q16, Parameters
-from reference_nodes.plain import plain
+from reference_nodes._local.terminal_output import plain
 from reference_nodes.receipts import Receipt
 from reference_nodes.receipts.signatures import NO_LIMIT
-from reference_nodes.text.figures import finish_name
+from reference_nodes.text._session_stats import finish_name
 from reference_nodes.text.vocabulary import Vocabulary
 
 FINISH_LABELS = {

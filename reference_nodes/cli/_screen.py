@@ -10,7 +10,7 @@ import threading
 from typing import TextIO
 
 from reference_nodes._display.progress import COLOUR
-from reference_nodes.text.waiting import CLEAR
+from reference_nodes.text._wait_status import CLEAR
 
 UNKNOWN_WIDTH = re.compile("[^ -~\xa1-\xac\xae-\u02ff\u0370-\u0482\u2010-\u2027]")
 """Characters that may not be one column wide: all except Latin, Greek, Cyrillic and punctuation."""

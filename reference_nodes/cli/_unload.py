@@ -12,11 +12,11 @@ from dsdpmodels.files._names import spellings
 from dsdpmodels.files.models_store import meant
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Hello
+from reference_nodes._local.terminal_output import plain
 from reference_nodes.cli._loaded import client_of, is_running, names_of
 from reference_nodes.cli.options import home_of
 from reference_nodes.cli.output import say
 from reference_nodes.errors import NodeError
-from reference_nodes.plain import plain
 from reference_nodes.text._on_demand import expiries, unload
 from reference_nodes.trust._home import local_identities
 

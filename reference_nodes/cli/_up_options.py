@@ -18,12 +18,12 @@ from dsdpmodels.files.models_store import PULLABLE, Q4, SHIPPED
 from dsdproto.errors import DsdpError
 from dsdproto.identity import JoinToken
 from dsdpsystem._processes import quoted
+from reference_nodes._local.pid_file import Elsewhere, process_of
+from reference_nodes._local.terminal_output import echo
 from reference_nodes.cli.options import UsageError, home_of
 from reference_nodes.cli.output import say
 from reference_nodes.control._options import FILE, change_options, read_options
 from reference_nodes.paths import DEFAULT_NAME, node_dir
-from reference_nodes.plain import echo
-from reference_nodes.process_file import Elsewhere, process_of
 from reference_nodes.trust import read_identity
 
 NEVER_SAVED = ("help", "name", "home", "json", "forget")

@@ -8,9 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from reference_nodes._local.terminal_output import echo
 from reference_nodes.cli._url_files import read_url, store_url
 from reference_nodes.cli.serving import json_line
-from reference_nodes.plain import echo
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions

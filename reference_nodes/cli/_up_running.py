@@ -12,6 +12,8 @@ import trio
 from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import NodeReport
 from reference_nodes._display.status_view import StatusView
+from reference_nodes._local.terminal_output import echo, plain
+from reference_nodes._local.text_files import from_json
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.output import say, say_in_silence
 from reference_nodes.cli.serving import json_line
@@ -26,9 +28,7 @@ from reference_nodes.control._settings import UpSettings
 from reference_nodes.control.placement import Machine, answers
 from reference_nodes.errors import NodeError
 from reference_nodes.node import Node, open_node
-from reference_nodes.plain import echo, plain
-from reference_nodes.runtime.patience import still
-from reference_nodes.textfiles import from_json
+from reference_nodes.runtime._progress import still
 from reference_nodes.trust import read_identity
 
 POLL_INTERVAL_S = 0.4

@@ -9,6 +9,7 @@ import textwrap
 
 from dsdpmodels.engines import OWN
 from dsdpsystem._processes import quoted
+from reference_nodes._local.terminal_output import echo, one_line
 from reference_nodes.cli._advertise import print_vpn_hint, unused_vpns
 from reference_nodes.cli._context import context_text
 from reference_nodes.cli._engine_report import determinism_warning
@@ -21,7 +22,6 @@ from reference_nodes.http import HttpSide
 from reference_nodes.network.interfaces import is_loopback
 from reference_nodes.node import Node, announced_hosts
 from reference_nodes.paths import DEFAULT_NAME
-from reference_nodes.plain import echo, one_line
 from reference_nodes.status import role_names
 
 LABEL_WIDTH = 14

@@ -20,6 +20,7 @@ from dsdpmodels.files._peers import use_peers
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
+from reference_nodes._local.pid_file import Elsewhere, process_of
 from reference_nodes.cli._advertise import advertised
 from reference_nodes.cli._engine_report import engine_rows
 from reference_nodes.cli._enrolling import token_in_environment
@@ -48,8 +49,7 @@ from reference_nodes.http import HttpOptions, HttpSide
 from reference_nodes.network.interfaces import present_interfaces
 from reference_nodes.node import Node, NodeConfig
 from reference_nodes.paths import DEFAULT_NAME, cluster_dir, node_dir
-from reference_nodes.process_file import Elsewhere, process_of
-from reference_nodes.runtime.patience import still
+from reference_nodes.runtime._progress import still
 from reference_nodes.trust import TrustError, read_identity
 from reference_nodes.trust._limits import check_roles
 

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 import trio
 
 from dsdproto.identity import JoinToken
+from reference_nodes._local.terminal_output import echo
 from reference_nodes.cli._up_screen import print_row, stop_hint
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line
-from reference_nodes.plain import echo
 
 if TYPE_CHECKING:
     from reference_nodes.control._membership import Place

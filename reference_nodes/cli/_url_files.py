@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from reference_nodes._local.pid_file import process_of
 from reference_nodes.paths import replace_file
-from reference_nodes.process_file import process_of
 
 log = logging.getLogger("dsdp.serve")
 

@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 from dsdproto.registry import MAX_RETENTION_S
 from dsdpsystem._processes import split
 from reference_nodes._display.overview import share_text
+from reference_nodes._local.text_files import decode, lines, typed
 from reference_nodes.cli._chat_input import FENCE, question, starts_literally
 from reference_nodes.cli._chat_input import PROMPT as PROMPT
 from reference_nodes.cli._details import with_details
-from reference_nodes.cli.answer_text import report_cutoff
+from reference_nodes.cli._request_options import add_question, images_of, request_of
+from reference_nodes.cli._response_display import report_cutoff
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import UsageError, add_command, home_of, sampling_of, was_given
 from reference_nodes.cli.output import Painter, WholeAnswer, say
-from reference_nodes.cli.question import add_question, images_of, request_of
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.textfiles import decode, lines, typed
 
 if TYPE_CHECKING:
     from reference_nodes.embedded import Answer, Cluster
@@ -116,7 +116,7 @@ def piped(data: BinaryIO) -> Iterator[str]:
     """Yield lines in their detected encoding. A file is read at once, but a pipe line by line, because the writer may
     wait for a response before it sends its next line.
 
-    Raises :class:`~reference_nodes.textfiles.TextError`, which names the line.
+    Raises :class:`~reference_nodes._local.text_files.TextError`, which names the line.
     """
     first = data.readline()
     if data.seekable() or b"\0" in first or first.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
@@ -216,8 +216,8 @@ class Chat:
 
     def _ask(self, messages: Sequence[dict[str, Any]], again: bool = False) -> None:
         from dsdproto.errors import DsdpError
+        from reference_nodes.text._output_decoder import pieces_of
         from reference_nodes.text.parsing import Kind
-        from reference_nodes.text.pieces import pieces_of
 
         request = self._request(messages)
         width = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dsdpmodels.compute import NO_BATCH_INVARIANCE
+from reference_nodes._local.terminal_output import plain
+from reference_nodes._local.text_files import from_json, read
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import UsageError, add_command, add_compute, add_json, add_node, compute_of, home_of
 from reference_nodes.cli.output import Progress, say
-from reference_nodes.plain import plain
-from reference_nodes.textfiles import from_json, read
 
 if TYPE_CHECKING:
     from reference_nodes.receipts import Difference, Receipt, Signer

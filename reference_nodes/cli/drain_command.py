@@ -52,8 +52,8 @@ async def _request_drain(directory: Path, process: int) -> None:
 
     The node must never get both, because a second request stops it immediately.
     """
-    from reference_nodes.leaving import DRAIN
-    from reference_nodes.process_file import REQUEST, ask_to_drain, process_of, take_request
+    from reference_nodes._lifecycle.draining import DRAIN
+    from reference_nodes._local.pid_file import REQUEST, ask_to_drain, process_of, take_request
 
     ask_to_drain(directory)
     with trio.move_on_after(TAKEN_WITHIN):
@@ -64,7 +64,7 @@ async def _request_drain(directory: Path, process: int) -> None:
 
 
 async def _drain(args: argparse.Namespace) -> int:
-    from reference_nodes.process_file import process_of
+    from reference_nodes._local.pid_file import process_of
     from reference_nodes.trust import load_identity
 
     directory = load_identity(home_of(args), args.name, check=False).directory

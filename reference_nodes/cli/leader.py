@@ -16,33 +16,33 @@ import trio
 
 from dsdpmodels.base import BackendError
 from dsdpmodels.files._context import context_advice
+from dsdpmodels.files._served_names import alias
 from dsdpmodels.files._store import absolute_name
 from dsdpmodels.files.models_store import ModelError, meant
-from dsdpmodels.files.served import alias
 from dsdproto.registry import ErrorCode, Role
 from dsdpsystem._processes import quoted
 from reference_nodes._display.fetching import read_vocabulary
 from reference_nodes._display.names import drafter_names, peer_status
 from reference_nodes._display.overview import tokenizer_advice
 from reference_nodes._display.status_view import StatusView
-from reference_nodes.cli.answer_text import document, report_cutoff, summary_text, tell_stall, wire_bytes
+from reference_nodes._local.terminal_output import Styled, echo
+from reference_nodes.cli._request_options import gather_voters, request_of
+from reference_nodes.cli._response_display import document, report_cutoff, summary_text, tell_stall, wire_bytes
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import CLIENT_NAME, Prompt, UsageError, client_name
 from reference_nodes.cli.output import Painter, WholeAnswer, say
-from reference_nodes.cli.question import gather_voters, request_of
 from reference_nodes.client import Started, make_contract, open_session
 from reference_nodes.node import open_node
-from reference_nodes.plain import Styled, echo
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.text._image_encoding import IMAGE_ERRORS, encode_images
 from reference_nodes.text._images import ImageFile, content_of
 from reference_nodes.text._on_demand import cluster_model, full_name, load_on_demand, not_draining
 from reference_nodes.text._reasons import explain
-from reference_nodes.text.answer import open_answer, prompt_of
+from reference_nodes.text._response import open_answer, prompt_of
+from reference_nodes.text._wait_status import WaitingLine
 from reference_nodes.text.catalogue import Target, engine_of
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.generation import read_all
-from reference_nodes.text.waiting import WaitingLine
 
 if TYPE_CHECKING:
     from reference_nodes.network.link import Link
@@ -228,7 +228,7 @@ def vocabulary_for(
 
     Raises :class:`UsageError` if the model or its tokenizer is unknown; ModelError, BackendError.
     """
-    from dsdpmodels.files.hub_cache import parse_name
+    from dsdpmodels.files._hub.cache import parse_name
 
     if wanted is None and len(offered) > 1 and DEFAULT_MODEL not in offered:
         raise UsageError(f"this leader serves {' and '.join(offered)}: choose one with --model")

@@ -31,8 +31,8 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdproto.identity import node_id_text
+    from reference_nodes._local.pid_file import process_of
     from reference_nodes.paths import CLIENT_NAME, cluster_dir
-    from reference_nodes.process_file import process_of
     from reference_nodes.trust import NoIdentity, TrustError, load_cluster
     from reference_nodes.trust._home import archive, identity_directories, local_identities
     from reference_nodes.trust.members import founded_alone

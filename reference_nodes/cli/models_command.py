@@ -54,7 +54,7 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from dsdpmodels import shelf
+    from dsdpmodels import _model_info
     from dsdpmodels.files._store import State
 
     if args.remove:
@@ -71,7 +71,7 @@ def run(args: argparse.Namespace) -> int:
         written = {"exported": str(args.export), "bytes": args.export.stat().st_size}
         print(json.dumps(written) if args.json else f"wrote {args.export}, {size_text(args.export.stat().st_size)}")
     elif args.model is None:
-        models = shelf.stored()
+        models = _model_info.stored()
         if args.json:
             print(
                 json.dumps([{"model": m.name, "bytes": m.size, "path": str(m.path), "state": m.state} for m in models])
@@ -95,9 +95,9 @@ def run(args: argparse.Namespace) -> int:
 
 def remove(model: str, as_json: bool) -> None:
     """Delete a model's files and report the space freed. Raises ModelError."""
-    from dsdpmodels import shelf
+    from dsdpmodels import _model_info
 
-    gone = shelf.remove(model)
+    gone = _model_info.remove(model)
     freed = {"removed": gone.name, "bytes": gone.size}
     size = size_text(gone.size) if gone.size >= 500_000 else f"{gone.size:,} bytes"
     action = f"unregistered {gone.name} and kept its own files" if gone.external else f"removed {gone.name}"
@@ -121,10 +121,10 @@ def explained(name: str, compute: Compute) -> dict[str, Any]:
 
     Raises ModelError, UnsupportedModel.
     """
+    from dsdpmodels._download import can_be_fetched, without_weights
     from dsdpmodels.base import ModelError, UnsupportedModel
-    from dsdpmodels.files.hub_cache import is_whole, parse_name
+    from dsdpmodels.files._hub.cache import is_whole, parse_name
     from dsdpmodels.files.models_store import Q4, locate
-    from dsdpmodels.obtaining import can_be_fetched, without_weights
 
     with ExitStack() as stack:
         try:
@@ -142,12 +142,12 @@ def explained(name: str, compute: Compute) -> dict[str, Any]:
 
 def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]:
     """Return a model's details. `files.path` has its configuration and tokenizer even if it is not ``fetched``."""
-    from dsdpmodels import shelf
-    from dsdpmodels._gpu_advice import gpu_text
+    from dsdpmodels import _model_info
+    from dsdpmodels._gpu.advice import gpu_text
     from dsdpmodels._vision import ImageSupport, image_support
     from reference_nodes.draft_models import size_of_files
 
-    found = shelf.about(files, compute)
+    found = _model_info.about(files, compute)
     if gpu := gpu_text(files, compute):
         found["gpu"] = gpu
     if found.get("chat_template"):

@@ -15,6 +15,7 @@ import trio
 
 from dsdproto.registry import Role
 from dsdpsystem._stdin import stdin_ended
+from reference_nodes._local.terminal_output import echo
 from reference_nodes._polling import wait_for_file
 from reference_nodes.cli._context import context_of, context_text
 from reference_nodes.cli._supervisor import NodeCrashed, report_restart, start_http
@@ -22,7 +23,6 @@ from reference_nodes.cli._url_files import stored_admin_url
 from reference_nodes.cli.output import say
 from reference_nodes.cli.processes import LOADING_VARIABLE
 from reference_nodes.errors import first_fault
-from reference_nodes.plain import echo
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions, HttpSide
@@ -73,7 +73,7 @@ async def serve(
 ) -> int:
     """Run a node until SIGINT, SIGTERM, `dsdp drain` or, with ``until_eof``, the end of stdin. Return the exit code.
 
-    Sessions that other nodes can take over are handed off first (:mod:`reference_nodes.leaving`).
+    Sessions that other nodes can take over are handed off first (:mod:`reference_nodes._lifecycle.draining`).
 
     :param ready: called once the node is listening.
     :param command: the subcommand's name, for messages.
@@ -85,10 +85,10 @@ async def serve(
 
     Raises what :func:`reference_nodes.node.open_node` raises, and ConfigError from the HTTP server.
     """
+    from reference_nodes._lifecycle.draining import SIGNALS, farewell
+    from reference_nodes._local.pid_file import announced
     from reference_nodes.draft_models._store import persist
-    from reference_nodes.leaving import SIGNALS, farewell
     from reference_nodes.node import open_node
-    from reference_nodes.process_file import announced
     from reference_nodes.runtime.descriptors import raise_limit
     from reference_nodes.runtime.host import HostFailed
     from reference_nodes.trust import TrustError
@@ -182,8 +182,8 @@ async def _pass_on_signals(signals: AsyncIterator[int], call: trio.MemorySendCha
 
 async def _pass_on_requests(directory: Path, call: trio.MemorySendChannel[int]) -> None:
     """Poll for `dsdp drain` requests and forward them like signals."""
-    from reference_nodes.leaving import REQUESTED
-    from reference_nodes.process_file import REQUEST, REQUEST_EVERY, take_request
+    from reference_nodes._lifecycle.draining import REQUESTED
+    from reference_nodes._local.pid_file import REQUEST, REQUEST_EVERY, take_request
 
     while True:
         await wait_for_file(directory / REQUEST, REQUEST_EVERY)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.cli._advertise import add_advertise
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
@@ -28,7 +29,6 @@ from reference_nodes.cli.options import (
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serve_command import add_http, http_options
 from reference_nodes.control._settings import DEFAULT_MODEL
-from reference_nodes.plain import begin_log
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions

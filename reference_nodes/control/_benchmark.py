@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import inf
 
+from dsdpmodels._engine_selection import Choice
 from dsdpmodels.base import BackendError, ModelError
-from dsdpmodels.choice import Choice
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles, locate_text
 from dsdpmodels.memory import free_bytes
@@ -33,7 +33,7 @@ from reference_nodes.draft_models import (
 from reference_nodes.draft_models.forecast import choice_for
 from reference_nodes.draft_models.sizes import Size
 from reference_nodes.runtime.offers import Say
-from reference_nodes.text.figures import Generation
+from reference_nodes.text._session_stats import Generation
 
 TOKENS = 32
 """Length of the sample response, in tokens."""

@@ -10,9 +10,9 @@ import shutil
 from pathlib import Path
 
 from dsdproto.identity import JoinToken
+from reference_nodes._local.pid_file import process_of
 from reference_nodes.joining.join import join
 from reference_nodes.paths import AlreadyThere, cluster_dir, node_dir
-from reference_nodes.process_file import process_of
 from reference_nodes.trust import NodeIdentity, TrustError, load_cluster, load_identity
 from reference_nodes.trust._home import ARCHIVE, archive, local_identities
 from reference_nodes.trust.members import founded_alone

@@ -25,9 +25,10 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes._display.names import machine_name
 from reference_nodes._display.overview import Overview
+from reference_nodes._lifecycle.voter_supervisor import VOTER_STOPPED
+from reference_nodes._local.terminal_output import clipped
 from reference_nodes._polling import next_poll, wait_for_file
 from reference_nodes._problems import Problem, backoff
-from reference_nodes._voting import VOTER_STOPPED
 from reference_nodes.config import NodeConfig
 from reference_nodes.control import _events as e
 from reference_nodes.control import _status
@@ -47,7 +48,6 @@ from reference_nodes.draft_models import is_here
 from reference_nodes.errors import UsageError
 from reference_nodes.network._legacy_reports import to_facts
 from reference_nodes.network._own_report import head_report
-from reference_nodes.plain import clipped
 from reference_nodes.running import Node
 from reference_nodes.status import status_document
 from reference_nodes.trust import NodeIdentity

@@ -23,15 +23,15 @@ from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader
+from reference_nodes._lifecycle.draft_swap import draft_with
+from reference_nodes._local.text_files import from_json
 from reference_nodes.control._cluster_load import Account, account_of
 from reference_nodes.control._draft_results import Draft, Found
 from reference_nodes.draft_models import Candidate, candidates
 from reference_nodes.draft_models._comparing import remote_planner, speedups
-from reference_nodes.redrafting import draft_with
 from reference_nodes.running import Node
 from reference_nodes.runtime.offers import Say, load_drafter
 from reference_nodes.status import status_document
-from reference_nodes.textfiles import from_json
 
 log = logging.getLogger("dsdp.up")
 

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 import trio
 
 from dsdpmodels.base import ModelError
-from dsdpmodels.own.portion import left_beside
+from dsdpmodels.own._stage_memory import left_beside
 from dsdproto.registry import Role
 from reference_nodes._display.fetching import ensure_model, ensure_models
 from reference_nodes._display.progress import say

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from dsdpmodels._memory_check import DEFAULT, NoRoom
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
-from dsdpmodels.files.hub_layers import not_shared
+from dsdpmodels.files._hub.partial_download import not_shared
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.scratch import Say
 from dsdpmodels.loading import fitting, layers_of, name_of
-from dsdpmodels.room import DEFAULT, NoRoom
-from dsdproto.policy.splitting import gaps
+from dsdproto.policy._layer_split import gaps
 from dsdproto.registry import Role
 from dsdproto.roles.stage import said
 from dsdproto.wire.messages import HeadReport

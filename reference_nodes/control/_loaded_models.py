@@ -26,8 +26,8 @@ from dsdproto.roles.verifier import Verifier
 from dsdpsystem._memory import trim_heap
 from reference_nodes.assembly import features_of, role_machine
 from reference_nodes.running import Node
+from reference_nodes.runtime._stage_loading import LoadedHead, LoadedStage
 from reference_nodes.runtime.executors import Executor
-from reference_nodes.runtime.holding import LoadedHead, LoadedStage
 from reference_nodes.runtime.offers import LoadedDraft, LoadedTarget
 
 Target = LoadedTarget | LoadedHead

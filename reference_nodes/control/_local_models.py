@@ -7,19 +7,20 @@ from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
 
-from dsdpmodels import memory, shelf
+from dsdpmodels import _model_info, memory
+from dsdpmodels._download import can_be_fetched, is_from_peers
+from dsdpmodels._engine_selection import served_by
+from dsdpmodels._memory_check import wanted
 from dsdpmodels.base import BackendError, ModelError
-from dsdpmodels.choice import served_by
 from dsdpmodels.compute import Compute
-from dsdpmodels.files import _peers, hub_layers
+from dsdpmodels.files import _peers
+from dsdpmodels.files._hub import partial_download as hub_layers
+from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._revision import weights_id
 from dsdpmodels.files._store import absolute_name as absolute_name
-from dsdpmodels.files.hub_cache import parse_name
 from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, locate_text, quiet
 from dsdpmodels.loading import fitting, layers_of, name_of
-from dsdpmodels.obtaining import can_be_fetched, is_from_peers
-from dsdpmodels.own.portion import PROGRAM
-from dsdpmodels.room import wanted
+from dsdpmodels.own._stage_memory import PROGRAM
 from dsdproto._weights import DIGESTED_TEXT
 from reference_nodes.control._benchmark import memory_for
 from reference_nodes.control._events import Source
@@ -102,7 +103,7 @@ def is_portable_name(name: str) -> bool:
 def on_disk() -> dict[str, str]:
     """Return the downloaded targets, as a map from served name to the argument for `locate`."""
     found: dict[str, set[str]] = {}
-    for each in shelf.stored():
+    for each in _model_info.stored():
         for name, model in _target_names(each.name, each.size) if each.ready else ():
             found.setdefault(name, set()).add(model)
     # Skip ambiguous names: two folders of the same name hold different weights, and a request could get either.

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 import numpy as np
 
 from dsdpmodels import memory
+from dsdpmodels._memory_check import FOUR, KNOWN, SIXTEEN, own_bytes, wanted
 from dsdpmodels.files.models_store import Q4, ModelError, locate
 from dsdpmodels.files.scratch import size_text
 from dsdpmodels.files.tokens import Text
-from dsdpmodels.room import FOUR, KNOWN, SIXTEEN, own_bytes, wanted
 
 EXPECTED = (
     (250_000_000, "a quick first run: its answers are often wrong"),

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from reference_nodes import locks, textfiles
+from reference_nodes._local import locks, text_files
 from reference_nodes.errors import UsageError
 from reference_nodes.paths import replace_file
 
@@ -28,7 +28,7 @@ HEADER = """\
 def read_options(directory: Path) -> dict[str, Any]:
     """Return the options stored in an identity directory. Raises UsageError for invalid TOML, and OSError."""
     try:
-        return tomllib.loads(textfiles.read(directory / FILE))
+        return tomllib.loads(text_files.read(directory / FILE))
     except FileNotFoundError:
         return {}
     except (ValueError, RecursionError) as error:
@@ -51,7 +51,7 @@ def change_options(directory: Path, changes: Mapping[str, Any], *, anew: bool = 
     with _locked(directory):
         try:
             before = read_options(directory)
-            text = textfiles.read(path) if path.exists() else HEADER
+            text = text_files.read(path) if path.exists() else HEADER
         except UsageError:
             if not anew:
                 raise

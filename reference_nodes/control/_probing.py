@@ -13,12 +13,12 @@ from pathlib import Path
 
 import trio
 
+from dsdpmodels._download import is_from_peers
+from dsdpmodels._memory_check import BESIDE_FOUR, DEFAULT, check_room, wanted
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import _peers
 from dsdpmodels.files.models_store import Q4, locate, quiet
-from dsdpmodels.obtaining import is_from_peers
-from dsdpmodels.room import BESIDE_FOUR, DEFAULT, check_room, wanted
 from dsdproto.registry import Role
 from dsdproto.wire.messages import ModelOffer, PeerReport
 from reference_nodes._display.fetching import ensure_model, read_vocabulary
@@ -48,9 +48,9 @@ from reference_nodes.network._peer_reports import Peer
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.paths import CLIENT_NAME
 from reference_nodes.sessions import NoLeader
+from reference_nodes.text._default_prompts import USUAL
 from reference_nodes.text._on_demand import cluster_model
 from reference_nodes.text.generation import generate
-from reference_nodes.text.usual_prompts import USUAL
 from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import NodeIdentity, NoIdentity, load_identity
 

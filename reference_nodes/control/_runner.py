@@ -11,13 +11,13 @@ from typing import Any, TypeVar
 
 import trio
 
+from dsdpmodels._download import download, obtain_layers
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
-from dsdpmodels.files import served
+from dsdpmodels.files import _served_names
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.scratch import Say, silent
-from dsdpmodels.obtaining import download, obtain_layers
-from dsdpmodels.own.portion import left_beside
+from dsdpmodels.own._stage_memory import left_beside
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes.control import _events as e
@@ -41,7 +41,7 @@ from reference_nodes.control.placement import Room
 from reference_nodes.draft_models import is_here, usual
 from reference_nodes.running import Node
 from reference_nodes.runtime._guarded import Guarded
-from reference_nodes.runtime.holding import LoadedHead, LoadedStage, load_some
+from reference_nodes.runtime._stage_loading import LoadedHead, LoadedStage, load_some
 from reference_nodes.runtime.offers import load_drafter, load_verifier
 
 log = logging.getLogger("dsdp.up")
@@ -181,7 +181,7 @@ class Runner:
         offer = loaded.plan if isinstance(loaded, LoadedHead) else loaded.offer
         if offer.name != request.name:
             raise ModelError(f"the model at {request.location} is named {offer.name}, but {request.name} was requested")
-        served.remember(offer.name, offer.vocabulary_digest, loaded.files)
+        _served_names.remember(offer.name, offer.vocabulary_digest, loaded.files)
         return loaded
 
     async def _stage(self, load: Callable[[], Loaded], location: str) -> e.Model:

@@ -11,16 +11,16 @@ from pathlib import Path
 
 import trio
 
+from dsdpmodels._download import is_from_peers
 from dsdpmodels._vision import shared_encoder
 from dsdpmodels.base import ModelError
+from dsdpmodels.files._digest_cache import note, noted
 from dsdpmodels.files._encoder_names import ENCODER_SUFFIX
 from dsdpmodels.files._modelfile import shared_modelfile
 from dsdpmodels.files._peers import Source, shared_files
 from dsdpmodels.files._store import resolve
-from dsdpmodels.files.known import note, noted
 from dsdpmodels.files.models_store import Q4, locate_some, meant
 from dsdpmodels.files.ollama_models import PREFIX
-from dsdpmodels.obtaining import is_from_peers
 from dsdproto.registry import Feature, Role
 from dsdproto.wire.messages import ManifestRequest
 from reference_nodes._display.progress import say

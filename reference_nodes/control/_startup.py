@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdproto.registry import Role
+from reference_nodes._local.terminal_output import clipped
 from reference_nodes.control._assignment import AS_ASKED, FOUNDER, Part
 from reference_nodes.control._draft_results import WORTH
 from reference_nodes.control._events import ChoosePart, ForecastSpeed, Identify, ModelRequested, Restore, Source, Steps
@@ -20,7 +21,6 @@ from reference_nodes.control._roles import HOLDING, MODEL_ROLES, assign_roles
 from reference_nodes.control._saved_state import Memory
 from reference_nodes.control._settings import DEFAULT_MODEL, UpSettings
 from reference_nodes.control._state import NodeState
-from reference_nodes.plain import clipped
 from reference_nodes.sessions import NoLeader, SessionFailed
 
 LOAD_ERRORS = (ModelError, BackendError, OSError)

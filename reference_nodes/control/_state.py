@@ -8,6 +8,7 @@ from math import ceil, inf
 
 from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_REASON, ModelState, Role
 from dsdproto.wire import messages as m
+from reference_nodes._local.terminal_output import clipped
 from reference_nodes.control._assignment import Part
 from reference_nodes.control._cluster_view import id_text, machines_of, offered_context, to_wire
 from reference_nodes.control._events import ALL, Action, Model, Observed, Save, Say, Steps
@@ -18,7 +19,6 @@ from reference_nodes.control._settings import UpSettings
 from reference_nodes.control.placement import Machine, Reason, Room, Span, Speed, Steward, answers, plan
 from reference_nodes.network._keep_alive import IdleTimers
 from reference_nodes.network._legacy_reports import ACTIVE_S
-from reference_nodes.plain import clipped
 
 
 class NodeState:

@@ -11,13 +11,13 @@ from typing import Any
 
 from dsdproto.registry import ModelState, Role
 from dsdproto.roles.stage import said
+from reference_nodes._local.terminal_output import plain
 from reference_nodes._problems import Problem
 from reference_nodes.control._cluster_view import id_text
 from reference_nodes.control._events import ALL
 from reference_nodes.control._state import NodeState
 from reference_nodes.control.placement import Reason, copies, plan, survival
 from reference_nodes.network._peer_reports import model_listing
-from reference_nodes.plain import plain
 
 VOTERS = 3
 """Minimum number of voters for a majority to remain after one of them fails."""

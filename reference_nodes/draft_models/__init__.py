@@ -11,13 +11,13 @@
 
 from __future__ import annotations
 
+from reference_nodes.draft_models._benchmark import Said, Tried, together
+from reference_nodes.draft_models._local_files import is_here, judged, speaking, text_of
 from reference_nodes.draft_models.candidates import Candidate, candidates
 from reference_nodes.draft_models.forecast import Forward, curve, forecast
 from reference_nodes.draft_models.gains import MOST_DRAFTS, DraftCost, speedup
-from reference_nodes.draft_models.here import is_here, judged, speaking, text_of
 from reference_nodes.draft_models.sizes import Size, size_of, size_of_files
 from reference_nodes.draft_models.survey import Fetch, survey, try_all, usual
-from reference_nodes.draft_models.trial import Said, Tried, together
 
 __all__ = [
     "MOST_DRAFTS", "Candidate", "DraftCost", "Fetch", "Forward", "Said", "Size", "Tried", "candidates",

@@ -19,7 +19,7 @@ from dsdproto._scheduler.estimates import Duration, HitRate
 from dsdproto._scheduler.forward_time import CONTEXT, ForwardTime
 from dsdproto._scheduler.planner import DraftPlanner, find_planner
 from dsdproto.node import NodeMachine
-from dsdproto.policy.pace import QUICK
+from dsdproto.policy._draft_speedup import QUICK
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes.paths import replace_file

@@ -11,12 +11,12 @@ from functools import cache
 from pathlib import Path
 
 from dsdpmodels.base import BackendError, ModelError
-from dsdpmodels.files.hub import described_here
-from dsdpmodels.files.hub_cache import parse_name
+from dsdpmodels.files._hub.cache import parse_name
+from dsdpmodels.files._hub.download import described_here
+from dsdpmodels.files._tokenizer.loader import TokenizerFiles
 from dsdpmodels.files.models_store import Q4, ModelFiles, home, locate_text
-from dsdpmodels.files.tokenizer_files import TokenizerFiles
 from dsdpmodels.files.tokens import vocabulary
-from reference_nodes.draft_models.here import text_of
+from reference_nodes.draft_models._local_files import text_of
 
 MIN_SIMILAR_OVERLAP = 0.95
 """Fraction of the target's tokens that a similar vocabulary has."""

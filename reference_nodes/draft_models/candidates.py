@@ -10,10 +10,18 @@ import re
 from dataclasses import dataclass, replace
 
 from dsdpmodels.files.models_store import Q4, locate, meant
+from reference_nodes.draft_models._local_files import (
+    is_here,
+    is_of_the_hub,
+    judged,
+    published,
+    relatives,
+    rows_of,
+    text_of,
+)
 from reference_nodes.draft_models._vocabularies import Match, compare, fetch_tokenizer
 from reference_nodes.draft_models.estimates import AGREEMENT, acceptance, estimate
 from reference_nodes.draft_models.families import family_of
-from reference_nodes.draft_models.here import is_here, is_of_the_hub, judged, published, relatives, rows_of, text_of
 from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, Size, size_of
 
 ANY = f"smollm2{Q4}"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, replace
 
-from dsdpmodels.choice import LLAMA_CPP, TORCH, is_installed
+from dsdpmodels._engine_selection import LLAMA_CPP, TORCH, is_installed
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,15 +16,15 @@ from pathlib import Path
 import numpy as np
 
 from dsdpmodels._dummy import dummy_for, write_dummy
+from dsdpmodels._engine_selection import LLAMA_CPP, OWN, PROCESSOR, TORCH, Choice, choose
 from dsdpmodels.base import ModelError, TargetBackend, TreeRequest
-from dsdpmodels.choice import LLAMA_CPP, OWN, PROCESSOR, TORCH, Choice, choose
 from dsdpmodels.compute import Compute
 from dsdpmodels.engines import LoadRequest, engine_for
-from dsdpmodels.files.converted import mark_of
+from dsdpmodels.files._gguf.conversion_cache import mark_of
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
+from reference_nodes.draft_models._local_files import judged
 from reference_nodes.draft_models.gains import MOST_DRAFTS
-from reference_nodes.draft_models.here import judged
 from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, Size
 
 ROWS = (2, 4, MOST_DRAFTS)

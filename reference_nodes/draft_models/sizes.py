@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpmodels.files._gguf.conversion_cache import mark_of
+from dsdpmodels.files._hub.cache import parse_name, snapshots_with
 from dsdpmodels.files._store import TEXT_OF, find_part
-from dsdpmodels.files.converted import mark_of
 from dsdpmodels.files.hf_files import read_json
 from dsdpmodels.files.hf_weights import contents
-from dsdpmodels.files.hub_cache import parse_name, snapshots_with
 from dsdpmodels.files.models_store import PULLABLE, Q4, ModelFiles, locate_some, locate_text
 
 FOUR_BITS, HALF, WHOLE = 4.5, 16.0, 32.0

@@ -11,8 +11,8 @@ from collections.abc import Callable, Container, Sequence
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
+from reference_nodes.draft_models._benchmark import Said, Tried, share, try_draft
 from reference_nodes.draft_models.candidates import REPEATS, Candidate, as_drafter, candidates, fetch_tokenizers
-from reference_nodes.draft_models.trial import Said, Tried, share, try_draft
 from reference_nodes.runtime.offers import Say
 
 MOST = 3

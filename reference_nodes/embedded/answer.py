@@ -20,11 +20,11 @@ from reference_nodes.embedded.thread import NodeThread
 from reference_nodes.errors import UsageError
 from reference_nodes.receipts import receipt_of
 from reference_nodes.running import Node
+from reference_nodes.text._output_decoder import Part, Piece, pieces_of
 from reference_nodes.text._reasons import explain
-from reference_nodes.text.answer import Said, open_answer
+from reference_nodes.text._response import Said, open_answer
+from reference_nodes.text._session_stream import Reading
 from reference_nodes.text.parsing import Call, Kind
-from reference_nodes.text.pieces import Part, Piece, pieces_of
-from reference_nodes.text.reading import Reading
 from reference_nodes.text.request import Request
 from reference_nodes.trust import TrustError
 

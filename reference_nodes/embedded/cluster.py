@@ -13,6 +13,7 @@ from weakref import WeakSet
 from dsdproto.registry import MAX_FOLLOWERS
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.parameters import SamplingParameters
+from reference_nodes._lifecycle.renewal import is_invalid, recover
 from reference_nodes.config import asking_config
 from reference_nodes.embedded._messages import ImageSource, with_images
 from reference_nodes.embedded.answer import Answer
@@ -22,11 +23,10 @@ from reference_nodes.errors import UsageError
 from reference_nodes.node import NodeConfig
 from reference_nodes.paths import asking_name
 from reference_nodes.paths import home as usual_home
-from reference_nodes.renewal import is_invalid, recover
-from reference_nodes.text.calls import Wanted
+from reference_nodes.text._structured_output import json_shape, schema_of
+from reference_nodes.text._tool_grammars import Wanted
 from reference_nodes.text.parsing import TOOL_NAME
 from reference_nodes.text.request import DRAFTERS, FOLLOWERS, Request, Tool
-from reference_nodes.text.shapes import json_shape, schema_of
 from reference_nodes.trust import load_identity
 
 LEADER_SECONDS = 10.0

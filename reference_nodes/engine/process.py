@@ -29,20 +29,20 @@ from dsdproto.errors import DsdpError
 from dsdproto.node import NodeMachine
 from dsdproto.policy.windows import AsTheyCome
 from dsdproto.registry import SESSION_ID_BYTES, Method, Role
+from dsdproto.roles._external_verifier import EngineSeats, drafts_after
 from dsdproto.roles.client import Client, Clients
-from dsdproto.roles.engine_seat import EngineSeats, drafts_after
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.sampling import SamplingParameters
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Contract, ModelOffer
 from dsdpsystem._stdin import open_stdin
+from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.client import make_contract
 from reference_nodes.config import config_of
-from reference_nodes.engine.board import WIDTH, Board
+from reference_nodes.engine._shared_drafts import WIDTH, Board
 from reference_nodes.engine.drafts import BEGIN, END, HEAD, REFUSED, SAID
 from reference_nodes.node import open_node
-from reference_nodes.plain import begin_log
 from reference_nodes.running import Node
 
 log = logging.getLogger("dsdp.engine")

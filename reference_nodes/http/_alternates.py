@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from reference_nodes.http.exchange import Sender
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http._asgi import Sender
+from reference_nodes.http._errors import ApiError
 from reference_nodes.http.service import Service
 from reference_nodes.running import Node
 

@@ -6,7 +6,7 @@ from collections import Counter
 
 import trio
 
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http._errors import ApiError
 from reference_nodes.text._callers import Caller
 
 SMALL_BODY = 64 << 10

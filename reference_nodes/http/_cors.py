@@ -6,8 +6,8 @@ from starlette.datastructures import Headers
 from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from reference_nodes.http._generation import IGNORED, TRUNCATED
 from reference_nodes.http.access import Access
-from reference_nodes.http.answering import IGNORED, TRUNCATED
 
 
 class AllowedOriginsMiddleware:

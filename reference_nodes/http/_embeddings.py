@@ -21,15 +21,15 @@ from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
 from dsdpmodels.embedding import EmbeddingModel, Embeddings, InputError, stored_models
 from dsdpmodels.embedding._base import MAX_TEXT_BYTES
 from dsdpmodels.files.models_store import meant
+from reference_nodes.http._asgi import ClientGone, Verbatim, answer_to, compact, read_body, while_connected
+from reference_nodes.http._errors import ApiError, invalid
+from reference_nodes.http._generation import IGNORED, _listed
 from reference_nodes.http._listing import listed
 from reference_nodes.http._retention import parse_duration
-from reference_nodes.http.answering import IGNORED, _listed
-from reference_nodes.http.exchange import ClientGone, Verbatim, answer_to, compact, read_body, while_connected
+from reference_nodes.http._unsupported_fields import LABELS
 from reference_nodes.http.fields import Fields, checked, read_json
-from reference_nodes.http.foreign import LABELS
-from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.http.service import Service
-from reference_nodes.text._lanes import in_lane, lane_for
+from reference_nodes.text._thread_pools import in_lane, lane_for
 
 MAX_TEXTS = 2048
 """Maximum texts per request, as at OpenAI."""

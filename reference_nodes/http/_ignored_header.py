@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from reference_nodes.http._generation import IGNORED, _listed
 from reference_nodes.http._tracking import unread_at_root
-from reference_nodes.http.answering import IGNORED, _listed
-from reference_nodes.http.foreign import LABELS
+from reference_nodes.http._unsupported_fields import LABELS
 
 
 class IgnoredFieldsMiddleware:

@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from reference_nodes.http._errors import invalid
 from reference_nodes.http.fields import Fields, checked
-from reference_nodes.http.refusals import invalid
 from reference_nodes.text._images import DETAILS, ImageFile, decode_inline, files_in, is_url, replace_files
 from reference_nodes.text.request import Request
 

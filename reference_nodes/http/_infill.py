@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from reference_nodes.http.answering import unhurried
+from reference_nodes.http._asgi import Sender
+from reference_nodes.http._errors import invalid
+from reference_nodes.http._generation import unhurried
+from reference_nodes.http._openai_responses import WAITING, event
 from reference_nodes.http.api import Translated
-from reference_nodes.http.exchange import Sender
 from reference_nodes.http.fields import agreed, checked
-from reference_nodes.http.forms import WAITING, event
-from reference_nodes.http.refusals import invalid
 from reference_nodes.http.translation import Translation
-from reference_nodes.text.answer import Answer, Said
+from reference_nodes.text._response import Answer, Said
 from reference_nodes.text.request import Infill, Request
 
 DEFAULT_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}

@@ -13,16 +13,16 @@ from functools import partial
 
 import trio
 
-from dsdpmodels import shelf
+from dsdpmodels import _model_info
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.embedding import EmbeddingModel, stored_models
+from dsdpmodels.files._served_names import served_name
 from dsdpmodels.files.models_store import Q4, locate, meant
-from dsdpmodels.files.served import served_name
 from reference_nodes.draft_models.sizes import FOUR_BITS, size_of, size_of_files
 from reference_nodes.errors import UsageError
 from reference_nodes.http.service import Service
-from reference_nodes.text._lanes import Lane, in_lane
 from reference_nodes.text._on_demand import cluster_model
+from reference_nodes.text._thread_pools import Lane, in_lane
 from reference_nodes.text.catalogue import UNKNOWN_CONTEXT, Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
@@ -88,7 +88,7 @@ async def describe_model(service: Service, name: str | None) -> ListedModel:
 
 def _from_disk(name: str) -> Target | None:
     """Return a tokenizer-only target if the model is on disk. The name may come from a peer, so it is never a path."""
-    for model in shelf.stored():
+    for model in _model_info.stored():
         if served_as(model.name.removesuffix(Q4), [name.removesuffix(Q4)]):
             with suppress(ModelError, BackendError, UsageError, OSError):
                 locate(model.name)  # Otherwise the tokenizer would be downloaded.
@@ -103,7 +103,7 @@ def served_as(stored: str, names: Iterable[str]) -> str | None:
 
 def weight_bytes(models: Iterable[ListedModel]) -> list[int]:
     """Return each model's weight size in bytes according to its configuration, or 0 if unknown. Reads files."""
-    stored = {served_name(each.name): each.name for each in shelf.stored()}
+    stored = {served_name(each.name): each.name for each in _model_info.stored()}
 
     def bytes_of(model: ListedModel) -> int:
         if model.embedding is not None:

@@ -11,15 +11,15 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from dsdpmodels.files.tokens import TooLong
+from reference_nodes.http._asgi import ClientGone, read_body
+from reference_nodes.http._errors import invalid
+from reference_nodes.http._generation import Answering
 from reference_nodes.http._infill import DEFAULT_SAMPLING, Completion, Infilling
 from reference_nodes.http._listing import describe_model
-from reference_nodes.http.answering import Answering
-from reference_nodes.http.exchange import ClientGone, read_body
 from reference_nodes.http.fields import Fields, read_json
-from reference_nodes.http.refusals import invalid
 from reference_nodes.http.service import Service
 from reference_nodes.text._image_encoding import reads_images
-from reference_nodes.text._lanes import in_lane, lane_for
+from reference_nodes.text._thread_pools import in_lane, lane_for
 from reference_nodes.text.vocabulary import Vocabulary
 
 MAX_TOKENIZER_BODY = 1 << 20

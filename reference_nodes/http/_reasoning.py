@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from reference_nodes.http._errors import invalid
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http.fields import Fields, agreed
-from reference_nodes.http.refusals import invalid
 
 SWITCHES = ("enable_thinking", "thinking", "reasoning", "think")
 BUDGETS = (

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from reference_nodes.http._errors import invalid
 from reference_nodes.http.fields import Fields
-from reference_nodes.http.refusals import invalid
 
 MEDIA = frozenset((
     "image", "images", "image_url", "image_data", "multimodal_data", "multi_modal_data", "audio", "audios",

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http._errors import ApiError
 
 OUTSIDE = frozenset((
     "host.docker.internal", "gateway.docker.internal", "kubernetes.docker.internal", "host.containers.internal",

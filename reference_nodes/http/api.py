@@ -6,12 +6,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
-from reference_nodes.http.exchange import EVENTS, Sender
-from reference_nodes.http.forms import event
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http._asgi import EVENTS, Sender
+from reference_nodes.http._errors import ApiError
+from reference_nodes.http._openai_responses import event
 from reference_nodes.http.tools import Call
 from reference_nodes.http.translation import Translation
-from reference_nodes.text.answer import Answer
+from reference_nodes.text._response import Answer
 from reference_nodes.text.request import Request
 
 Write = Callable[[Answer, Request, Sender], Awaitable[None]]

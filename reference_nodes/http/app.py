@@ -18,25 +18,25 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from reference_nodes.http._alternates import LinkHeaderMiddleware
+from reference_nodes.http._asgi import answer_to
 from reference_nodes.http._cors import AllowedOriginsMiddleware
 from reference_nodes.http._embeddings import embedding_routes
+from reference_nodes.http._errors import ApiError, not_asked
+from reference_nodes.http._generation import Answering, write_chat, write_completion
 from reference_nodes.http._ignored_header import IgnoredFieldsMiddleware
+from reference_nodes.http._join_tokens import Inviting
 from reference_nodes.http._listing import ListedModel, all_models, describe_model
 from reference_nodes.http._llama_server import llama_server_routes
+from reference_nodes.http._model_download import Fetching
+from reference_nodes.http._model_selection import list_models, wish_model
+from reference_nodes.http._status_stream import Looking
 from reference_nodes.http.access import origin_not_allowed
-from reference_nodes.http.answering import Answering, write_chat, write_completion
 from reference_nodes.http.api import Api, Plain
 from reference_nodes.http.chat import chat_routes
-from reference_nodes.http.choosing import list_models, wish_model
-from reference_nodes.http.exchange import answer_to
-from reference_nodes.http.fetching import Fetching
 from reference_nodes.http.guests import Reception
 from reference_nodes.http.health import Health
-from reference_nodes.http.inviting import Inviting
-from reference_nodes.http.live import Looking
 from reference_nodes.http.messages import Counted, Counting, Messages
 from reference_nodes.http.ollama import Ollama, OllamaAnswering, OllamaPrompt, model_routes
-from reference_nodes.http.refusals import ApiError, not_asked
 from reference_nodes.http.requests import read_chat, read_completion
 from reference_nodes.http.responses import Responses
 from reference_nodes.http.service import Service

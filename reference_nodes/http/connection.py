@@ -13,7 +13,7 @@ import h11
 import trio
 from starlette.types import ASGIApp, Message, Scope
 
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http._errors import ApiError
 
 log = logging.getLogger("dsdp.http")
 

@@ -8,8 +8,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
+from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._tracking import TrackedObject, track, unread_at_root, unwrap
-from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.text._nesting import deeper_than
 
 Value = TypeVar("Value")

@@ -11,11 +11,11 @@ from starlette.responses import JSONResponse
 from starlette.types import Receive, Scope, Send
 
 from dsdproto.registry import Role
+from reference_nodes._lifecycle.draining import is_leaving
 from reference_nodes.http._alternates import for_client
 from reference_nodes.http._listing import is_loaded
-from reference_nodes.http.live import leader_status
+from reference_nodes.http._status_stream import leader_status
 from reference_nodes.http.service import Service
-from reference_nodes.leaving import is_leaving
 from reference_nodes.running import Node
 from reference_nodes.text.catalogue import AWAY_SECONDS
 

@@ -11,10 +11,10 @@ from itertools import groupby
 from typing import Any
 
 from dsdpmodels.files._chat.normalize import match_results
+from reference_nodes.http._errors import invalid
 from reference_nodes.http._image_parts import IMAGE_TYPES, read_image_list, read_image_part
 from reference_nodes.http._unsupported import SUPPORTED_MEDIA
 from reference_nodes.http.fields import Fields, checked
-from reference_nodes.http.refusals import invalid
 from reference_nodes.http.tools import read_call, read_calls
 from reference_nodes.text._images import Part, content_of
 from reference_nodes.text.request import Message, ResponsePrefix

@@ -12,9 +12,9 @@ from typing import Any
 
 from dsdproto.registry import MAX_LIKELIEST
 from dsdproto.wire.logprobs import UNITS
+from reference_nodes.http._errors import invalid
 from reference_nodes.http.fields import Fields
-from reference_nodes.http.refusals import invalid
-from reference_nodes.text.reading import Judged
+from reference_nodes.text._session_stream import Judged
 from reference_nodes.text.vocabulary import Vocabulary
 
 DIGITS = 4

@@ -8,9 +8,9 @@ from typing import Any
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.parameters import ParameterError
 from dsdproto.wire.parameters import Parameters
+from reference_nodes.http._errors import invalid
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http.fields import Fields, agreed, checked
-from reference_nodes.http.refusals import invalid
 
 REPETITION = {"repetition_penalty": None, "repeat_penalty": 64, "rep_pen": None}
 """Names for the repetition penalty, each with its default window in tokens; None for the whole sequence."""

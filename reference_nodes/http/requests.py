@@ -9,17 +9,17 @@ from dataclasses import replace
 from typing import Any
 
 from dsdproto.sampling.parameters import ParameterError, SamplingParameters
+from reference_nodes.http._errors import ApiError, invalid
+from reference_nodes.http._multiple_choices import MOST
 from reference_nodes.http._reasoning import BUDGETS, read_reasoning
 from reference_nodes.http._retention import with_retention
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import ignored_fields
+from reference_nodes.http._unsupported_fields import HINTS, INSTEAD, LABELS, SAME_ANYWAY, meant
 from reference_nodes.http.fields import Fields, agreed, checked
-from reference_nodes.http.foreign import HINTS, INSTEAD, LABELS, SAME_ANYWAY, meant
 from reference_nodes.http.history import read_conversation
 from reference_nodes.http.logprobs import read_logprobs
 from reference_nodes.http.penalties import PENALTIES, read_parameters
-from reference_nodes.http.refusals import ApiError, invalid
-from reference_nodes.http.several import MOST
 from reference_nodes.http.structured import SHAPES, read_shape
 from reference_nodes.http.tools import read_tools
 from reference_nodes.text.request import Infill, Message, Request

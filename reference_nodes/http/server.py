@@ -19,10 +19,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
 from dsdpsystem._network import write_socket
 from reference_nodes.config import ConfigError
+from reference_nodes.http._asgi import answer_to
 from reference_nodes.http._body_budget import SCOPE_KEY, Reservation
+from reference_nodes.http._errors import ApiError
 from reference_nodes.http.connection import Connection
-from reference_nodes.http.exchange import answer_to
-from reference_nodes.http.refusals import ApiError
 from reference_nodes.network._gate import source_of
 from reference_nodes.network.accepting import accept_all
 from reference_nodes.network.transport import peer_name

@@ -12,12 +12,12 @@ from starlette.types import Scope
 
 from dsdproto.registry import Role
 from reference_nodes.config import ConfigError
+from reference_nodes.http._errors import ApiError
 from reference_nodes.http.access import Access
 from reference_nodes.http.app import make_app
 from reference_nodes.http.guests import Reception
 from reference_nodes.http.metrics import Metrics
 from reference_nodes.http.options import EVERYWHERE, LOOPBACK, HttpOptions, usual_addresses
-from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.server import open_listeners, serve_app
 from reference_nodes.http.service import Service
 from reference_nodes.network.interfaces import InterfaceError

@@ -9,12 +9,12 @@ import json
 from dataclasses import replace
 
 from dsdproto.registry import MAX_GRAMMAR, GrammarKind
+from reference_nodes.http._errors import invalid
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http.fields import Fields, checked
-from reference_nodes.http.refusals import invalid
 from reference_nodes.text._gbnf import GbnfError
 from reference_nodes.text._lark import as_lark
-from reference_nodes.text.shapes import Shape, choice_shape, json_shape, regex_shape
+from reference_nodes.text._structured_output import Shape, choice_shape, json_shape, regex_shape
 
 FORMATS = ("text", "json_object", "json_schema", "regex", "grammar")
 TEXTS = {"regex": "regex", "guided_regex": "regex", "grammar": "grammar", "grammar_string": "grammar",

@@ -6,17 +6,17 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from reference_nodes.http._asgi import Verbatim
+from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import skip_tool
-from reference_nodes.http.exchange import Verbatim
 from reference_nodes.http.fields import Fields
-from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.text._nesting import deeper_than
-from reference_nodes.text.calls import Wanted
+from reference_nodes.text._reasoning import thought_and_text
+from reference_nodes.text._tool_grammars import Wanted
 from reference_nodes.text.parsing import CALLS, THINK, THOUGHTS, TOOL_NAME, Calls, Reader
 from reference_nodes.text.parsing import Call as Call
 from reference_nodes.text.request import Tool
-from reference_nodes.text.thoughts import thought_and_text
 
 NAME = TOOL_NAME
 DEEP = 64

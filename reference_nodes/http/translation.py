@@ -10,12 +10,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._image_parts import is_inline_image
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import ignored_fields
 from reference_nodes.http.fields import Fields, agreed, checked
 from reference_nodes.http.history import is_text
-from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.http.requests import Request, read_chat, read_completion
 
 PLACE = re.compile(r"[.\[]|$")

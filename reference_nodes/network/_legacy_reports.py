@@ -23,10 +23,10 @@ from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_NEIGHBOURS, MAX_
 from dsdproto.wire import messages as m
 from dsdproto.wire.schema import validate
 from reference_nodes._display.status_view import StatusView
+from reference_nodes._local.terminal_output import clipped
+from reference_nodes._local.text_files import from_json
 from reference_nodes.network._own_report import leader_load
 from reference_nodes.network.link import Link
-from reference_nodes.plain import clipped
-from reference_nodes.textfiles import from_json
 
 POLL_INTERVAL_S = 2.0
 MAX_BYTES_PER_S = 20_000

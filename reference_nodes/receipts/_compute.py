@@ -6,10 +6,10 @@ import re
 import sys
 from dataclasses import replace
 
-from dsdpmodels.choice import EXTRAS, ON_WINDOWS, is_installed
+from dsdpmodels._engine_selection import EXTRAS, ON_WINDOWS, is_installed
 from dsdpmodels.compute import LATEST_PACKING, PACKING_CLASS, Compute
 from dsdpmodels.engines import LLAMA_CPP
-from dsdpmodels.files.hub_cache import Q4
+from dsdpmodels.files._hub.cache import Q4
 from dsdpsystem._install import install_command
 from reference_nodes.receipts.document import Receipt
 from reference_nodes.receipts.replay import CannotCheck

@@ -22,9 +22,9 @@ from dsdproto.roles.work import (
 )
 from dsdproto.sampling.grammar import GrammarEngine
 from dsdproto.wire.messages import Contract
+from reference_nodes.runtime._draft_constraints import Followers
 from reference_nodes.runtime._execution import Samplers, run_batch, update_cache
-from reference_nodes.runtime._recalling import MAX_MATCH_TOKENS, ContextLookup, Recall
-from reference_nodes.runtime.following import Followers
+from reference_nodes.runtime._history_bias import MAX_MATCH_TOKENS, ContextLookup, Recall
 
 
 class DraftExecutor:

@@ -28,7 +28,7 @@ from dsdpmodels.parts import Assists, TakesHelp
 from dsdproto._images import ImageToken
 from dsdproto.errors import LocalError
 from dsdproto.registry import STATE_BLOCK
-from dsdproto.roles.judging import judged
+from dsdproto.roles._tree_verification import judged
 from dsdproto.roles.work import (
     Child,
     ExportItem,

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from reference_nodes.text._output_decoder import Pieces
+from reference_nodes.text._reasoning import LAST
 from reference_nodes.text.constraint import binds_calls
 from reference_nodes.text.parsing import Reader
-from reference_nodes.text.pieces import Pieces
 from reference_nodes.text.request import Request
-from reference_nodes.text.thoughts import LAST
 from reference_nodes.text.vocabulary import Vocabulary
 
 

@@ -6,9 +6,9 @@ import re
 from collections.abc import Sequence
 
 from dsdpmodels.files._chat.segments import Content, Markup, Output, Segment
+from reference_nodes.text._reasoning import LAST, is_thinking
 from reference_nodes.text.parsing import THINK, ThoughtForm
 from reference_nodes.text.request import Message, ResponsePrefix
-from reference_nodes.text.thoughts import LAST, is_thinking
 from reference_nodes.text.vocabulary import Vocabulary
 
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection
 import trio
 
 from dsdpmodels.embedding import is_in_use
+from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._names import spellings
-from dsdpmodels.files.hub_cache import parse_name
 from dsdpmodels.files.models_store import Q4, meant
 from dsdpmodels.files.ollama_models import PREFIX
 from dsdproto.registry import ModelState, Role

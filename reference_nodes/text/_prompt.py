@@ -18,8 +18,8 @@ from reference_nodes.text._continuation import continue_prompt, with_typed_outpu
 from reference_nodes.text._image_prompt import image_prompt
 from reference_nodes.text._images import files_in, fit_contract, images_in, num_image_tokens, without_images
 from reference_nodes.text._infill import infill_prompt
+from reference_nodes.text._tool_grammars import told
 from reference_nodes.text._truncation import truncate
-from reference_nodes.text.calls import told
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.prompt_files import Prompt

@@ -16,8 +16,8 @@ from functools import partial
 import trio
 
 from dsdpmodels.base import BackendError
+from dsdpmodels.files._served_names import alias
 from dsdpmodels.files.models_store import Q4, ModelError, meant
-from dsdpmodels.files.served import alias
 from dsdproto.policy._bounds import forget_departed
 from dsdproto.registry import Role
 from dsdproto.sampling.grammar import TableEngine

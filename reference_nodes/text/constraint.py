@@ -19,13 +19,13 @@ from dsdpmodels.grammar import OverBudget, check_grammar, reason_of
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError
 from dsdproto.wire.parameters import Parameters
-from reference_nodes.text.calls import shape_of_calls, shapes_of_tools
+from reference_nodes.text._reasoning import is_thinking
+from reference_nodes.text._structured_output import STRICT, Shape, behind_thought
+from reference_nodes.text._tool_grammars import shape_of_calls, shapes_of_tools
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.keywords import schemas_in
 from reference_nodes.text.request import Request
-from reference_nodes.text.shapes import STRICT, Shape, behind_thought
-from reference_nodes.text.thoughts import is_thinking
 from reference_nodes.text.vocabulary import Vocabulary
 
 Part = TypeVar("Part")

@@ -18,15 +18,15 @@ from dsdproto.wire.messages import Contract
 from reference_nodes.client import PATIENCE, Session, end_session, open_session
 from reference_nodes.node import Node
 from reference_nodes.receipts import receipt_of
-from reference_nodes.text.figures import Generation as Generation
-from reference_nodes.text.figures import Stall as Stall
-from reference_nodes.text.figures import drafter_list as drafter_list
-from reference_nodes.text.figures import finish_name as finish_name
-from reference_nodes.text.figures import ratio as ratio
-from reference_nodes.text.figures import summary as summary
+from reference_nodes.text._output_decoder import Piece, Stream, pieces_of
+from reference_nodes.text._session_stats import Generation as Generation
+from reference_nodes.text._session_stats import Stall as Stall
+from reference_nodes.text._session_stats import drafter_list as drafter_list
+from reference_nodes.text._session_stats import finish_name as finish_name
+from reference_nodes.text._session_stats import ratio as ratio
+from reference_nodes.text._session_stats import summary as summary
+from reference_nodes.text._session_stream import Reading, Said
 from reference_nodes.text.parsing import Kind
-from reference_nodes.text.pieces import Piece, Stream, pieces_of
-from reference_nodes.text.reading import Reading, Said
 
 News = Callable[[Waiting | None], None]
 """Callback for changes in a session's queue or prefill status; None means that it is no longer waiting."""

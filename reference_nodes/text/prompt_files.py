@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from reference_nodes._local.text_files import TextError, from_json, lines, read, table
 from reference_nodes.errors import UsageError
-from reference_nodes.textfiles import TextError, from_json, lines, read, table
 
 FIELDS = ("prompt", "question", "instruction", "text", "query", "input", "content")
 """Field names that may hold the prompt. ``prompt`` always wins; without it, exactly one of the others must be set."""

@@ -9,8 +9,8 @@ from typing import Any, Literal
 from dsdproto.sampling.parameters import SamplingParameters
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.client import LEADER_WAIT, PATIENCE
-from reference_nodes.text.calls import Wanted
-from reference_nodes.text.shapes import Shape
+from reference_nodes.text._structured_output import Shape
+from reference_nodes.text._tool_grammars import Wanted
 
 DRAFTERS = 8
 FOLLOWERS = 1

@@ -8,13 +8,13 @@ from typing import Any
 
 from dsdpmodels.files._chat.segments import Content, Segment
 from dsdpmodels.files._modelfile import read_modelfile
+from dsdpmodels.files._served_names import recall
 from dsdpmodels.files.models_store import ModelError, ModelFiles, Progress, locate_text, quiet
-from dsdpmodels.files.served import recall
 from dsdpmodels.files.tokens import Text, TooLong, vocabulary_of
 from dsdproto.testmodel import EOS, TestModel
 from reference_nodes.errors import UsageError
+from reference_nodes.text._output_decoder import Stream as Stream
 from reference_nodes.text.parsing import Dialect, dialect_of
-from reference_nodes.text.pieces import Stream as Stream
 from reference_nodes.text.prompt_files import Prompt
 
 

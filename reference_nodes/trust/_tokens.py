@@ -24,7 +24,7 @@ from cryptography import x509
 from dsdproto.identity import JoinToken, node_id_of
 from dsdproto.registry import Role
 from dsdpsystem._files import inherit_owner
-from reference_nodes import locks
+from reference_nodes._local import locks
 from reference_nodes.paths import publish_directory, replace_file
 from reference_nodes.trust._limits import Roles
 from reference_nodes.trust.authority import NODE_LIFETIME, Cluster, issue

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dsdproto.identity import IdentityError, node_id_text, parse_node_id
 from dsdpsystem._files import inherit_owner
-from reference_nodes import locks
+from reference_nodes._local import locks
 from reference_nodes.paths import replace_file
 from reference_nodes.trust._tokens import fleet_tokens
 from reference_nodes.trust.authority import Cluster

@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from dsdproto.identity import REVOKED_CONTEXT, revoked_payload, sign
 from dsdproto.registry import MAX_REVOKED
-from reference_nodes import locks
+from reference_nodes._local import locks
+from reference_nodes._local.text_files import from_json
 from reference_nodes.paths import replace_file
-from reference_nodes.textfiles import from_json
 from reference_nodes.trust._lists import (
     FILE,
     FIRST_EPOCH,

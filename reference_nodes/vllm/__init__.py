@@ -13,7 +13,7 @@ module             purpose                                    where it is loaded
 ``custom_class``   the same for vLLM 0.32 and 0.33            worker
 ``drafting``       the node behind both, and its thread       worker
 ``requests``       converts vLLM requests for the protocol    worker
-``choice``         the coupled rule in torch integers         worker
+``_sampling``      the coupled rule in torch integers         worker
 =================  =========================================  ==========================
 """
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 from numba import njit
 
-from reference_nodes.engine.board import BASE, COUNT, SERIAL, TOKENS, WIDTH
+from reference_nodes.engine._shared_drafts import BASE, COUNT, SERIAL, TOKENS, WIDTH
 from reference_nodes.engine.drafts import HISTORY
 
 
@@ -24,7 +24,8 @@ def match(
     tokens: np.ndarray,
     found: np.ndarray,
 ) -> int:
-    """Like :func:`reference_nodes.engine.board.drafts_in`. Fills one row per request with drafts; returns their count.
+    """Like :func:`reference_nodes.engine._shared_drafts.drafts_in`. Fills one row per request with drafts; returns
+    their count.
 
     :param board: int32 [board slots, TOKENS + WIDTH].
     :param serials: int64 [board slots], the serial number of the session that owns each slot.

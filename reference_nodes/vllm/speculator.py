@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from vllm.v1.worker.gpu.spec_decode.speculator import BaseSpeculator
 
-from reference_nodes.engine.board import BASE, COUNT, TOKENS, WIDTH
+from reference_nodes.engine._shared_drafts import BASE, COUNT, TOKENS, WIDTH
 from reference_nodes.engine.drafts import HISTORY
 from reference_nodes.vllm.drafting import Drafting, Said, drafting_for
 from reference_nodes.vllm.options import options_of
@@ -156,7 +156,7 @@ def _said(requests: Sequence[str], news: torch.Tensor, ready: Any) -> Said:
 def drafts_on_device(
     chains: torch.Tensor, ends: torch.Tensor, history: torch.Tensor, fillers: torch.Tensor, window: torch.Tensor
 ) -> torch.Tensor:
-    """Like :func:`reference_nodes.engine.board.drafts_in`, but on the device. All tensors are int64.
+    """Like :func:`reference_nodes.engine._shared_drafts.drafts_in`, but on the device. All tensors are int64.
 
     :param chains: each request's draft chain: the position of its first token (BASE), its COUNT and its TOKENS.
     :param ends: the current length of each sequence.

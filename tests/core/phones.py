@@ -14,7 +14,7 @@ from typing import Any
 from dsdplab.simulator.plan.acceptance import IidProcess
 from dsdplab.simulator.plan.oracle import VOCABULARY, DraftOracle, prompt_of, seed_of, token_at, walk
 from dsdplab.simulator.world import SimLink, SimNode, World
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto.effects import Computed, Received
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
@@ -171,14 +171,14 @@ class Home:
         self.ends: dict[bytes, Completed] = {}
         self.links: dict[str, SimLink] = {}
         offers = [_offer(Role.VERIFIER, "target"), *[_offer(Role.DRAFTER, "draft")] * (own is not None)]
-        machine = NodeMachine(madeup.hello(SERVER, [Role.LEADER, *[Role(each.role) for each in offers]], offers))
+        machine = NodeMachine(_testing.hello(SERVER, [Role.LEADER, *[Role(each.role) for each in offers]], offers))
         self.leader = machine.roles[Role.LEADER] = Leader(LeaderConfig(**config), machine.channel)
         machine.roles[Role.VERIFIER] = Verifier(VerifierConfig(offers[0]))
         node = SimNode(SERVER, machine, {Role.VERIFIER: (Timed(Model(target, luck).verify), lambda work: 0.0)})
         if own is not None:
             self._let_draft(node, own)
         self.world.add(node)
-        asking = NodeMachine(madeup.hello(CLIENT, [Role.CLIENT], []), {Role.CLIENT: self.clients})
+        asking = NodeMachine(_testing.hello(CLIENT, [Role.CLIENT], []), {Role.CLIENT: self.clients})
         self.world.add(SimNode(CLIENT, asking, on_deliver=self._deliver))
         self.connect(CLIENT, 0.0)
 
@@ -188,7 +188,7 @@ class Home:
 
     def join(self, name: str, device: Device, rtt: float = 0.005, guest: bool = True, **config: Any) -> Home:
         """Add a drafter. A browser drafter expands one node per step."""
-        hello = madeup.hello(name, [Role.DRAFTER], [_offer(Role.DRAFTER, "draft")])
+        hello = _testing.hello(name, [Role.DRAFTER], [_offer(Role.DRAFTER, "draft")])
         node = SimNode(name, NodeMachine(hello), guest=guest)
         self._let_draft(node, device, **({} if device is NATIVE else {"expansions": 1}) | config)
         self.world.add(node)
@@ -202,9 +202,9 @@ class Home:
         """Open a session. The n-th session has the same random draws in every cluster."""
         number, node = len(self.blocks), self.world.nodes[CLIENT]
         session, link = number.to_bytes(16, "big"), self.links[CLIENT].ends[0][1]
-        contract = madeup.contract(prompt_of(prompt), tokens, (VOCABULARY, DIGEST), seed=seed_of(number, prompt))
+        contract = _testing.contract(prompt_of(prompt), tokens, (VOCABULARY, DIGEST), seed=seed_of(number, prompt))
         contract = replace(contract, sampling=replace(contract.sampling, temperature=1 << 16))
-        client = Client(session, contract, drafters, True, guest=guest and madeup.node_id(guest))
+        client = Client(session, contract, drafters, True, guest=guest and _testing.node_id(guest))
         self.blocks[session] = []
         effects = self.clients.open(client, link, node.machine.channel(link))
         node.perform(node.machine.perform(Role.CLIENT, effects, self.world.now))

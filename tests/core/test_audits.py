@@ -12,7 +12,7 @@ import pytest
 
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
-from dsdproto.roles.leader.audit_book import MOST_TOKENS
+from dsdproto.roles.leader._audit_queue import MOST_TOKENS
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.messages import Assign, Followed, Verdict
 from tests.cluster import contract

@@ -8,8 +8,8 @@ from dsdplab.simulator.world import ALL_FEATURES
 from dsdproto.policy.shared_prefixes import SharedPrefixes
 from dsdproto.registry import STATE_BLOCK, Feature, Role
 from dsdproto.roles.client import Client
+from dsdproto.roles.verifier._prefix_reuse import Memory
 from dsdproto.roles.verifier.cache import PrefixCache
-from dsdproto.roles.verifier.memory import Memory
 from dsdproto.roles.work import CacheLayout
 from tests.cluster import Cluster, contract
 

@@ -17,8 +17,8 @@ from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, LinkDown, Received, Refuse, 
 from dsdproto.node import NodeMachine
 from dsdproto.policy.windows import AsTheyCome
 from dsdproto.registry import ErrorCode, Method, Role
+from dsdproto.roles._external_verifier import EngineSeats, drafts_after
 from dsdproto.roles.client import Client, Clients, Completed, SessionItem
-from dsdproto.roles.engine_seat import EngineSeats, drafts_after
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.session import chain_of

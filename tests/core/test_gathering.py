@@ -6,7 +6,7 @@ import pytest
 
 from dsdplab.simulator.world import ALL_FEATURES
 from dsdproto.effects import Compute, Computed, Effect, LinkUp, Received, Send, SetTimer, TimerFired
-from dsdproto.policy.gathering import SLACK, patience
+from dsdproto.policy._batch_delay import SLACK, patience
 from dsdproto.registry import Role
 from dsdproto.roles.verifier import BEGIN, Verifier, VerifierConfig
 from dsdproto.roles.work import VerifyDone, Walked

@@ -7,7 +7,7 @@ from importlib import import_module
 import pytest
 
 from dsdproto.effects import LOCAL_NEAR, Effect, Send
-from dsdproto.policy.pace import Pace
+from dsdproto.policy._draft_speedup import Pace
 from dsdproto.policy.routing import ShortestQueue
 from dsdproto.policy.shared_prefixes import SharedPrefixes
 from dsdproto.registry import Role

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsdproto.policy.pace import Mean, Pace
-from dsdproto.policy.worth import Worth
+from dsdproto.policy._draft_speedup import Mean, Pace
+from dsdproto.policy._drafter_backoff import Worth
 
 DRAFTERS = frozenset({3})
 

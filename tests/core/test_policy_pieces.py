@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dsdproto.policy._prefill_chunking import LEAST, MOST_ALONE, MOST_SECONDS, Pieces
 from dsdproto.policy.batching import PREFILL_CHUNK
-from dsdproto.policy.pieces import LEAST, MOST_ALONE, MOST_SECONDS, Pieces
 
 
 def read(pieces: Pieces, positions: int, forward: float, row: float, others: bool = True) -> list[float]:

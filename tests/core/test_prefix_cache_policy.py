@@ -5,8 +5,8 @@ import random
 import pytest
 
 from dsdproto.registry import Role
+from dsdproto.roles.verifier._prefix_reuse import Memory
 from dsdproto.roles.verifier.cache import KEPT_SECONDS
-from dsdproto.roles.verifier.memory import Memory
 from dsdproto.roles.work import CacheLayout
 from tests.cluster import Cluster, contract
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dsdproto.effects import Compute, Computed, SetTimer, TimerFired
-from dsdproto.roles.verifier.reading import OPENS, OPENS_WITHIN
+from dsdproto.roles.verifier._prefill_tail import OPENS, OPENS_WITHIN
 from dsdproto.roles.work import GrammarDone, PrefillItem, VerifyDone, VerifyWork
 from dsdproto.wire.messages import Assigned
 from tests.core.test_parameters import OPENED, Asked

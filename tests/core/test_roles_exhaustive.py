@@ -16,7 +16,7 @@ from dsdproto.effects import Computed, LinkDown, LinkUp, Refuse, TimerFired
 from dsdproto.errors import LocalError
 from dsdproto.invariants import check_node
 from dsdproto.node import NodeMachine
-from dsdproto.policy.following import Following
+from dsdproto.policy._followers import Following
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader, LeaderConfig

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from dsdplab.simulator.parts import rows_in
-from dsdproto.policy.abreast import abreast
+from dsdplab.simulator._split_model import rows_in
+from dsdproto.policy._micro_batching import abreast
 from dsdproto.registry import Role
 from dsdproto.roles.head import Head
 from dsdproto.roles.work import LayersWork, VerifyWork

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dsdpmodels.pretended import Device, PretendedTarget
+from dsdpmodels._testmodel.latency import Device, PretendedTarget
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.testmodel import TestModel

@@ -15,10 +15,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dsdplab.simulator.world import ALL_FEATURES, SimLink
-from dsdproto.policy.following import Following, Place
+from dsdproto.policy._followers import Following, Place
 from dsdproto.registry import CommitProfile, ErrorCode, Role
 from dsdproto.roles.leader import LeaderConfig
-from dsdproto.roles.leader.following import abreast
+from dsdproto.roles.leader._followers import abreast
 from dsdproto.roles.verifier import Verifier
 from dsdproto.roles.verifier.followers import Followers
 from dsdproto.roles.work import VerifyWork

@@ -17,13 +17,13 @@ from dsdproto.policy.shared_prefixes import KEPT, SharedPrefixes
 from dsdproto.policy.transfer import Transferring
 from dsdproto.registry import STATE_BLOCK, Role
 from dsdproto.roles.verifier import Verifier, VerifierConfig
+from dsdproto.roles.verifier._kv_transfer import Exchange
 from dsdproto.roles.verifier.cache import common
-from dsdproto.roles.verifier.exchange import Exchange
 from dsdproto.roles.work import VerifyDone
 from dsdproto.session import chain_of
-from dsdproto.state import taker
+from dsdproto.state import _receiver
+from dsdproto.state._receiver import ABSENT
 from dsdproto.state.names import block_names
-from dsdproto.state.taker import ABSENT
 from dsdproto.wire.messages import Assign, Contract, Fetch, Held, Part
 from tests.cluster import contract, hello, offer
 from tests.core.test_sessions_following import prompt
@@ -222,7 +222,7 @@ def test_a_verifier_gives_what_the_domain_can_name_and_nothing_else(
 @pytest.mark.parametrize("room", [8, 1000])
 def test_a_front_is_found_behind_a_long_text_of_ones_own(monkeypatch: pytest.MonkeyPatch, room: int) -> None:
     """The last blocks are requested first and the sender has none. That must not exhaust memory or end the fetch."""
-    monkeypatch.setattr(taker, "PORTION", 4 * FORM.block_bytes)
+    monkeypatch.setattr(_receiver, "PORTION", 4 * FORM.block_bytes)
     exchange = Exchange(FORM, Transferring(most_bytes=room * FORM.block_bytes))
     terms, holder = contract((*SYSTEM, *prompt(200 * STATE_BLOCK))), hello("holder", [Role.VERIFIER], [])
     session = SimpleNamespace(key=(1, 1), chain=chain_of(terms), cached=0, covered=0, scope=b"s" * 32)

@@ -9,8 +9,8 @@ import pytest
 
 from dsdplab.simulator.world import ALL_FEATURES
 from dsdproto.registry import CommitProfile, Feature, Role
+from dsdproto.roles._pipeline_stages import Group
 from dsdproto.roles.client import Failed
-from dsdproto.roles.group import Group
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.work import SeatWork

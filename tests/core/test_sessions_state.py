@@ -16,10 +16,10 @@ from dsdproto.policy.transfer import Transferring
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.verifier import Verifier, VerifierConfig
-from dsdproto.roles.verifier.exchange import Exchange
+from dsdproto.roles.verifier._kv_transfer import Exchange
 from dsdproto.roles.work import VerifyDone
 from dsdproto.session import chain_of
-from dsdproto.state import taker
+from dsdproto.state import _receiver
 from dsdproto.state.names import TM1_LAYOUT, Form, block_names
 from dsdproto.wire.messages import Assign, Done, Error, Fetch, Grant, Held, Part, Release
 from tests.cluster import contract, hello, offer
@@ -165,7 +165,7 @@ def test_who_gives_wrong_state_is_not_asked_again() -> None:
         if work.export is None or done.exported is None:
             return done
         block = bytes(len(done.exported[0]))
-        return replace(done, exported=(block, taker.hashlib.sha256(block).digest()))
+        return replace(done, exported=(block, _receiver.hashlib.sha256(block).digest()))
 
     here.world.nodes["one"].run[Role.VERIFIER] = (lies, here.world.nodes["one"].run[Role.VERIFIER][1])
     here.moved(contract(prompt(LENGTH), max_tokens=300))
@@ -204,7 +204,7 @@ def no_token_changes(data: st.DataObject) -> None:
 
     here.on_way = on_way
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(taker, "PORTION", data.draw(st.sampled_from([1 << 14, 1 << 24])))
+        patch.setattr(_receiver, "PORTION", data.draw(st.sampled_from([1 << 14, 1 << 24])))
         here.moved(contract(prompt(data.draw(st.integers(300, 900))), max_tokens=150))
 
 
@@ -239,7 +239,7 @@ def test_a_holder_that_stops_in_the_middle_is_replaced_by_the_next_source() -> N
         (asked,) = [effect.message for effect in exchange.out if isinstance(effect, Send)]
         wanted = [asked.names[at : at + 32] for at in range(0, len(asked.names), 32)]
         assert wanted == list(names[::-1])[0 if link == 10 else 2 :]
-        digests = b"".join(taker.hashlib.sha256(blocks[name]).digest() for name in wanted)
+        digests = b"".join(_receiver.hashlib.sha256(blocks[name]).digest() for name in wanted)
         exchange.received(Received(link, 1, Held(digests=digests)), (), 0.1)
         for number, name in enumerate(wanted[:count]):
             exchange.received(Received(link, 1, Part(offset=4096 * number, data=blocks[name])), (), 0.2)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from dsdproto._testing import contract, hello
 from dsdproto._verifiers import MemberTag, Verifiers
 from dsdproto.effects import Compute, Computed, Effect, LinkUp, Received, Refuse, Send, Show
-from dsdproto.madeup import contract, hello
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.verifier import Verifier, VerifierConfig

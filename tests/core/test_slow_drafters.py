@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto._scheduler.tuning import SESSIONS_PER_DRAFTER
 from dsdproto.effects import LOCAL_NEAR, Received, Show
 from dsdproto.registry import ErrorCode, Role
@@ -175,7 +175,7 @@ def test_no_block_of_another_session_names_a_guest() -> None:
     home.world.log.clear()
     home.ask(20)
     named = {entry.node_id for block in sent(home, CLIENT, Block) for entry in block.drafters or ()}
-    assert named == {madeup.node_id(SERVER)}
+    assert named == {_testing.node_id(SERVER)}
 
 
 def test_a_guest_is_nothing_but_a_drafter_whatever_it_says() -> None:
@@ -201,7 +201,7 @@ def test_totals_keep_members_and_the_last_guests(monkeypatch: pytest.MonkeyPatch
     home = Home(LARGE, NATIVE)
     for name in "abc":
         home.join(name, TAB).ask(8, name)
-    assert set(home.leader.totals.drafters) == set(map(madeup.node_id, (SERVER, "b", "c")))
+    assert set(home.leader.totals.drafters) == set(map(_testing.node_id, (SERVER, "b", "c")))
 
 
 def test_a_drafter_reads_a_long_prompt_that_follows_a_very_short_answer() -> None:

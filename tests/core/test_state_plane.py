@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 
 from dsdproto.errors import PeerError
 from dsdproto.registry import DIGEST_BYTES, ErrorCode
-from dsdproto.state import holder, taker
-from dsdproto.state.holder import Holder
+from dsdproto.state import _receiver, _sender
+from dsdproto.state._receiver import Portion, Taker
+from dsdproto.state._sender import Holder
 from dsdproto.state.names import TM1_LAYOUT, Form, block_names, kv_layout, root_name
-from dsdproto.state.taker import Portion, Taker
 from dsdproto.testmodel import CONTEXT_START, advance, state_row
 from dsdproto.wire.messages import Fetch, Grant, Held, Part
 
@@ -138,9 +138,9 @@ def test_right_blocks_or_none(data: st.DataObject) -> None:
     gone = data.draw(st.sampled_from([1 << 30, 1, 3, 9]))
     damage, cut = data.draw(st.none() | st.integers(1, 9)), data.draw(st.none() | st.integers(1, 9))
     with pytest.MonkeyPatch.context() as patch:  # so that there are several portions, and grants
-        patch.setattr(taker, "PORTION", data.draw(st.sampled_from([1, 300_000, 1 << 24])))
-        patch.setattr(taker, "WINDOW", data.draw(st.sampled_from([2, 40_000, 1 << 22])) if size == 100 else 1 << 22)
-        patch.setattr(holder, "KEPT", data.draw(st.sampled_from([0, 200_000, 1 << 24])))
+        patch.setattr(_receiver, "PORTION", data.draw(st.sampled_from([1, 300_000, 1 << 24])))
+        patch.setattr(_receiver, "WINDOW", data.draw(st.sampled_from([2, 40_000, 1 << 22])) if size == 100 else 1 << 22)
+        patch.setattr(_sender, "KEPT", data.draw(st.sampled_from([0, 200_000, 1 << 24])))
         pair = Pair(blocks, size, held)
         pair.keeps = True
         error = pair.run(gone, damage, cut)
@@ -217,7 +217,7 @@ def test_a_digest_for_each_name() -> None:
 def test_a_holder_bounds_transfers_and_never_takes_a_grant_back() -> None:
     side = Holder()
     fetch = Fetch(names=bytes(DIGEST_BYTES), until=10)
-    for channel in range(holder.MOST):
+    for channel in range(_sender.MOST):
         side.fetch((1, channel), fetch, 0.0)
     with pytest.raises(PeerError) as caught:
         side.fetch((2, 1), fetch, 0.0)

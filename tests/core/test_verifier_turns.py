@@ -8,9 +8,9 @@ from collections.abc import Collection
 from dsdproto.effects import Key
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.batching import Fifo
+from dsdproto.roles.verifier._task_selection import Task, next_task
 from dsdproto.roles.verifier.followers import PIECE, QUIET, Followers
 from dsdproto.roles.verifier.session import Session
-from dsdproto.roles.verifier.turns import Task, next_task
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Verify
 from tests.cluster import contract

@@ -17,13 +17,13 @@ import httpx
 import pytest
 
 from reference_nodes.http import HttpSide
+from reference_nodes.http._asgi import MAX_BODY
+from reference_nodes.http._errors import ApiError, not_asked
 from reference_nodes.http.api import Api
 from reference_nodes.http.app import CHAT, COMPLETION, make_app
-from reference_nodes.http.exchange import MAX_BODY
 from reference_nodes.http.fields import read_json
 from reference_nodes.http.messages import Counted, Messages
 from reference_nodes.http.ollama import Ollama, OllamaPrompt
-from reference_nodes.http.refusals import ApiError, not_asked
 from reference_nodes.http.responses import Responses
 from reference_nodes.text._infill import FAMILIES
 from reference_nodes.text._prompt import length_of, prompt_of

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import trio
 
-from dsdpmodels import shelf
-from dsdpmodels.files.hub_cache import SHORT
+from dsdpmodels import _model_info
+from dsdpmodels.files._hub.cache import SHORT
 from dsdpmodels.files.models_store import PULLABLE
-from reference_nodes.http import answering, choosing, serving
-from reference_nodes.leaving import leave
+from reference_nodes._lifecycle.draining import leave
+from reference_nodes.http import _generation, _model_selection, serving
 from reference_nodes.text.catalogue import Catalogue, Target
 from tests.http.test_http_programs import CHAT, HELLO, ask, served
 from tests.live import TARGET, Town, in_trio
@@ -52,7 +52,7 @@ async def test_models_are_listed_and_looked_at_without_being_loaded(
     town: Town, waiting: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = write_parrot(tmp_path / OTHER, ["Hi"])
-    monkeypatch.setattr(shelf, "stored", lambda: [shelf.Stored(str(folder), 0, folder)])
+    monkeypatch.setattr(_model_info, "stored", lambda: [_model_info.Stored(str(folder), 0, folder)])
     async with served(town) as (node, side):
         node.upkeep = kept = Kept(TARGET, [OTHER, "third"])
 
@@ -83,13 +83,13 @@ async def test_models_are_listed_and_looked_at_without_being_loaded(
 async def test_who_waits_for_a_model_holds_up_nobody_and_can_hang_up(
     town: Town, waiting: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(answering, "HUGE_BYTES", 0)
+    monkeypatch.setattr(_generation, "HUGE_BYTES", 0)
     async with served(town) as (node, side):
         node.upkeep = Kept(TARGET, [OTHER])
         body = json.dumps({"model": OTHER, "messages": [HELLO]}).encode()
         streams = []
         with trio.fail_after(60):
-            for _ in range(answering.HUGE_AT_ONCE + 1):
+            for _ in range(_generation.HUGE_AT_ONCE + 1):
                 streams.append(await trio.open_tcp_stream("127.0.0.1", int(side.address.rpartition(":")[2])))
                 head = f"POST {CHAT} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
                 await streams[-1].send_all(head.encode() + body)
@@ -116,7 +116,7 @@ async def test_only_the_owner_changes_the_clusters_model(town: Town) -> None:
 
 
 def test_every_short_name_is_suggested() -> None:
-    assert set(choosing.SUGGESTED) == {*PULLABLE, *SHORT}
+    assert set(_model_selection.SUGGESTED) == {*PULLABLE, *SHORT}
 
 
 @in_trio

@@ -5,9 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reference_nodes.http.history import read_messages
+from reference_nodes.text._reasoning import thought_and_text
 from reference_nodes.text.parsing import THOUGHTS, Reader
 from reference_nodes.text.parsing._cursor import TAG
-from reference_nodes.text.thoughts import thought_and_text
 from tests.http.test_thoughts_and_calls import by_chat, by_messages, by_ollama, by_responses, clients_of
 from tests.support.families import DONE, FAMILIES, TURN
 from tests.support.said import QUESTION

@@ -19,7 +19,7 @@ from reference_nodes.cli._loaded import loaded_models
 from reference_nodes.cli.main import main
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.http._embeddings import MAX_TEXTS, Endpoint, parse_request
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http._errors import ApiError
 from reference_nodes.node import open_node
 from reference_nodes.status import status_document
 from reference_nodes.text._on_demand import unload

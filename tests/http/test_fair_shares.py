@@ -15,11 +15,11 @@ from trio.testing import MockClock, memory_stream_pair, wait_all_tasks_blocked
 
 from dsdproto.registry import Role
 from reference_nodes.http import _body_budget, server
+from reference_nodes.http._asgi import MAX_BODY, read_body, while_connected
 from reference_nodes.http._body_budget import BUDGET_BYTES, SCOPE_KEY, SMALL_BODY, Reservation
+from reference_nodes.http._errors import ApiError
 from reference_nodes.http.chat import _parser_process
 from reference_nodes.http.connection import MOST_AHEAD, Connection
-from reference_nodes.http.exchange import MAX_BODY, read_body, while_connected
-from reference_nodes.http.refusals import ApiError
 from reference_nodes.text._callers import OWNER, Caller, FairThreads, current_caller
 from tests.http.test_guests import house
 from tests.live import Town, in_trio

@@ -13,11 +13,11 @@ from openai.types.chat.completion_create_params import CompletionCreateParamsBas
 from openai.types.completion_create_params import CompletionCreateParamsBase
 from openai.types.responses.response_create_params import ResponseCreateParamsBase
 
+from reference_nodes.http._errors import ApiError
 from reference_nodes.http._infill import Completion, Infilling
 from reference_nodes.http.app import CHAT, COMPLETION
 from reference_nodes.http.messages import Messages
 from reference_nodes.http.ollama import Ollama, OllamaPrompt
-from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.responses import Responses
 from reference_nodes.text.request import Request
 from tests.http.bodies import BODIES, CALL, USER, Place, changed, places

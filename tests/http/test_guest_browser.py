@@ -15,7 +15,7 @@ import trio
 from dsdplab.bench.chromium import Browser, found
 from dsdproto.registry import Role
 from reference_nodes.http import HttpOptions, HttpSide, serve_http, static
-from reference_nodes.http.guests import _reception
+from reference_nodes.http.guests import _management
 from reference_nodes.http.guests._models import GuestModels
 from reference_nodes.node import Node, open_node
 from tests.lan.programs import needs
@@ -196,7 +196,7 @@ async def test_a_code_expires_and_needs_the_key(
 ) -> None:
     async with visit(tmp_path, chromium, tiny=False) as here:
         await here.code()
-        monkeypatch.setattr(_reception, "VALID_SECONDS", 0)
+        monkeypatch.setattr(_management, "VALID_SECONDS", 0)
         await here.person.click("Close")
         await here.person.click("Add a phone")
         await here.person.sees("This QR code has expired")

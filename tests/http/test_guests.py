@@ -21,25 +21,25 @@ import trio.testing
 from starlette.routing import Route
 from wsproto import ConnectionType, WSConnection, events
 
+from dsdproto._testing import hello
 from dsdproto.identity import guest_id
-from dsdproto.madeup import hello
 from dsdproto.registry import GUEST_PROTOCOL, Role
 from dsdproto.roles.leader.totals import Share
 from dsdproto.wire.messages import Attach, ModelOffer, Status, StatusRequest
+from reference_nodes._local.pid_file import announced
 from reference_nodes.cli._up_phone import GUEST_URL_FILE, GuestUrls
 from reference_nodes.cli.main import main
 from reference_nodes.cli.qr_command import BLOCKS, MARGIN
 from reference_nodes.cli.status_command import overview_text
 from reference_nodes.config import ConfigError, NodeConfig
 from reference_nodes.http import HttpOptions, HttpSide, serve_http
+from reference_nodes.http._errors import ApiError
 from reference_nodes.http.app import make_app
 from reference_nodes.http.guests import _app, _dispatch, _registry
 from reference_nodes.http.options import Invitation
-from reference_nodes.http.refusals import ApiError
 from reference_nodes.network._websocket import WebSocketStream
 from reference_nodes.network.transport import Opened, WireCount
 from reference_nodes.node import Node, open_node
-from reference_nodes.process_file import announced
 from reference_nodes.status import status_document
 from tests.live import Brake, Stranger, Town, in_trio, vocabulary
 from tests.support.tiny_hf import write_folder, write_tokenizer
@@ -394,7 +394,7 @@ async def test_a_guest_has_limits_of_its_own(town: Town, monkeypatch: pytest.Mon
 async def test_the_draft_model_is_served_where_there_is_one(
     town: Town, model: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reference_nodes.http.live.LOOK_SECONDS", 0.02)
+    monkeypatch.setattr("reference_nodes.http._status_stream.LOOK_SECONDS", 0.02)
     async with house(town.config(*ROLES)) as home:
         seen = await watch(await home.client(await home.key()), lambda event: event["guest"]["why"])
         assert seen["guest"]["draft"] is None and "small enough" in seen["guest"]["why"]

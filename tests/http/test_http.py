@@ -28,7 +28,7 @@ from reference_nodes.cli.main import main
 from reference_nodes.cli.options import Prompt
 from reference_nodes.client import make_contract
 from reference_nodes.config import ConfigError
-from reference_nodes.http import HttpOptions, HttpSide, exchange, serve_http, server, serving
+from reference_nodes.http import HttpOptions, HttpSide, _asgi, serve_http, server, serving
 from reference_nodes.node import Node, open_node
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.live import TARGET, Brake, Guest, Town, alone, drafter, in_trio
@@ -406,7 +406,7 @@ HEAD = b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100
 
 @in_trio
 async def test_a_client_that_stops_in_mid_sentence_holds_nobody_up(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exchange, "BODY_SECONDS", 0.2)
+    monkeypatch.setattr(_asgi, "BODY_SECONDS", 0.2)
     async with served(town) as (_, side), await dial(side) as halting, client_of(side) as client:
         await halting.send_all(HEAD)
         assert (await client.completions.create(model=TARGET, prompt="x", max_tokens=3)).usage is not None
@@ -446,7 +446,7 @@ async def test_a_client_that_reads_nothing_does_not_keep_the_node_from_ending(
 
 @in_trio
 async def test_a_body_has_a_limit(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(exchange, "MAX_BODY", 1000)
+    monkeypatch.setattr(_asgi, "MAX_BODY", 1000)
     async with served(town) as (_, side):
         for length in (b"Content-Length: 1001", b"Transfer-Encoding: chunked", b"Content-Length: " + b"9" * 19):
             stream = await dial(side)

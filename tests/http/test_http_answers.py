@@ -12,9 +12,9 @@ import pytest
 import trio
 import trio.testing
 
-from reference_nodes.http.chat.answers import MOST, UNREAD_SECONDS, Answers
-from reference_nodes.http.chat.heard import Heard
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http._errors import ApiError
+from reference_nodes.http.chat._response_buffer import Heard
+from reference_nodes.http.chat._response_store import MOST, UNREAD_SECONDS, Answers
 from tests.live import in_trio
 
 

@@ -15,12 +15,12 @@ import pytest
 import trio
 
 from dsdproto.registry import Role
-from reference_nodes.http import answering
+from reference_nodes.http import _generation
 from reference_nodes.http.messages import Messages
 from reference_nodes.http.ollama import Ollama
 from reference_nodes.http.responses import Responses
 from reference_nodes.node import open_node
-from reference_nodes.text.answer import Answer, Item
+from reference_nodes.text._response import Answer, Item
 from tests.http.test_http import AT_ONCE, said, side_of
 from tests.http.test_http_programs import ask
 from tests.live import TARGET, Brake, Guest, Town, in_trio
@@ -82,7 +82,7 @@ async def silence() -> AsyncIterator[Item]:
 async def test_a_long_silence_is_filled_with_what_clients_skip(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     silent = itertools.cycle([True, False])
     monkeypatch.setattr(Answer, "__aiter__", lambda answer: silence() if next(silent) else answer)
-    monkeypatch.setattr(answering, "QUIET_SECONDS", 0.001)
+    monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.001)
     expected = said(9, messages=HELLO)
     async with (
         open_node(town.config(*AT_ONCE)) as node,

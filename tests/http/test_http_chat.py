@@ -12,7 +12,7 @@ import pytest
 
 from dsdplab.bench.chromium import Browser, found
 from reference_nodes.http import HttpSide
-from reference_nodes.http.chat.growing import units_of
+from reference_nodes.http.chat._incremental_markdown import units_of
 from reference_nodes.http.requests import read_chat
 from tests.support.guest_page import GREEDY
 from tests.support.http_side import ROOM, living, write_caller

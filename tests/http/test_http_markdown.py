@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from reference_nodes.http.chat.growing import LONG, Growing, Unit, units_of
+from reference_nodes.http.chat._incremental_markdown import LONG, Growing, Unit, units_of
 
 TEXT = """# A *title* here
 

@@ -12,8 +12,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from reference_nodes.http import HttpSide
+from reference_nodes.http._errors import ApiError
 from reference_nodes.http.messages import Messages
-from reference_nodes.http.refusals import ApiError
 from tests.support.http_side import JSON, PIECES, ROOM, living, write_caller
 
 HELLO: Any = {"role": "user", "content": "hello"}

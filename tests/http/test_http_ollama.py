@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 from dsdproto.sampling import SamplingParameters
 from reference_nodes.http import HttpSide
+from reference_nodes.http._errors import ApiError
 from reference_nodes.http.ollama import Ollama, OllamaPrompt
-from reference_nodes.http.refusals import ApiError
 from tests.support.http_side import JSON, PIECES, ROOM, living, write_caller
 
 HELLO = {"role": "user", "content": "hello"}

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from openai.types.responses.response_create_params import ResponseCreateParamsBase
 
 from reference_nodes.http import HttpSide
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http._errors import ApiError
 from reference_nodes.http.responses import Responses
 from tests.support.http_side import JSON, PIECES, ROOM, living, write_caller
 

@@ -8,7 +8,7 @@ from typing import Any
 import openai
 import pytest
 
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat
 from tests.http.test_http import MESSAGES, client_of, said, served
 from tests.live import TARGET, Town, in_trio

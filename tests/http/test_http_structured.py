@@ -20,12 +20,12 @@ import dsdp
 from dsdproto.registry import Role
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.parameters import Parameters
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat
 from reference_nodes.node import open_node
+from reference_nodes.text._structured_output import json_shape
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.request import Request
-from reference_nodes.text.shapes import json_shape
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.http.test_http import client_of, side_of
 from tests.live import TARGET, Town, in_trio

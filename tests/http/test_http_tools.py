@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat
 from reference_nodes.http.tools import Call, CallReader
 from reference_nodes.node import open_node

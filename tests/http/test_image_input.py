@@ -20,12 +20,12 @@ from PIL import Image
 import dsdp
 from dsdplab.bench.chromium import found
 from dsdpmodels._vision import ImageSupport
-from reference_nodes.http.answering import HUGE_AT_ONCE, HUGE_BYTES
-from reference_nodes.http.exchange import MAX_BODY
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http._asgi import MAX_BODY
+from reference_nodes.http._errors import ApiError
+from reference_nodes.http._generation import HUGE_AT_ONCE, HUGE_BYTES
 from reference_nodes.http.requests import read_chat
 from reference_nodes.paths import CLIENT_NAME
-from reference_nodes.text import _image_encoding, answer
+from reference_nodes.text import _image_encoding, _response
 from reference_nodes.text._images import decode_inline, files_in
 from reference_nodes.trust import create_identity
 from tests.http.test_http_chat import ask, chromium, page, texts  # noqa: F401
@@ -93,13 +93,13 @@ def http(side):
 def contracts(monkeypatch):
     """The contracts of all sessions that the test opens."""
     opened = []
-    original = answer.open_session
+    original = _response.open_session
 
     def open_session(node, contract, **options):
         opened.append(contract)
         return original(node, contract, **options)
 
-    monkeypatch.setattr(answer, "open_session", open_session)
+    monkeypatch.setattr(_response, "open_session", open_session)
     return opened
 
 

@@ -19,8 +19,8 @@ import trio.testing
 from starlette.requests import Request as Http
 
 from reference_nodes.http import HttpSide
-from reference_nodes.http.chat import _parser_process, api, growing
-from reference_nodes.http.chat.growing import Growing, as_json
+from reference_nodes.http.chat import _incremental_markdown, _parser_process, api
+from reference_nodes.http.chat._incremental_markdown import Growing, as_json
 from tests.live import in_trio
 from tests.support.http_side import ROOM, living, write_caller
 
@@ -70,7 +70,7 @@ def test_steps_and_bytes_grow_with_the_text(name: str) -> None:
     written: list[bytes] = []
     few, many = (calls(lambda text=text: written.append(as_json(text))) for text in (small, large))
     assert many <= 15 * few + 10 * len(large)
-    assert len(written[1]) <= growing.LEAST_BYTES + growing.CHARACTER_BYTES * len(large)
+    assert len(written[1]) <= _incremental_markdown.LEAST_BYTES + _incremental_markdown.CHARACTER_BYTES * len(large)
 
 
 def test_much_at_once_is_not_read_anew_at_each_cut() -> None:
@@ -184,7 +184,7 @@ def answer(link: HTTPConnection) -> tuple[int, str]:
 
 
 def test_texts_beyond_the_bounds_are_plain(side: HttpSide) -> None:
-    long = "*a* " * (growing.MOST // 4 + 1)
+    long = "*a* " * (_incremental_markdown.MOST // 4 + 1)
     texts = [HARD["stars around a word"](6000), long, "*b*", *[long] * 3, "*c*"]
     status, said = answer(send(side, "/dsdp/markdown", {"texts": texts}))
     plain = [units == [[0, None, ["p", [0, text.strip()]]]] for text, units in zip(texts, json.loads(said)["texts"])]

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from reference_nodes.http.chat.growing import LONG, NESTED, Growing, Unit, units_of
+from reference_nodes.http.chat._incremental_markdown import LONG, NESTED, Growing, Unit, units_of
 
 PLACES = ("href", "title", "data-label", "alttext", "value", "data-language")
 BITS = (

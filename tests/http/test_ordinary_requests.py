@@ -16,14 +16,14 @@ import trio.testing
 
 from dsdpmodels.grammar._workers import WorkerMatcher
 from reference_nodes.http import HttpSide, app
-from reference_nodes.http.answering import MOST_NAMED
+from reference_nodes.http._generation import MOST_NAMED
 from reference_nodes.http.messages import Messages
 from reference_nodes.http.requests import read_chat
-from reference_nodes.text._lanes import THREADS, Lane, in_lane
 from reference_nodes.text._prompt import fitted, length_of
+from reference_nodes.text._reasoning import stream_of
+from reference_nodes.text._thread_pools import THREADS, Lane, in_lane
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
-from reference_nodes.text.thoughts import stream_of
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.http_side import ROOM, living, write_caller
 

@@ -18,7 +18,7 @@ from dsdpmodels.embedding._base import encode
 from dsdpmodels.embedding._config import ACTIVATIONS, POOLING_FLAGS
 from dsdpmodels.embedding._limits import limits_of
 from dsdpmodels.embedding._worker import load_encoder
-from dsdpmodels.files.known import note, noted
+from dsdpmodels.files._digest_cache import note, noted
 from tests.support.embedding_models import varied_texts
 from tests.support.http_side import living
 

@@ -16,7 +16,7 @@ import ollama
 import openai
 import pytest
 
-from reference_nodes.http import answering
+from reference_nodes.http import _generation
 from tests.support.families import DONE, FAMILIES, STRANGE, Actor, Family, acting
 from tests.support.said import QUESTION, sample
 
@@ -235,7 +235,7 @@ def test_a_stream_shows_life_while_nothing_of_a_call_can_be_sent(
     qwen: Clients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Longer than one token takes, and much shorter than the whole response.
-    monkeypatch.setattr(answering, "QUIET_SECONDS", 0.002)
+    monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.002)
     qwen.actor.will_say(f"Hm.</think>{CALL.replace('time', 'time ' * 100)}{DONE}")
     said = [line["message"] for line in qwen.events("/api/chat", CHAT)]
     last_thought = max(number for number, each in enumerate(said) if "thinking" in each)

@@ -18,7 +18,7 @@ import ollama
 import openai
 import pytest
 
-from dsdpmodels.files.hub_cache import HubName, snapshot
+from dsdpmodels.files._hub.cache import HubName, snapshot
 from tests.support.http_side import living
 
 REPOSITORY = "HuggingFaceTB/SmolLM3-3B"
@@ -156,7 +156,7 @@ APIS = {"chat": Conversation, "responses": Responses, "messages": Messages, "oll
 @pytest.fixture
 def address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     # The chat template includes the date, which would change the responses from day to day.
-    monkeypatch.setattr("dsdpmodels.files.sandbox.datetime", SimpleNamespace(now=lambda: datetime(2026, 1, 1)))
+    monkeypatch.setattr("dsdpmodels.files._chat.sandbox.datetime", SimpleNamespace(now=lambda: datetime(2026, 1, 1)))
     with living(tmp_path, MODEL) as server:
         yield server.address
 

@@ -7,8 +7,8 @@ import pytest
 from dsdpmodels.grammar import check_grammar
 from dsdproto.sampling.grammar import GrammarError
 from reference_nodes.text._formats import STANDARD
+from reference_nodes.text._structured_output import json_shape
 from reference_nodes.text.errors import RequestError
-from reference_nodes.text.shapes import json_shape
 from tests.http.test_thoughts_and_calls import clients_of
 from tests.support.families import FAMILIES
 from tests.support.said import QUESTION

@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from dsdplab.bench import exchange
+from dsdplab.bench._state_prefixes import QUESTION, Front, questions_of
 from dsdplab.bench.alone import decode_alone
 from dsdplab.bench.exchange import WINDOW, rounds, tokens_in
 from dsdplab.bench.identity import SHARING, bench_identity, first_difference, identity_text, settings
@@ -20,7 +21,6 @@ from dsdplab.bench.simulator import bench_simulator, simulator_text
 from dsdplab.bench.speed import bench_speed, speed_text
 from dsdplab.bench.spread import spread, spread_text
 from dsdplab.bench.state import bench_state, state_text
-from dsdplab.bench.state_fronts import QUESTION, Front, questions_of
 from dsdplab.bench.state_world import Target
 from dsdplab.bench.takeover import contract_of
 from dsdplab.bench.truncate import write_truncated

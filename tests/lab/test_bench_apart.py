@@ -16,26 +16,26 @@ import trio
 from dsdplab.bench import llamacpp
 from dsdplab.bench._cached_prefill import CachedPrefillExecutor
 from dsdplab.bench._mix import EARLIER_REQUESTS, HELD_OUT, TUNING
+from dsdplab.bench._separate_machines import Plan, bench_apart
+from dsdplab.bench._separate_machines_report import apart_text, differing
+from dsdplab.bench._simulated_cluster import Machines, scenario_of
 from dsdplab.bench.alone import decode_alone, decode_side_by_side
-from dsdplab.bench.apart import Plan, bench_apart
-from dsdplab.bench.apart_text import apart_text, differing
 from dsdplab.bench.speed import bench_speed, speed_text
 from dsdplab.bench.spread import by_class, over
-from dsdplab.bench.stage import Machines, scenario_of
 from dsdplab.simulator.plan.policies import drafting_floor
 from dsdpmodels.base import TreeRequest
-from dsdpmodels.files.gguf_export import TYPES, fits_four_bits, write_gguf
+from dsdpmodels.files._gguf.export import TYPES, fits_four_bits, write_gguf
 from dsdpmodels.files.gguf_files import convert, write_safetensors
 from dsdpmodels.files.hf_files import bf16_bits, from_bf16, parse_config, read_config, read_weights
 from dsdpmodels.files.models_store import ModelError, ModelFiles
 from dsdpmodels.loading import load_target
 from dsdpmodels.own.idle_layers import with_idle_layers
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto.roles.drafter import DrafterConfig
 from dsdproto.roles.work import PrefillItem, VerifyWork
 from reference_nodes.cli.main import main
 from reference_nodes.cli.options import Prompt, UsageError, read_prompts
-from reference_nodes.text.usual_prompts import questions
+from reference_nodes.text._default_prompts import questions
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.backend_models import SMALL, config_of, random_weights, write_model
 from tests.lab.test_live_devices import ticking
@@ -79,7 +79,7 @@ def test_another_text_is_said_loudly(monkeypatch: pytest.MonkeyPatch, capsys: py
     def another(*given: Any) -> list[tuple[int, ...]]:
         return [(*tokens[:-1], tokens[-1] ^ 1) for tokens in decode_side_by_side(*given)]
 
-    monkeypatch.setattr("dsdplab.bench.apart.decode_side_by_side", another)
+    monkeypatch.setattr("dsdplab.bench._separate_machines.decode_side_by_side", another)
     asked = ["--model", TARGET, "--drafters", drafter(1), "--max-prompts", "2", "--max-tokens", "12"]
     assert main(["bench", "speed", "--apart", "--layers-times", "1", *asked, "--json"]) == 1
     said = capsys.readouterr()
@@ -118,7 +118,7 @@ def test_its_drafters_have_the_settings_of_nodes() -> None:
 
 def test_answers_side_by_side_are_those_alone_in_a_cache_that_holds_few(tmp_path: Path) -> None:
     target = load_target(ModelFiles("llama", "random", write_model(tmp_path, SMALL, 5)), 70, 40)
-    asked = [madeup.contract((5,) * size, 12, (512, bytes(32)), temperature=0.9, seed=size) for size in (1, 9, 33, 4)]
+    asked = [_testing.contract((5,) * size, 12, (512, bytes(32)), temperature=0.9, seed=size) for size in (1, 9, 33, 4)]
     asked[1] = replace(asked[1], stop_tokens=decode_alone(target, asked[1]).tokens[3:4])
     assert decode_side_by_side(target, asked, quiet) == [decode_alone(target, each).tokens for each in asked]
     assert target.counters.evictions == 0

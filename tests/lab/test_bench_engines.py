@@ -10,9 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dsdplab.bench import _head, _random_qwen, contenders, engines, random_llama
-from dsdplab.bench._random_families import FAMILY_SLICES
-from dsdplab.bench.contenders import (
+from dsdplab.bench import _engine_adapters, _head, _random_qwen, engines, random_llama
+from dsdplab.bench._engine_adapters import (
     FOUR,
     LARGE,
     LLAMA4,
@@ -24,6 +23,7 @@ from dsdplab.bench.contenders import (
     made_gguf,
     together,
 )
+from dsdplab.bench._random_families import FAMILY_SLICES
 from dsdplab.bench.engines import ROWS, Timings, bench_engines, engines_text
 from dsdplab.bench.random_llama import Shape, write_random
 from dsdpmodels.base import TreeRequest
@@ -83,7 +83,7 @@ def test_a_forward_computes_as_many_rows_as_it_is_said_to(monkeypatch: pytest.Mo
 
     monkeypatch.setitem(random_llama.SIZES, "tiny", TINY)
     for name in ("_scoring", "_drafting"):
-        monkeypatch.setattr(contenders, name, counting(getattr(contenders, name)))
+        monkeypatch.setattr(_engine_adapters, name, counting(getattr(_engine_adapters, name)))
     rounds = 3
     found = bench_engines(["tiny"], rounds, [1])
     assert len(computed) == len(found["models"]["tiny"]["threads"]["1"]) >= 4

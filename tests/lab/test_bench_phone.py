@@ -14,13 +14,13 @@ from dsdplab.bench import chromium
 from dsdplab.bench._phone import report
 from dsdplab.bench._phone.recording import Recording
 from dsdplab.bench._phone.replay import Setting, replay_all
-from dsdplab.bench._phone.stand_ins import Engine
 from dsdplab.bench._phone.steps import Times
+from dsdplab.bench._phone.stubs import Engine
+from dsdplab.bench._simulated_cluster import Told
 from dsdplab.bench.alone import Alone
-from dsdplab.bench.stage import Told
 from dsdplab.profile.document import Prefill, Profile, Step
 from dsdpmodels.base import Candidates
-from dsdproto.madeup import contract
+from dsdproto._testing import contract
 from dsdproto.roles.leader import LeaderConfig, workers
 from reference_nodes.cli.main import main
 from reference_nodes.runtime.offers import load_verifier

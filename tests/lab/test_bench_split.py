@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dsdplab.bench.part_memory import measured
+from dsdplab.bench._stage_memory import measured
 from dsdplab.bench.split import HOP, Plan, bench_split, cuts, pieces
 from dsdplab.cli.split_command import split_text
 from reference_nodes.cli.options import Prompt

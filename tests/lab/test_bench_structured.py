@@ -6,11 +6,11 @@ import json
 
 import pytest
 
+from dsdplab.bench._structured_baseline import Beside
+from dsdplab.bench._structured_requests import Question, questions
 from dsdplab.bench.structured import Plain, Way
-from dsdplab.bench.structured_beside import Beside
-from dsdplab.bench.structured_questions import Question, questions
 from dsdproto.wire.parameters import decode_parameters
-from reference_nodes.text.figures import Generation
+from reference_nodes.text._session_stats import Generation
 from reference_nodes.text.vocabulary import Vocabulary
 
 

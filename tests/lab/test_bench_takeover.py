@@ -12,10 +12,10 @@ from trio.testing import MockClock
 from dsdplab.bench import takeover
 from dsdplab.bench.failover import Run
 from dsdplab.bench.takeover import LONG, NEIGHBOURS, Blow, Cell, takeover_text
+from dsdpmodels._testmodel.latency import Device, PretendedTarget
 from dsdpmodels.base import BadRequest, TreeRequest, state_form
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
-from dsdpmodels.pretended import Device, PretendedTarget
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.testmodel import TestModel

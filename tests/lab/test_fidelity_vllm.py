@@ -206,7 +206,7 @@ def test_a_session_has_no_more_rows_than_an_engine_takes() -> None:
 
 def test_made_up_drafts_are_for_those_who_ask(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with stand_ins(monkeypatch):
-        from dsdplab.bench.vllm_made_up import Proposer
+        from dsdplab.bench._vllm_synthetic import Proposer
 
         proposer = Proposer(config(write_tokenizer(tmp_path), DRAFTS, {"peers": ["127.0.0.1:1"], "max_drafters": 0}))
         engine = Engine32(proposer, [1, 2, 3])

@@ -18,8 +18,8 @@ from dsdproto.policy.routing import ShortestQueue
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader, LeaderConfig, _scheduling, shared_prefixes
 from dsdproto.roles.leader._context_limits import is_outgrowing, reachable_position
+from dsdproto.roles.leader._followers import load_told
 from dsdproto.roles.leader._gains import planner_for
-from dsdproto.roles.leader.following import load_told
 from dsdproto.wire.messages import Capacity
 from reference_nodes._drafter_status import contributions
 

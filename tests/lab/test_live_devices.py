@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from dsdplab.bench._simulated_cluster import Machines, Stage, StageError
 from dsdplab.bench.alone import decode_alone
-from dsdplab.bench.stage import Machines, Stage, StageError
 from dsdplab.simulator.plan import ScenarioError, parse, run
 from dsdplab.simulator.plan.axes import axis_of
 from dsdplab.simulator.plan.cache import Cache

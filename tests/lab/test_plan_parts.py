@@ -16,7 +16,7 @@ from dsdplab.simulator.plan.contracts import Planned
 from dsdplab.simulator.plan.luck import exponential, key_of, lognormal, stream, uniform
 from dsdplab.simulator.plan.memory import KvMemory
 from dsdplab.simulator.plan.oracle import DraftOracle, prompt_of, seed_of, token_at, walk
-from dsdplab.simulator.plan.rounds.asking import ATTACH_BYTES, OPEN_BYTES, longer
+from dsdplab.simulator.plan.rounds._clients import ATTACH_BYTES, OPEN_BYTES, longer
 from dsdplab.simulator.plan.row import Row
 from dsdplab.simulator.plan.scenario import Markov, Recorded
 from dsdplab.simulator.plan.series import MOST, Series

@@ -20,7 +20,7 @@ from dsdproto.testmodel import TestModel
 from reference_nodes.cli.main import main
 from reference_nodes.cli.options import Prompt
 from reference_nodes.runtime.offers import load_drafter, load_verifier
-from reference_nodes.text.usual_prompts import USUAL
+from reference_nodes.text._default_prompts import USUAL
 from reference_nodes.text.vocabulary import Vocabulary
 
 TARGET = "tm-1:v=512,s=7"

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from dsdpmodels.groups import folders
+from dsdpmodels._cgroups import folders
 from tests.lan.namespaces import NamespaceLan
 from tests.lan.processes import HANG, LEASH
 from tests.lan.terminals import Machines

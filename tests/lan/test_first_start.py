@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from dsdpmodels.files._hub.cache import HubName, snapshot
 from dsdpmodels.files._store import part_path
-from dsdpmodels.files.hub_cache import HubName, snapshot
 from tests.lan.beginners import Beginners
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from dsdplab.bench.chromium import found
-from dsdpmodels.files.hub_cache import HubName, snapshot
+from dsdpmodels.files._hub.cache import HubName, snapshot
 from tests.lan.firefox import Firefox
 from tests.lan.lan import namespaces_fault
 from tests.lan.phones import Home, open_home

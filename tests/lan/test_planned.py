@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from dsdplab.simulator.plan.wishes import ready
+from dsdplab.simulator.plan._deployment_spec import ready
 from reference_nodes.cli.main import main
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces

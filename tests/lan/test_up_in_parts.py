@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from dsdpmodels.files.hub_cache import HubName, snapshot
+from dsdpmodels.files._hub.cache import HubName, snapshot
 from tests.lan.beginners import Beginners
 from tests.lan.lan import namespaces_fault
 from tests.lan.namespaces import open_namespaces

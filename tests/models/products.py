@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import numpy as np
 
-from dsdpmodels.files._k_quants import K_QUANTS
-from dsdpmodels.files.gguf_blocks import Blocks
+from dsdpmodels.files._gguf.blocks import Blocks
+from dsdpmodels.files._gguf.k_quants import K_QUANTS
 from dsdpmodels.files.safetensors_files import bf16_bits
 from dsdpmodels.own import matrix8, matrix16, quantised
 from dsdpmodels.own._planes import PLANES, pack_planes

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dsdpmodels.base import ExpandRequest, TargetBackend, TreeRequest, UnsupportedModel
-from dsdpmodels.files.gguf_blocks import Blocks, floats, read_blocks
+from dsdpmodels.files._gguf.blocks import Blocks, floats, read_blocks
 from dsdpmodels.files.gguf_files import GgufFile
 from dsdpmodels.files.hf_files import read_config, rope_tables
 from dsdpmodels.files.models_store import ModelFiles, locate

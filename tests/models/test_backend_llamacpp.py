@@ -20,8 +20,8 @@ from dsdpmodels.base import (
     keeps_prefixes,
 )
 from dsdpmodels.compute import Compute
-from dsdpmodels.files.converted import sha256_of
-from dsdpmodels.files.gguf_reader import read_gguf
+from dsdpmodels.files._gguf.conversion_cache import sha256_of
+from dsdpmodels.files._gguf.reader import read_gguf
 from dsdpmodels.llamacpp import _probe, library, loading, open_draft, open_target, state_bytes
 from dsdpmodels.llamacpp.devices import PROCESSOR
 from dsdpmodels.llamacpp.engine import Forward

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsdpmodels import cores, groups, memory
+from dsdpmodels import _cgroups, cores, memory
 from dsdpmodels.base import CacheFull, TreeRequest
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.hf_files import read_weights
@@ -72,7 +72,7 @@ def test_the_tightest_group_around_the_process_counts(tmp_path, monkeypatch, ver
         (where["cpu"] / "cpu.cfs_quota_us").write_text("-1\n")
         (where["cpu"] / "cpu.cfs_period_us").write_text("100000\n")
     for module in (memory, cores):
-        monkeypatch.setattr(module, "folders", lambda controller: groups.folders(controller, top, own))
+        monkeypatch.setattr(module, "folders", lambda controller: _cgroups.folders(controller, top, own))
     monkeypatch.setattr(_memory, "machine", lambda: _memory.Machine(8192 * MB, 0))
     assert memory.free_bytes() == memory.reachable_bytes() == 500 * MB, "files that it has read can be dropped"
     assert cores.worth_starting() == 1
@@ -84,7 +84,7 @@ def made_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, files: di
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{value}\n")
     for module in (memory, cores):
-        monkeypatch.setattr(module, "folders", lambda name: groups.folders(name, tmp_path, tmp_path / "own"))
+        monkeypatch.setattr(module, "folders", lambda name: _cgroups.folders(name, tmp_path, tmp_path / "own"))
     monkeypatch.setattr(_memory, "machine", lambda: _memory.Machine(8192 * MB, 4096 * MB))
 
 
@@ -135,10 +135,10 @@ def test_a_quota_is_found_where_its_group_is_mounted(tmp_path, monkeypatch, fold
 def test_a_container_is_at_the_top_of_what_it_sees(tmp_path) -> None:
     (tmp_path / "cgroup").write_text("0::/../../docker/abc\n")
     (tmp_path / "sys").mkdir()
-    assert groups.folders("memory", tmp_path / "sys", tmp_path / "cgroup") == [tmp_path / "sys"]
+    assert _cgroups.folders("memory", tmp_path / "sys", tmp_path / "cgroup") == [tmp_path / "sys"]
     (tmp_path / "cgroup").write_text("0::/docker/abc\n")
-    assert groups.folders("memory", tmp_path / "sys", tmp_path / "cgroup") == [tmp_path / "sys"]
-    assert groups.folders("memory", tmp_path / "none", tmp_path / "none") == []
+    assert _cgroups.folders("memory", tmp_path / "sys", tmp_path / "cgroup") == [tmp_path / "sys"]
+    assert _cgroups.folders("memory", tmp_path / "none", tmp_path / "none") == []
 
 
 def test_options_decide_what_a_model_holds(tmp_path) -> None:
@@ -215,7 +215,7 @@ def own_group() -> Iterator[dict[str, Path]]:
     found = {}
     try:
         for controller in ("memory", "cpu"):
-            (top, *_) = reversed(groups.folders(controller))
+            (top, *_) = reversed(_cgroups.folders(controller))
             found[controller] = top / f"dsdp-test-{os.getpid()}"
             found[controller].mkdir(exist_ok=True)  # version 2 has one for both
             if not {"memory.max", "memory.limit_in_bytes", "cpu.max", "cpu.cfs_quota_us"} & set(

@@ -22,7 +22,7 @@ from dsdpmodels.files.gguf_files import GgufFile
 from dsdpmodels.files.hf_files import parse_config
 from dsdpmodels.files.models_store import home, locate
 from dsdpmodels.loading import load_draft, load_target
-from dsdpmodels.own import opening
+from dsdpmodels.own import _loader
 from tests.models import popular_folders
 from tests.models.lives import live, read
 from tests.models.popular_gguf import popular_gguf
@@ -92,7 +92,7 @@ def test_four_bits_are_what_q4_1_makes_and_are_kept(tiny: Tinies, tmp_path: Path
         if weight.ndim > 1 and not any(word in name for word in ("embed", "gate.", "conv", "proj_a", "proj_b")):
             weight.data.numpy()[:] = dequantize(quantize(weight.data.numpy(), Q.Q4_1), Q.Q4_1)
     found = logits_of(target_of(files))
-    monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
     assert off(found, rounded.logits) < 0.2 and np.array_equal(logits_of(target_of(files)), found)
     assert any((home() / "models").glob("packed-*-q4"))
 
@@ -100,7 +100,7 @@ def test_four_bits_are_what_q4_1_makes_and_are_kept(tiny: Tinies, tmp_path: Path
 def test_fitted_scales_are_nearer_and_are_kept(tiny: Tinies, monkeypatch: Any) -> None:
     files = replace(tiny(DENSE).folder, options="q4")
     new = logits_of(target_of(files))
-    monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
     assert np.array_equal(logits_of(target_of(files)), new)
     monkeypatch.setenv("DSDP_PACKING", "1")
     assert np.abs(new - tiny(DENSE).logits).mean() < np.abs(logits_of(target_of(files)) - tiny(DENSE).logits).mean()

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from dsdpmodels.files.gguf_blocks import floats
+from dsdpmodels.files._gguf.blocks import floats
 from dsdpmodels.files.hf_files import bf16_bits
 from dsdpmodels.own._candidates import CandidateSelector
 

@@ -11,8 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsdpmodels import _gpu_advice, choice
-from dsdpmodels.choice import LLAMA_CPP, TORCH
+from dsdpmodels import _engine_selection
+from dsdpmodels._engine_selection import LLAMA_CPP, TORCH
+from dsdpmodels._gpu import advice as _gpu_advice
 from dsdpmodels.compute import OWN_BUILD, PINNED, PINNED_BUILD, Compute
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpsystem import _gpus
@@ -43,9 +44,9 @@ def bare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv(OWN_BUILD, raising=False)
     monkeypatch.setattr(_gpus, "DRM", tmp_path)
-    monkeypatch.setattr(choice, "find_spec", lambda name: None)
+    monkeypatch.setattr(_engine_selection, "find_spec", lambda name: None)
     for engine in (LLAMA_CPP, TORCH):
-        monkeypatch.setitem(choice.FINDS_GPU, engine, lambda: False)
+        monkeypatch.setitem(_engine_selection.FINDS_GPU, engine, lambda: False)
     system(monkeypatch, "linux")
     found_gpus.cache_clear()
     yield
@@ -147,6 +148,6 @@ def test_commands_say_that_a_gpu_is_idle(monkeypatch: pytest.MonkeyPatch, tmp_pa
     assert idle.startswith(f"{card}: idle") and idle in " ".join(text_of(explained(model, Compute())).split())
     assert [(each.code, card in each.text) for each in gpu_findings()] == [("gpu-idle", True)]
     assert engine_rows(model, Compute(device="cpu"))["gpu"] == card and engine_rows("tm-1", Compute()) == {}
-    monkeypatch.setitem(choice.FINDS_GPU, TORCH, lambda: True)
+    monkeypatch.setitem(_engine_selection.FINDS_GPU, TORCH, lambda: True)
     assert engine_rows(model, Compute())["gpu"] == card and [each.code for each in gpu_findings()] == ["gpu"]
     assert "idle" in _gpu_advice.gpu_text(ModelFiles("llama", "m", gguf=Path("m.gguf")), Compute())

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files import retelling
+from dsdpmodels.files._chat import legacy_rewrites
 from dsdpmodels.files.chat import ChatTemplate
 from tests.support.templates import CALLS, RESTRICTED, TEXT, each, refuse
 
@@ -128,6 +128,8 @@ def test_references_do_not_expand_exponentially():
 
 
 def test_the_released_rewrites_still_work():
-    versions = list(retelling.retold([SYSTEM, USER, USER, calling("f"), result("f")]))
+    versions = list(legacy_rewrites.retold([SYSTEM, USER, USER, calling("f"), result("f")]))
     roles = ["".join(message["role"][0] for message in version) for version in versions]
-    assert roles == ["suuat", "suat", "uat", "uau"] and len(versions[0][-1]["tool_call_id"]) == retelling.ID_LETTERS
+    assert (
+        roles == ["suuat", "suat", "uat", "uau"] and len(versions[0][-1]["tool_call_id"]) == legacy_rewrites.ID_LETTERS
+    )

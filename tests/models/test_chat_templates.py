@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files import sandbox
+from dsdpmodels.files._chat import sandbox
 from dsdpmodels.files.tokens import Text, TooLong
 from tests.support.templates import RESTRICTED
 from tests.support.tiny_hf import tokenizer_json, write_tokenizer

@@ -8,13 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsdpmodels import choice, gpus
+from dsdpmodels import _engine_selection
+from dsdpmodels._download import obtain
+from dsdpmodels._engine_selection import LLAMA_CPP, OWN, TORCH, choose
+from dsdpmodels._gpu import detection as gpus
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.choice import LLAMA_CPP, OWN, TORCH, choose
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelError, ModelFiles
 from dsdpmodels.loading import load_target
-from dsdpmodels.obtaining import obtain
 
 HERE = Path()
 FILES = {
@@ -31,8 +32,8 @@ FILES = {
 
 @pytest.fixture(autouse=True)
 def all_installed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(choice, "find_spec", lambda name: name)
-    monkeypatch.setattr(choice, "FINDS_GPU", dict.fromkeys((TORCH, LLAMA_CPP), lambda: False))
+    monkeypatch.setattr(_engine_selection, "find_spec", lambda name: name)
+    monkeypatch.setattr(_engine_selection, "FINDS_GPU", dict.fromkeys((TORCH, LLAMA_CPP), lambda: False))
 
 
 @pytest.mark.parametrize(
@@ -102,7 +103,7 @@ def test_q4_chooses_its_engine_as_a_drafter_and_is_refused_as_a_target(engine):
 
 @pytest.mark.parametrize(("model", "extra"), [("qwen file", "gguf"), ("qwen folder", "torch")])
 def test_a_missing_engine_names_its_extra(monkeypatch: pytest.MonkeyPatch, model: str, extra: str) -> None:
-    monkeypatch.setattr(choice, "find_spec", lambda name: None)
+    monkeypatch.setattr(_engine_selection, "find_spec", lambda name: None)
     with pytest.raises(ModelError, match=rf"it is a qwen3; it is not installed: run .* install .*\[{extra}\]'"):
         choose(FILES[model], Compute())
     assert choose(FILES["folder"], Compute()).engine == OWN
@@ -118,13 +119,13 @@ def test_a_missing_engine_names_its_extra(monkeypatch: pytest.MonkeyPatch, model
 def test_a_missing_engine_suggests_an_alternative(
     monkeypatch: pytest.MonkeyPatch, model: str, asked: Compute, alternative: str
 ) -> None:
-    monkeypatch.setattr(choice, "find_spec", lambda name: None)
+    monkeypatch.setattr(_engine_selection, "find_spec", lambda name: None)
     with pytest.raises(ModelError, match=alternative):
         choose(FILES[model], asked)
 
 
 def test_on_windows_no_extra_brings_llama_cpp(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(choice, "find_spec", lambda name: None)
-    monkeypatch.setattr(choice, "sys", SimpleNamespace(platform="win32"))
+    monkeypatch.setattr(_engine_selection, "find_spec", lambda name: None)
+    monkeypatch.setattr(_engine_selection, "sys", SimpleNamespace(platform="win32"))
     with pytest.raises(ModelError, match=r"not installed: unpack .* setx DSDP_LIBLLAMA"):
         choose(FILES["qwen file"], Compute())

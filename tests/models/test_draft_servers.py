@@ -20,7 +20,7 @@ from dsdpmodels.translate._token_apis import LlamaServerApi, VllmApi
 from dsdpmodels.translate._vocabulary_check import check_vocabulary
 from dsdpmodels.translate.server import PAUSE
 from reference_nodes.cli.main import main
-from reference_nodes.draft_models.here import is_here
+from reference_nodes.draft_models._local_files import is_here
 from reference_nodes.runtime.offers import load_drafter
 from tests.models.test_translate import server
 from tests.support.draft_servers import assert_matches_transformers

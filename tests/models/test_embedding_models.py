@@ -8,14 +8,14 @@ import psutil
 import pytest
 from huggingface_hub import constants
 
-from dsdpmodels import shelf
+from dsdpmodels import _model_info
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.embedding import EmbeddingModel, EncoderProcess, InputError, _llamacpp, find_model, stored_models
 from dsdpmodels.embedding._base import MAX_CONTEXT, MAX_TEXT_BYTES, encode
 from dsdpmodels.embedding._worker import load_encoder
+from dsdpmodels.files._digest_cache import note, noted
 from dsdpmodels.files._embedding import EmbeddingOnly
-from dsdpmodels.files.known import note, noted
 from dsdpmodels.files.models_store import locate
 from reference_nodes.cli.main import main
 from tests.support import tiny_gguf
@@ -39,8 +39,8 @@ def test_pull_list_and_remove(name, tmp_path, monkeypatch):
     assert model.path.is_file() or (model.path / "1_Pooling/config.json").is_file()
     with pytest.raises(EmbeddingOnly):
         locate(name)
-    shelf.remove(name)
-    assert not shelf.stored() and not model.is_current()
+    _model_info.remove(name)
+    assert not _model_info.stored() and not model.is_current()
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.torch import load_file, save_file
 
-from dsdpmodels import shelf
+from dsdpmodels import _model_info
 from dsdpmodels.base import ExpandRequest, ModelError, TreeRequest, UnsupportedModel, state_form
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import _families
@@ -22,7 +22,7 @@ from dsdpmodels.files._families._blocks import Rope
 from dsdpmodels.files.hf_files import function_digest, parse_config, read_config
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_draft, load_stage
-from dsdpmodels.own import opening
+from dsdpmodels.own import _loader
 from reference_nodes.cli.models_command import text_of
 from tests.models.block_families import CASES, FILES, TEXT, Tiny
 from tests.models.lives import live, read
@@ -62,7 +62,7 @@ def test_gguf_files_match_llama_cpp(tiny, tmp_path, monkeypatch, name):
     if name == "gpt-oss-20b":  # llama.cpp truncates YaRN's ramp, although the published model does not.
         raw = json.loads((files.path / "config.json").read_text())
         raw["rope_parameters"]["truncate"] = True
-        monkeypatch.setattr(opening, "read_config", lambda _: parse_config(raw, name))
+        monkeypatch.setattr(_loader, "read_config", lambda _: parse_config(raw, name))
     # llama.cpp's cache has 16 bits.
     assert off(logits_of(target_of(files), TEXT), logits_of(target_of(files, engine="llama.cpp"), TEXT)) < 0.025
 
@@ -120,7 +120,7 @@ def test_every_special_feature_changes_the_logits_and_the_digest(tiny, monkeypat
     assert found
     for feature, stack in found.items():
         changed = replace(config, stack=stack)
-        monkeypatch.setattr(opening, "read_config", lambda _, changed=changed: changed)
+        monkeypatch.setattr(_loader, "read_config", lambda _, changed=changed: changed)
         assert off(logits_of(target_of(files), TEXT), tiny[name].logits) > TOLERANCE, feature
         assert stack.pinned or function_digest(changed, {}, "weights") != function_digest(config, {}, "weights")
 
@@ -146,7 +146,7 @@ def test_q4_stays_close_and_is_cached(tiny, monkeypatch, name):
     target = target_of(files)
     logits = logits_of(target, TEXT)
     assert "4-bit weights" in target.profile.dtype and off(logits, tiny[name].logits) < 0.7
-    monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
     assert np.array_equal(logits_of(target_of(files), TEXT), logits)
 
 
@@ -190,7 +190,7 @@ def test_layers_without_rope_share_the_transferable_cache(tiny):
 )
 def test_models_command_lists_missing_features(tiny, name, lacks):
     files = tiny[name].folder
-    about = shelf.about(files, Compute())
+    about = _model_info.about(files, Compute())
     assert [*about["lacks"]] == lacks and ", ".join(lacks) in text_of(about)
     assert (state_form(target_of(files)) is None) == ("KV transfer" in lacks)
     if "splitting" in lacks:

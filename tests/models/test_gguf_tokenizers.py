@@ -14,11 +14,11 @@ import pytest
 
 from conformance.static import vectors
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files.gguf_export import write_gguf as write_real_gguf
-from dsdpmodels.files.gguf_tokenizer import write_tokenizer
+from dsdpmodels.files._gguf.export import write_gguf as write_real_gguf
+from dsdpmodels.files._gguf.tokenizer import write_tokenizer
+from dsdpmodels.files._tokenizer.pre_tokenizers import SPLITTERS, splitter_of
 from dsdpmodels.files.hf_files import FIRST
 from dsdpmodels.files.models_store import locate, locate_text
-from dsdpmodels.files.splitters import SPLITTERS, splitter_of
 from dsdpmodels.files.tokens import Text, vocabulary
 from tests.spec_text import ROOT, spec
 from tests.support.llama_tokens import LlamaTokens

@@ -14,18 +14,20 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dsdpmodels import _gpu_benchmark, _gpu_placement, choice, memory, room, shelf
-from dsdpmodels._gpu_benchmark import Times
+from dsdpmodels import _engine_selection, _memory_check, _model_info, memory
+from dsdpmodels._engine_selection import LLAMA_CPP, OWN, TORCH, choose
+from dsdpmodels._gpu import benchmark as _gpu_benchmark
+from dsdpmodels._gpu import placement as _gpu_placement
+from dsdpmodels._gpu.benchmark import Times
+from dsdpmodels._gpu.detection import Card
 from dsdpmodels.base import NumericProfile, TreeRequest
-from dsdpmodels.choice import LLAMA_CPP, OWN, TORCH, choose
 from dsdpmodels.compute import NO_GPU, Compute
 from dsdpmodels.engines import _llamacpp, _own
-from dsdpmodels.files.converted import set_mark
-from dsdpmodels.files.gguf_export import write_gguf as export
-from dsdpmodels.files.gguf_reader import read_gguf
+from dsdpmodels.files._gguf.conversion_cache import set_mark
+from dsdpmodels.files._gguf.export import write_gguf as export
+from dsdpmodels.files._gguf.reader import read_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights, weights_digest
 from dsdpmodels.files.models_store import ModelFiles, locate
-from dsdpmodels.gpus import Card
 from dsdpmodels.llamacpp._offload import COMPUTE_BUFFER_BYTES, layers_fitting
 from dsdpmodels.llamacpp.exported import gguf_of
 from dsdpmodels.loading import load_stage, load_target
@@ -51,7 +53,7 @@ def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[SimpleNames
     monkeypatch.setattr(memory, "free_bytes", lambda: 64 * GB)
     monkeypatch.setattr(_gpu_placement, "race", lambda *asked: gpu.races.append(asked) or gpu.times)
     for engine in (LLAMA_CPP, TORCH):
-        monkeypatch.setitem(choice.FINDS_GPU, engine, lambda engine=engine: engine in gpu.engines)
+        monkeypatch.setitem(_engine_selection.FINDS_GPU, engine, lambda engine=engine: engine in gpu.engines)
         monkeypatch.setitem(_gpu_placement.CARDS, engine, lambda device: Card("G", gpu.free, gpu.shared, "1"))
     yield gpu
     _gpu_benchmark._cached_times.cache_clear()
@@ -115,7 +117,7 @@ def test_a_part_goes_there_where_that_is_faster(far: ModelFiles, gpu: Any, monke
         assert (found.engine, round(found.on_gpu, 2), found.gpu_left) == (engine, share, not share)
         assert "GPU" in found.why
     gpu.free = 8 * GB
-    assert room.Wanted(far, LARGE, "m").mapped() == pytest.approx(0.12 * 8.5 * GB, rel=0.05)
+    assert _memory_check.Wanted(far, LARGE, "m").mapped() == pytest.approx(0.12 * 8.5 * GB, rel=0.05)
     monkeypatch.setattr(memory, "free_bytes", lambda: GB // 2)
     assert choose(far, AUTO, LARGE).engine == OWN, "which shares it with other machines"
 
@@ -177,8 +179,8 @@ def test_the_file_for_llama_cpp_is_made_once_listed_and_removed(folder: ModelFil
     targets = [load_target(each, compute=one) for each in (folder, four)]
     whole, rounded = (target.score([TreeRequest("s", [5, 6, 7])])[0].row(0) for target in targets)
     assert "Q4_1" in targets[1].profile.dtype and np.corrcoef(whole, rounded)[0, 1] > 0.9
-    assert {name, f"{name}:q4"} <= {model.name for model in shelf.stored()}
-    shelf.remove(name)
+    assert {name, f"{name}:q4"} <= {model.name for model in _model_info.stored()}
+    _model_info.remove(name)
     assert not any(file.exists() for file in files)
     weights = read_weights(folder.directory)
     earlier = tmp_path / "home" / "models" / f"exported-{weights_digest(weights)[:16]}.gguf"

@@ -148,7 +148,7 @@ def test_a_tokenizer_that_has_gone_is_an_error_of_the_grammar(tmp_path: Path) ->
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_a_forked_program_has_workers_of_its_own() -> None:
-    from dsdpmodels.grammar.heavy import _workers as checking
+    from dsdpmodels.grammar._compile_limits import _workers as checking
 
     check_grammar(GrammarKind.REGEX, b"a")
     ours = id(checking()._starter._parent)

@@ -21,13 +21,13 @@ from llguidance import LLTokenizer, TokenizerWrapper
 from dsdpmodels.files.models_store import locate_text
 from dsdpmodels.grammar import LibraryEngine, check_grammar, grammar_engine
 from dsdpmodels.grammar._matcher import build
+from dsdpmodels.grammar._vocabulary import Words
 from dsdpmodels.grammar.digits import MOST_DIGITS, Digits
 from dsdpmodels.grammar.engine import LibraryMatcher
-from dsdpmodels.grammar.words import Words
 from dsdproto.registry import MAX_FORCED, MAX_GRAMMAR, GrammarKind
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher, GrammarStuck
+from reference_nodes.text._structured_output import json_shape, schema_text
 from reference_nodes.text.errors import RequestError
-from reference_nodes.text.shapes import json_shape, schema_text
 from tests.support.tiny_hf import tokenizer_json, write_tokenizer
 
 SAMPLE = json.loads((Path(__file__).parents[1] / "json_schema" / "sample.json").read_text("utf-8"))

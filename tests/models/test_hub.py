@@ -17,17 +17,17 @@ import numpy as np
 import pytest
 from huggingface_hub import constants
 
-from dsdpmodels import shelf
+from dsdpmodels import _model_info
+from dsdpmodels._download import can_be_fetched, obtain
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.compute import Compute
-from dsdpmodels.files import hub as client
+from dsdpmodels.files._hub import download as client
+from dsdpmodels.files._hub.cache import HubName, fitting, parse_name, pick_gguf
 from dsdpmodels.files.hf_weights import read_weights
-from dsdpmodels.files.hub_cache import HubName, fitting, parse_name, pick_gguf
 from dsdpmodels.files.models_store import ModelError, locate, locate_text, pull
 from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.files.tokens import Text, vocabulary_of
 from dsdpmodels.loading import load_target
-from dsdpmodels.obtaining import can_be_fetched, obtain
 from tests.support.hub_server import Hub, allow_only, serving
 from tests.support.tiny_gguf import llama_tensors, write_gguf
 from tests.support.tiny_hf import write_folder
@@ -155,11 +155,11 @@ def test_a_model_in_parts(hub: Hub) -> None:
     files = pull("acme/tiny-GGUF:Q6_K")
     assert files.name == "acme/tiny-GGUF:tiny-Q6_K-00001-of-00002.gguf" and vocabulary_of(files) == vocabulary_of(text)
     assert load_target(files, cache_tokens=64)
-    listed = shelf.stored()
+    listed = _model_info.stored()
     assert [model.name for model in listed] == [files.name]
     assert listed[0].size > path.stat().st_size
-    shelf.remove("acme/tiny-GGUF:Q6_K")
-    assert not shelf.stored() and not list(Path(constants.HF_HUB_CACHE).rglob("*Q6_K*"))
+    _model_info.remove("acme/tiny-GGUF:Q6_K")
+    assert not _model_info.stored() and not list(Path(constants.HF_HUB_CACHE).rglob("*Q6_K*"))
 
 
 def test_a_download_goes_on_where_it_ended(hub: Hub) -> None:
@@ -298,9 +298,9 @@ def test_a_client_reads_the_beginning_of_a_gguf_file(hub: Hub, monkeypatch: pyte
     asked = hub.sent.copy()
     assert locate_text("acme/tiny-GGUF:Q8_0") == files and hub.sent == asked
     assert vocabulary_of(pull("acme/tiny-GGUF:Q8_0")) == vocabulary_of(files)
-    assert len(shelf.stored()) == 1, "the tokenizer download belongs to the model"
-    shelf.remove("acme/tiny-GGUF:Q8_0")
-    assert not shelf.stored()
+    assert len(_model_info.stored()) == 1, "the tokenizer download belongs to the model"
+    _model_info.remove("acme/tiny-GGUF:Q8_0")
+    assert not _model_info.stored()
 
 
 def test_the_shelf(hub: Hub, tmp_path: Path) -> None:
@@ -315,24 +315,24 @@ def test_the_shelf(hub: Hub, tmp_path: Path) -> None:
     own = write_gguf(tmp_path / "own.gguf", seed=9)
     for name in ("acme/tiny-GGUF:f16", str(own)):
         read_weights(folder_of(name))
-    listed = {model.name: model for model in shelf.stored()}
+    listed = {model.name: model for model in _model_info.stored()}
     assert len(listed) == 4
     hub_names = ["acme/tiny", "acme/tiny-GGUF:tiny-Q4_K_M.gguf", "acme/tiny-GGUF:tiny-f16.gguf"]
     assert set(hub_names) | {str(own)} <= set(listed)
     assert listed["acme/tiny"].size > 400_000
 
-    about = shelf.about(locate("acme/tiny-GGUF:f16"), Compute())
+    about = _model_info.about(locate("acme/tiny-GGUF:f16"), Compute())
     assert (about["architecture"], about["engine"], about["context"]) == ("LlamaForCausalLM", "own", 4096)
     assert about["precision"] == {"F32": about["parameters"]} and about["chat_template"] is False
 
     for name in ("acme/tiny-GGUF:f16", str(own), "acme/tiny"):
-        shelf.remove(name)
-    assert [model.name for model in shelf.stored()] == [hub_names[1]]
+        _model_info.remove(name)
+    assert [model.name for model in _model_info.stored()] == [hub_names[1]]
     assert own.is_file() and load_target(locate(hub_names[1]), cache_tokens=64)
     with pytest.raises(ModelError, match="is not managed by dsdp: delete it yourself"):
-        shelf.remove(str(own))
+        _model_info.remove(str(own))
     with pytest.raises(ModelError, match="is not here; see `dsdp models`"):
-        shelf.remove("acme/tiny")
+        _model_info.remove("acme/tiny")
 
 
 def folder_of_text(name: str) -> Path:

@@ -15,15 +15,15 @@ import huggingface_hub
 import pytest
 from huggingface_hub import constants
 
+from dsdpmodels._download import obtain_layers
 from dsdpmodels.base import ModelError, UnsupportedModel
-from dsdpmodels.files import hub as client
+from dsdpmodels.files._hub import download as client
+from dsdpmodels.files._hub.cache import HubName
+from dsdpmodels.files._hub.listing import listing_of
 from dsdpmodels.files._revision import weights_id
 from dsdpmodels.files.hf_weights import INDEX, WHOLE, weight_files
-from dsdpmodels.files.hub_cache import HubName
-from dsdpmodels.files.hub_listing import listing_of
 from dsdpmodels.files.models_store import ModelFiles, locate, locate_text, pull
 from dsdpmodels.files.safetensors_files import tensor_places
-from dsdpmodels.obtaining import obtain_layers
 from tests.support.hub_server import COMMIT, SIGNATURE, Answer, Handler, Hub, allow_only, serving
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder

@@ -20,15 +20,15 @@ import pytest
 from huggingface_hub import constants, get_session
 from safetensors.numpy import save_file
 
-from dsdpmodels import shelf
+from dsdpmodels import _model_info
+from dsdpmodels._download import obtain_layers
 from dsdpmodels.base import ModelError, UnsupportedModel
-from dsdpmodels.files import hub as client
-from dsdpmodels.files import hub_layers
-from dsdpmodels.files.converted import mark_of
+from dsdpmodels.files._gguf.conversion_cache import mark_of
+from dsdpmodels.files._hub import download as client
+from dsdpmodels.files._hub import partial_download as hub_layers
+from dsdpmodels.files._hub.cache import HubName
 from dsdpmodels.files.hf_weights import INDEX, WHOLE
-from dsdpmodels.files.hub_cache import HubName
 from dsdpmodels.files.models_store import locate, locate_text, pull, quiet
-from dsdpmodels.obtaining import obtain_layers
 from tests.support.hub_server import COMMIT, SIGNATURE, Answer, Handler, Hub, allow_only, serving
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import random_tensors, write_folder
@@ -199,7 +199,7 @@ class Rig:
             assert moved
             if kind is not pinned:  # whose file is gone
                 assert "`dsdp models --remove acme/tiny`" in said
-                shelf.remove(NAME)
+                _model_info.remove(NAME)
                 kind(self.revisions, True)
         return count
 

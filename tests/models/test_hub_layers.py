@@ -11,16 +11,17 @@ import numpy as np
 import pytest
 from huggingface_hub import constants
 
-from dsdpmodels import shelf
+from dsdpmodels import _model_info
+from dsdpmodels._download import obtain_layers
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
-from dsdpmodels.files import _gguf_layers, hub_layers
-from dsdpmodels.files.gguf_reader import read_gguf
+from dsdpmodels.files._gguf import layer_offsets as _gguf_layers
+from dsdpmodels.files._gguf.reader import read_gguf
+from dsdpmodels.files._hub import partial_download as hub_layers
 from dsdpmodels.files.hf_weights import INDEX, open_weights
 from dsdpmodels.files.models_store import ModelFiles, locate, locate_some, locate_text, pull
 from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.loading import load_head, load_stage
-from dsdpmodels.obtaining import obtain_layers
 from reference_nodes.control._layer_assignment import whole_or_first
 from tests.backend_models import free_memory
 from tests.models.popular_gguf import popular_gguf
@@ -129,7 +130,7 @@ def test_a_model_that_changes_at_the_hub(hub: Hub) -> None:
     write_folder(hub.folder / "acme" / "tiny", seed=1)
     with pytest.raises(ModelError, match="has changed on the hub: run `dsdp models --remove acme/tiny`"):
         obtain_layers("acme/tiny", lambda files: only(1))
-    shelf.remove("acme/tiny")
+    _model_info.remove("acme/tiny")
     assert obtain_layers("acme/tiny", lambda files: only(1))
 
 
@@ -138,9 +139,9 @@ def test_whole_files_are_used_where_they_are(hub: Hub) -> None:
     whole = pull("acme/tiny")
     hub.sent.clear()
     assert obtain_layers("acme/tiny", lambda files: only(0)) == whole and not hub.sent
-    assert [(model.name, model.in_part) for model in shelf.stored()] == [("acme/tiny", False)]
-    shelf.remove("acme/tiny")
-    assert not shelf.stored()
+    assert [(model.name, model.in_part) for model in _model_info.stored()] == [("acme/tiny", False)]
+    _model_info.remove("acme/tiny")
+    assert not _model_info.stored()
 
 
 @pytest.mark.usual("llama-3.1-8b")
@@ -159,7 +160,7 @@ def test_layers_of_a_gguf_file_are_fetched_alone(hub: Hub, monkeypatch: pytest.M
     assert obtain_layers("acme/some-GGUF", lambda files: only(0)) == locate_some(files.name) == files
     assert load_head(files, 1, SMALL).held.digests == load_head(whole, 1, SMALL).held.digests
     assert hub.sent[path.name] < 0.7 * path.stat().st_size
-    assert [model.in_part for model in shelf.stored()].count(True) == 1
+    assert [model.in_part for model in _model_info.stored()].count(True) == 1
 
 
 def test_gguf_files_of_floats_are_fetched_whole(hub: Hub) -> None:
@@ -174,11 +175,11 @@ def test_gguf_files_of_floats_are_fetched_whole(hub: Hub) -> None:
 
 def test_the_shelf_knows_them(hub: Hub) -> None:
     obtain_layers("acme/tiny", lambda files: only(1))
-    [model] = shelf.stored()
+    [model] = _model_info.stored()
     assert (model.name, model.in_part) == ("acme/tiny", True)
     assert model.size < hub.sent.total() + 2000, "holes take no room"
-    shelf.remove("acme/tiny")
-    assert not shelf.stored() and not model.path.exists()
+    _model_info.remove("acme/tiny")
+    assert not _model_info.stored() and not model.path.exists()
 
 
 def test_layers_are_chosen_before_the_download(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,19 +7,20 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from dsdpmodels._download import obtain, obtain_layers
 from dsdpmodels._vision import ImageError, image_support, open_encoder
 from dsdpmodels._vision._encoder import WORKER_BYTES
 from dsdpmodels._vision._files import find_encoder
 from dsdpmodels.compute import Compute
-from dsdpmodels.files import _peers, hub_layers
+from dsdpmodels.files import _peers
 from dsdpmodels.files._encoder_names import PROCESSOR_FILES, VISION_TENSOR, projectors_for
+from dsdpmodels.files._gguf.export import write_gguf
+from dsdpmodels.files._hub import partial_download as hub_layers
+from dsdpmodels.files._served_names import recall, remember
 from dsdpmodels.files._store import remove, stored
-from dsdpmodels.files.gguf_export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_safetensors, read_weights
 from dsdpmodels.files.models_store import locate, locate_text, pull
 from dsdpmodels.files.ollama_models import MEDIA_TYPE
-from dsdpmodels.files.served import recall, remember
-from dsdpmodels.obtaining import obtain, obtain_layers
 from dsdproto.registry import Role
 from reference_nodes.cli.models_command import _about, text_of
 from reference_nodes.control import _events as e
@@ -128,7 +129,7 @@ def test_encoder_must_fit_in_memory(source, monkeypatch):
 
 def pull_as_released(name):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dsdpmodels.files.hub.encoder_files_of", lambda *_: [])
+        patch.setattr("dsdpmodels.files._hub.download.encoder_files_of", lambda *_: [])
         return pull(name)
 
 

@@ -25,7 +25,7 @@ from dsdpmodels._vision._layout import layout
 from dsdpmodels._worker_process import WorkerProcess
 from dsdpmodels.base import TreeRequest, UnsupportedModel
 from dsdpmodels.compute import Compute
-from dsdpmodels.files.hub_cache import HubName, is_whole
+from dsdpmodels.files._hub.cache import HubName, is_whole
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.safetensors_files import from_bf16
 from dsdpmodels.loading import load_target

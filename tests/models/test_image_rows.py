@@ -14,11 +14,11 @@ from dsdplab.bench.random_models import VOCABULARY
 from dsdpmodels.base import BadRequest, ExpandRequest, StateDiffers, TreeRequest, image_hidden_of
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._families import Attention
-from dsdpmodels.files.gguf_export import write_gguf
+from dsdpmodels.files._gguf.export import write_gguf
 from dsdpmodels.files.hf_files import bf16_bits, read_config, read_weights
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_draft, load_stage, load_target
-from dsdpmodels.own.opening import open_model
+from dsdpmodels.own._loader import open_model
 from dsdpmodels.parts import split
 from dsdproto._images import ImageToken, make_image
 from tests.models import stacks

@@ -14,16 +14,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsdpmodels import shelf
+from dsdpmodels import _model_info
 from dsdpmodels.base import ExpandRequest, ModelError, TreeRequest
 from dsdpmodels.compute import ONE_THREAD, PACKING
-from dsdpmodels.files import known
+from dsdpmodels.files import _digest_cache
 from dsdpmodels.files.gguf_files import write_safetensors
 from dsdpmodels.files.hf_files import weights_digest
 from dsdpmodels.files.hf_weights import open_weights
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_draft, load_head, load_stage, load_target
-from dsdpmodels.own import kept, opening
+from dsdpmodels.own import _loader, _weight_cache
 from dsdpmodels.own.quantised import pack_q4
 from tests.backend_models import SMALL, random_weights, write_model
 
@@ -35,7 +35,7 @@ SIZE = 501_760
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A data directory that caches packed weights even for small models."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
-    monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
     return tmp_path / "home"
 
 
@@ -43,13 +43,13 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def made(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     """Record the folder of each packing run."""
     found: list[Path] = []
-    make = kept.Form._make
+    make = _weight_cache.Form._make
 
-    def noted(form: kept.Form, *arguments: object) -> None:
+    def noted(form: _weight_cache.Form, *arguments: object) -> None:
         make(form, *arguments)  # type: ignore[arg-type]
         found.append(form.folder)
 
-    monkeypatch.setattr(kept.Form, "_make", noted)
+    monkeypatch.setattr(_weight_cache.Form, "_make", noted)
     return found
 
 
@@ -59,14 +59,14 @@ def logits(path: Path, say: Callable[[str], None] = lambda text: None) -> np.nda
     return target.score([TreeRequest("s", [1, 2, 3, 4])])[0].row(0).copy()
 
 
-def forms() -> list[shelf.Stored]:
+def forms() -> list[_model_info.Stored]:
     """Return the packed weights that `dsdp models` lists."""
-    return [model for model in shelf.stored() if model.name.endswith(":q4")]
+    return [model for model in _model_info.stored() if model.name.endswith(":q4")]
 
 
 def packed_anew(path: Path, monkeypatch: pytest.MonkeyPatch) -> np.ndarray:
     with monkeypatch.context() as patch:
-        patch.setattr(opening, "WORTH_KEEPING", 1 << 40)
+        patch.setattr(_loader, "WORTH_KEEPING", 1 << 40)
         return logits(path)
 
 
@@ -114,7 +114,7 @@ def test_packing_versions_are_kept_side_by_side(
         monkeypatch.setenv(PACKING, version)
         found.append(logits(path).tobytes())
     assert found[:2] == found[2:] and found[0] != found[1] and len(made) == 2
-    shelf.remove(f"{path}:q4")
+    _model_info.remove(f"{path}:q4")
     assert not forms()
 
 
@@ -126,7 +126,7 @@ def test_parts_of_a_model_are_kept_side_by_side(home: Path, made: list[Path], tm
         load_stage(locate(f"{path}:q4"), range(1, 4), ONE_THREAD)
         load_target(locate(f"{path}:q4"), compute=ONE_THREAD)
     assert len(made) == 3 and 2 * SIZE < forms()[0].size < 2 * SIZE + 3000
-    shelf.remove(f"{path}:q4")
+    _model_info.remove(f"{path}:q4")
     assert not forms()
 
 
@@ -135,12 +135,12 @@ def test_it_is_listed_and_removed(home: Path, made: list[Path], tmp_path: Path) 
     logits(path)
     (form,) = forms()
     assert form.name == f"{path}:q4" and SIZE <= form.size < SIZE + 1000
-    assert shelf.remove(form.name).size == form.size and not forms()
+    assert _model_info.remove(form.name).size == form.size and not forms()
     with pytest.raises(ModelError, match="is not here"):
-        shelf.remove(form.name)
+        _model_info.remove(form.name)
     logits(path)
     assert len(made) == 2
-    shelf.remove(str(path))
+    _model_info.remove(str(path))
     assert not forms() and (path / "model.safetensors").is_file()
 
 
@@ -156,7 +156,7 @@ def test_others_wait_for_the_one_that_makes_it(home: Path, made: list[Path], tmp
         assert text == f"another process is packing {path}:q4; waiting for it"
         waits.set()
 
-    with kept.Form(folder.parent, json.loads(mark)["weights"], "", True, version=2)._alone(say):
+    with _weight_cache.Form(folder.parent, json.loads(mark)["weights"], "", True, version=2)._alone(say):
         waiting = threading.Thread(target=lambda: found.append(logits(path, say)))
         waiting.start()
         assert waits.wait(60)
@@ -170,7 +170,7 @@ def test_others_wait_for_the_one_that_makes_it(home: Path, made: list[Path], tmp
 def test_a_damaged_form_is_made_anew(home: Path, made: list[Path], tmp_path: Path, damage: str) -> None:
     path = write_model(tmp_path / "model", SMALL)
     expected = logits(path)
-    file, mark = made[0] / kept.FILE, made[0] / "dsdp-model.json"
+    file, mark = made[0] / _weight_cache.FILE, made[0] / "dsdp-model.json"
     content = bytearray(file.read_bytes())
     assert len(content) == SIZE
     content[1000] ^= 1
@@ -194,7 +194,9 @@ def test_a_copied_data_directory_is_read_once_and_used(
     shutil.copytree(home, tmp_path / "other")
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "other"))
     read = []
-    monkeypatch.setattr(kept, "sha256_of", lambda file, real=kept.sha256_of: read.append(file) or real(file))
+    monkeypatch.setattr(
+        _weight_cache, "sha256_of", lambda file, real=_weight_cache.sha256_of: read.append(file) or real(file)
+    )
     for _ in range(2):
         assert np.array_equal(logits(path), expected)
     assert len(made) == len(read) == 1
@@ -217,14 +219,14 @@ def test_other_weights_under_the_same_name_are_noticed(
 def test_a_file_is_known_by_more_than_its_size_and_date(tmp_path: Path) -> None:
     file, store = tmp_path / "weights", tmp_path / "home" / "known.json"
     file.write_bytes(b"one")
-    seen = known.Seen(store, [file])
+    seen = _digest_cache.Seen(store, [file])
     assert not seen.recall()
     seen.keep("digest")
-    assert known.Seen(store, [file]).recall() == "digest"
+    assert _digest_cache.Seen(store, [file]).recall() == "digest"
     status = file.stat()
     file.write_bytes(b"two")
     os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
-    assert not known.Seen(store, [file]).recall()
+    assert not _digest_cache.Seen(store, [file]).recall()
 
 
 @pytest.mark.parametrize("why", ["no data directory", "full disk", "a later version"])
@@ -247,7 +249,7 @@ def test_what_cannot_be_kept_works_all_the_same(
     else:
         logits(path)
         mark = made.pop() / "dsdp-model.json"
-        mark.write_text(json.dumps(json.loads(mark.read_text()) | {"layout": kept.LAYOUT + 1}))
+        mark.write_text(json.dumps(json.loads(mark.read_text()) | {"layout": _weight_cache.LAYOUT + 1}))
     with caplog.at_level(logging.WARNING, "dsdp.models"):
         assert np.array_equal(logits(path), expected)
     assert not made
@@ -263,4 +265,4 @@ def test_packed_weights_change_with_the_layout_only() -> None:
     """A change to four-bit packing must increment the weight cache's `LAYOUT`, so that old files are rebuilt."""
     weight = (np.arange(70 * 96, dtype=np.uint32) * np.uint32(2654435761)).astype(np.float32) / 2**32 - np.float32(0.5)
     digest = hashlib.sha256(pack_q4(weight.reshape(70, 96), 128)).hexdigest()
-    assert {kept.LAYOUT: digest[:16]} == {1: "3e631be11255afd1"}
+    assert {_weight_cache.LAYOUT: digest[:16]} == {1: "3e631be11255afd1"}

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from dsdpmodels import memory
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.compute import Compute
+from dsdpmodels.files._gguf.reader import read_gguf
 from dsdpmodels.files.gguf_files import GgufFile
-from dsdpmodels.files.gguf_reader import read_gguf
 from dsdpmodels.llamacpp import open_target, refusal, state_bytes
 from dsdpmodels.llamacpp._footprint import (
     CELLS_PER_POSITION,

@@ -14,11 +14,11 @@ from gguf import GGMLQuantizationType
 
 from dsdpmodels.base import TreeRequest, UnsupportedModel
 from dsdpmodels.compute import Compute
-from dsdpmodels.files import converted
+from dsdpmodels.files._builtin_models import Pullable
+from dsdpmodels.files._gguf import conversion_cache
+from dsdpmodels.files._hub.cache import HubName
 from dsdpmodels.files.hf_files import read_config, read_weights
-from dsdpmodels.files.hub_cache import HubName
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
-from dsdpmodels.files.rounded import Pullable
 from dsdpmodels.files.tokens import Text, vocabulary_of
 from dsdpmodels.loading import load_draft, load_target
 from tests.backend_models import SMALL, write_model
@@ -67,9 +67,9 @@ def test_a_gguf_of_another_family_is_for_another_engine(tmp_path: Path) -> None:
 def test_a_file_that_an_earlier_version_refused_is_judged_anew(tmp_path: Path) -> None:
     path = write_gguf(tmp_path / "m.gguf", family="qwen2", tensors=family_tensors("qwen2"))
     files = locate(str(path))
-    known, config = converted.mark_of(folder(files)), read_config(folder(files))
+    known, config = conversion_cache.mark_of(folder(files)), read_config(folder(files))
     del known["judged"]
-    converted.set_mark(folder(files), known | {"refusal": "architecture is 'qwen2'; supported is 'llama'"})
+    conversion_cache.set_mark(folder(files), known | {"refusal": "architecture is 'qwen2'; supported is 'llama'"})
     (folder(files) / "config.json").write_text('{"architectures": [], "model_type": "qwen2"}')
     assert locate(str(path)) == files and read_config(folder(files)) == config
 
@@ -140,11 +140,11 @@ def test_a_folder_of_an_older_format_is_made_anew_and_its_weights_stay(
 ) -> None:
     files = locate(str(write_gguf(tmp_path / "m.gguf", fields={"tokenizer.ggml.eot_token_id": 258})))
     read_weights(folder(files))
-    mark = json.loads((folder(files) / converted.MARK).read_text())
-    (folder(files) / converted.MARK).write_text(json.dumps({"format": 1, "gguf_sha256": mark["gguf_sha256"]}))
+    mark = json.loads((folder(files) / conversion_cache.MARK).read_text())
+    (folder(files) / conversion_cache.MARK).write_text(json.dumps({"format": 1, "gguf_sha256": mark["gguf_sha256"]}))
     config = json.loads((folder(files) / "config.json").read_text())
     (folder(files) / "config.json").write_text(json.dumps(config | {"eos_token_id": 257}))
-    monkeypatch.setattr(converted.GgufFile, "weights", None)  # make a second conversion fail
+    monkeypatch.setattr(conversion_cache.GgufFile, "weights", None)  # make a second conversion fail
     again = locate(str(tmp_path / "m.gguf"))
     assert again == files and Text(folder(again)).eos_ids == (257, 258)
     assert read_weights(folder(again))
@@ -156,7 +156,7 @@ def test_a_pulled_model_of_the_first_format_opens_as_before(
     from dsdpmodels.files import models_store
 
     write_model(models / "small", SMALL)
-    (models / "small" / converted.MARK).write_text(json.dumps({"format": 1, "gguf_sha256": "ab"}))
+    (models / "small" / conversion_cache.MARK).write_text(json.dumps({"format": 1, "gguf_sha256": "ab"}))
     monkeypatch.setitem(models_store.PULLABLE, "small", Pullable(HubName("a/b"), "", "", "ab", "small"))
     assert locate("small") == ModelFiles("llama", "small", models / "small") == models_store.pull("small")
 

@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files.gguf_blocks import Blocks
+from dsdpmodels.files._gguf.blocks import Blocks
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.kernels import compile_product

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from dsdpmodels.base import ModelError, UnsupportedModel
-from dsdpmodels.files.mapped import give_back, map_file
+from dsdpmodels.files._mmap import give_back, map_file
 from dsdpmodels.files.safetensors_files import Rounded, bf16_bits, from_bf16
-from dsdpmodels.own import matrix16, quantised, rounding
+from dsdpmodels.own import _quantization, matrix16, quantised
 from dsdpmodels.own.pool import Pool
 
 SHAPES = [(8, 32), (70, 96), (130, 576)]
@@ -88,7 +88,7 @@ def test_matrices_are_packed_together_as_if_they_were_one(monkeypatch: pytest.Mo
     rng = np.random.default_rng(4)
     parts = [rng.standard_normal((rows, 64)).astype(np.float32) for rows in (72, 8, 100)]
     whole = [matrix16.pack(np.concatenate(parts)), quantised.pack_q4(np.concatenate(parts), 192)]
-    monkeypatch.setattr(rounding, "TOGETHER", 64 * 16)  # a few rows at a time
+    monkeypatch.setattr(_quantization, "TOGETHER", 64 * 16)  # a few rows at a time
     assert np.array_equal(whole[0], matrix16.pack_together(parts))
     assert np.array_equal(whole[1], quantised.pack_together(parts, 192))
 

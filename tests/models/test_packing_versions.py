@@ -12,13 +12,13 @@ from gguf import GGMLQuantizationType
 
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import PACKING, PACKING_CLASS, Compute
-from dsdpmodels.files.gguf_blocks import Blocks
+from dsdpmodels.files._gguf.blocks import Blocks
 from dsdpmodels.files.hf_files import parse_config
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.llamacpp.quantise import quantise
 from dsdpmodels.loading import load_target
-from dsdpmodels.own import kept, opening
-from dsdpmodels.own.portion import size_of
+from dsdpmodels.own import _loader, _weight_cache
+from dsdpmodels.own._stage_memory import size_of
 from tests.backend_models import SMALL, config_of, write_model
 from tests.live import HANG
 from tests.models.test_backend_gguf import exactly, logits, write
@@ -71,7 +71,7 @@ def test_six_bits_stay_six(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, head
     assert PACKING_CLASS in target.profile.kernels
     assert np.abs(logits(target) - exact).mean() < 0.05 * exact.std()
     target.release("s")
-    monkeypatch.setattr(opening, "WORTH_KEEPING", 0)  # the other one reads its weights from the cache
+    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)  # the other one reads its weights from the cache
     assert campaign(target, load_target(files), seed=1, rounds=4, longest=90) > 20
 
 
@@ -93,7 +93,7 @@ def test_qwen3_8b_in_q4_k_m_takes_at_most_5_45_bits() -> None:
         weights |= {f"model.layers.{layer}.{name}_proj.weight": each for name, each in matrices.items()}
 
     def bits(version: int) -> float:
-        layers, head = opening._by_layer(c, weights, False, version)
+        layers, head = _loader._by_layer(c, weights, False, version)
         return 8 * sum(map(size_of, [*layers, head])) / sum(np.prod(each.shape) for each in weights.values())
 
     assert (round(bits(1), 2), round(bits(2), 2)) == (5.92, 5.42)
@@ -112,8 +112,8 @@ def test_an_unknown_version_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         Compute(packing=3)
     monkeypatch.setenv(PACKING, "new")
     with pytest.raises(ModelError, match="DSDP_PACKING is 'new'"):
-        opening._packing_version(Compute())
-    assert opening._packing_version(FIRST) == 1
+        _loader._packing_version(Compute())
+    assert _loader._packing_version(FIRST) == 1
 
 
 @pytest.mark.slow
@@ -123,8 +123,8 @@ def test_version_1_has_the_bits_and_maps_the_cache_of_0_4_0(tmp_path: Path, monk
     command = [sys.executable, "-c", script.replace("from __future__ import annotations", ""), "40", *models]
     old = subprocess.run(command, cwd=unpack("0.4.0", tmp_path / "old"), capture_output=True, check=True, timeout=HANG)
     released = old.stdout.decode().split()
-    monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
     assert not set(released) & {rows.digest_of(model, 40) for model in models}
     monkeypatch.setenv(PACKING, "1")
-    monkeypatch.setattr(kept.Form, "_make", lambda *arguments: pytest.fail("packed again"))
+    monkeypatch.setattr(_weight_cache.Form, "_make", lambda *arguments: pytest.fail("packed again"))
     assert [rows.digest_of(model, 40) for model in models] == released

@@ -19,14 +19,14 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from dsdplab.bench.random_models import VOCABULARY, write_random_model
-from dsdpmodels import memory, room
+from dsdpmodels import _memory_check, memory
+from dsdpmodels._engine_selection import TORCH
 from dsdpmodels.base import ExpandRequest, TreeRequest, UnsupportedModel, state_form
-from dsdpmodels.choice import TORCH
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.loading import layers_of
 from dsdpmodels.pytorch import (
-    _verdict,
+    _support,
     load_draft,
     load_stage,
     load_target,
@@ -61,7 +61,7 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> Folders:
 def floats(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Rounding to 16 bits would hide most differences."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
-    for module in (loading, _verdict):
+    for module in (loading, _support):
         monkeypatch.setattr(module, "precision", lambda stored, device: torch.float32)
 
 
@@ -101,8 +101,8 @@ def test_room_is_needed_for_the_unpacked_weights(folders: Folders, monkeypatch: 
     folder = folders("gpt-oss-20b")
     for reading in ("free_bytes", "reachable_bytes"):
         monkeypatch.setattr(memory, reading, lambda: weight_bytes(config_of(folder)))
-    with pytest.raises(room.NoRoom):
-        room.check_room([room.wanted(locate(str(folder)), "m")])
+    with pytest.raises(_memory_check.NoRoom):
+        _memory_check.check_room([_memory_check.wanted(locate(str(folder)), "m")])
 
 
 @pytest.mark.slow

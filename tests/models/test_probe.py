@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dsdpmodels._invariance_probe import Compute, probe, sizes
 from dsdpmodels.base import NOT_IDENTICAL, NumericProfile, promises_bits
-from dsdpmodels.probe import Compute, probe, sizes
 
 VOCAB = 1000
 
@@ -81,7 +81,7 @@ def test_people_read_what_is_not_promised() -> None:
     from reference_nodes.cli.output import Painter
     from reference_nodes.cli.run_command import document, summary_text
     from reference_nodes.cli.status_command import _model
-    from reference_nodes.text.figures import Generation
+    from reference_nodes.text._session_stats import Generation
 
     for identical in (True, False):
         done = Generation(profile=NumericProfile("00", "f32", "k", identical=identical).text)

@@ -10,8 +10,9 @@ from safetensors.numpy import save_file
 
 from dsdpmodels.base import TreeRequest, UnsupportedModel
 from dsdpmodels.compute import Compute
-from dsdpmodels.files import converted, gguf_files
-from dsdpmodels.files._gguf_types import tensor_types
+from dsdpmodels.files import gguf_files
+from dsdpmodels.files._gguf import conversion_cache
+from dsdpmodels.files._gguf.tensor_types import tensor_types
 from dsdpmodels.files.hf_files import parse_config
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import Text
@@ -63,7 +64,7 @@ def test_rotated_weights_are_refused_even_if_an_older_version_took_them(tmp_path
     path = str(write_gguf(tmp_path / "m.gguf", fields=ROTATED))
     with pytest.MonkeyPatch.context() as older:
         older.setattr(gguf_files, "unsupported_key", lambda fields: "")
-        older.setattr(converted, "JUDGED", 3)
+        older.setattr(conversion_cache, "JUDGED", 3)
         locate(path)
     with pytest.raises(UnsupportedModel, match=r"prism\.hadamard\.block_size"):
         locate(path)

@@ -11,13 +11,13 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 from dsdplab.bench.random_models import write_random_model
+from dsdpmodels._engine_selection import TORCH
 from dsdpmodels.base import BadRequest, TreeRequest, UnsupportedModel, promises_bits
-from dsdpmodels.choice import TORCH
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.layer_names import wanted
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
 from dsdpmodels.loading import layers_of, load_head, load_stage, load_target
-from dsdproto.policy.splitting import Holding
+from dsdproto.policy._layer_split import Holding
 from dsdproto.roles.layout import cut, fits
 from dsdproto.roles.work import (
     LayersDone,
@@ -29,8 +29,8 @@ from dsdproto.roles.work import (
     VerifyWork,
 )
 from dsdproto.wire.messages import Sampling
+from reference_nodes.runtime._stage_loading import LoadedHead, LoadedStage, load_some
 from reference_nodes.runtime.executors import VerifyExecutor
-from reference_nodes.runtime.holding import LoadedHead, LoadedStage, load_some
 from tests.models.test_split_model import Group
 from tests.test_backend_identity import campaign
 

@@ -16,18 +16,19 @@ import numpy as np
 import pytest
 from huggingface_hub import constants, hf_hub_download
 
-from dsdpmodels import shelf
+from dsdpmodels import _model_info
+from dsdpmodels._download import obtain_layers
 from dsdpmodels.base import TreeRequest
 from dsdpmodels.compute import PACKING, Compute
-from dsdpmodels.files import converted, models_store
+from dsdpmodels.files import models_store
+from dsdpmodels.files._gguf import conversion_cache
 from dsdpmodels.files._revision import weights_id
 from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.hf_weights import read_weights
 from dsdpmodels.files.models_store import ModelFiles, locate, pull
 from dsdpmodels.files.tokens import Text, vocabulary_of
 from dsdpmodels.loading import load_stage, load_target
-from dsdpmodels.obtaining import obtain_layers
-from dsdpmodels.own import kept, opening
+from dsdpmodels.own import _loader, _weight_cache
 from tests.support.hub_server import Hub, allow_only, serving
 
 SAMPLES = Path(__file__).parents[1] / "released" / "models"
@@ -49,8 +50,8 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
 
 def test_fetched_layers_are_there_and_more_can_come(hub: Hub) -> None:
     files, whole = obtain_layers("acme/tiny", lambda files: range(1, 2)), locate(str(SOURCE))
-    assert not hub.asked and [model.in_part for model in shelf.stored() if model.name == "acme/tiny"] == [True]
-    mine, right = (opening.open_model(each, range(1, 2)).digests for each in (files, whole))
+    assert not hub.asked and [model.in_part for model in _model_info.stored() if model.name == "acme/tiny"] == [True]
+    mine, right = (_loader.open_model(each, range(1, 2)).digests for each in (files, whole))
     assert mine == right and weights_id(files) == weights_id(whole)
     assert files.path is not None and obtain_layers("acme/tiny", lambda files: range(1)) == files
     assert (files.path / "model.safetensors").read_bytes() == (SOURCE / "model.safetensors").read_bytes()
@@ -68,9 +69,11 @@ def test_kept_weights_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> N
         return rows, target.score([TreeRequest("s", [1, 2, 3])])[0].row(0).tobytes()
 
     anew, mapped = computed(), []  # a model this small is not cached
-    monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
-    monkeypatch.setattr(kept.Form, "_make", lambda *arguments: pytest.fail("packed again"))
-    monkeypatch.setattr(kept, "map_file", lambda path, real=kept.map_file: mapped.append(path) or real(path))
+    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_weight_cache.Form, "_make", lambda *arguments: pytest.fail("packed again"))
+    monkeypatch.setattr(
+        _weight_cache, "map_file", lambda path, real=_weight_cache.map_file: mapped.append(path) or real(path)
+    )
     assert computed() == anew and len(set(mapped)) == 2 and not hub.asked
 
 
@@ -81,12 +84,14 @@ def test_packed_weights_of_0_5_0_are_mapped(hub: Hub, monkeypatch: pytest.Monkey
 
     expected = logits()  # A model of this size is packed in memory.
     mapped = []
-    monkeypatch.setattr(opening, "WORTH_KEEPING", 0)
-    monkeypatch.setattr(kept.Form, "_make", lambda *arguments: pytest.fail("packed again"))
-    monkeypatch.setattr(kept, "map_file", lambda path, real=kept.map_file: mapped.append(path) or real(path))
+    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_weight_cache.Form, "_make", lambda *arguments: pytest.fail("packed again"))
+    monkeypatch.setattr(
+        _weight_cache, "map_file", lambda path, real=_weight_cache.map_file: mapped.append(path) or real(path)
+    )
     assert logits() == expected
     assert [path.parent.name for path in mapped] == [folder.name for folder in (SAMPLES / "0.5.0").iterdir()]
-    shelf.remove("acme/tiny:q4")
+    _model_info.remove("acme/tiny:q4")
     assert not mapped[0].exists()
 
 
@@ -95,7 +100,7 @@ def test_hub_cache_without_notes_needs_no_download(hub: Hub) -> None:
     for file in SOURCE.iterdir():
         hf_hub_download("acme/tiny", file.name)
     hub.sent.clear()
-    assert [model.ready for model in shelf.stored() if model.name == "acme/tiny"] == [True]
+    assert [model.ready for model in _model_info.stored() if model.name == "acme/tiny"] == [True]
     assert load_target(pull("acme/tiny"), cache_tokens=64) and not hub.sent
 
 
@@ -112,7 +117,7 @@ def test_pulled_and_converted_models_keep_their_weights(
     with monkeypatch.context() as patch:
         patch.setenv("DSDP_HOME", str(tmp_path / "empty"))
         anew = content(locate(str(gguf)))
-    entry = replace(models_store.PULLABLE["smollm2"], sha256=converted.sha256_of(gguf), directory="tiny-pulled")
+    entry = replace(models_store.PULLABLE["smollm2"], sha256=conversion_cache.sha256_of(gguf), directory="tiny-pulled")
     monkeypatch.setitem(models_store.PULLABLE, "tiny", entry)
-    monkeypatch.setattr(converted, "write_safetensors", lambda *arguments: pytest.fail("converted again"))
+    monkeypatch.setattr(conversion_cache, "write_safetensors", lambda *arguments: pytest.fail("converted again"))
     assert content(pull("tiny")) == content(locate(str(gguf))) == anew and not hub.asked

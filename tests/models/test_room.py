@@ -16,14 +16,14 @@ import trio
 from huggingface_hub import constants
 
 from dsdpmodels import memory
+from dsdpmodels._download import obtain
+from dsdpmodels._memory_check import KNOWN, NoRoom, Wanted, check_room, listed, own_bytes, wanted
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
-from dsdpmodels.files.hub_cache import HubName, parse_name
-from dsdpmodels.files.hub_listing import Listing
+from dsdpmodels.files._hub.cache import HubName, parse_name
+from dsdpmodels.files._hub.listing import Listing
 from dsdpmodels.files.models_store import PULLABLE, ModelFiles, locate
 from dsdpmodels.files.safetensors_files import read_tensors
-from dsdpmodels.obtaining import obtain
-from dsdpmodels.room import KNOWN, NoRoom, Wanted, check_room, listed, own_bytes, wanted
 from dsdproto.registry import Role
 from dsdpsystem import _memory
 from reference_nodes.assembly import load_models
@@ -166,7 +166,7 @@ def test_the_hub_is_asked_before_anything_is_fetched(hub: Hub, monkeypatch: pyte
 
 def test_an_engine_that_is_missing_is_noticed_before_the_download(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     hub.about["config"] = {"architectures": ["Ernie4_5ForCausalLM"]}
-    monkeypatch.setattr("dsdpmodels.choice.find_spec", lambda name: None)
+    monkeypatch.setattr("dsdpmodels._engine_selection.find_spec", lambda name: None)
     with pytest.raises(ModelError, match=r"needs the engine torch, since .*Ernie4_5ForCausalLM.*; it is not installed"):
         obtain("acme/large")
     assert not hub.sent

@@ -10,11 +10,11 @@ from dsdpmodels import memory
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import fitting, load_head, load_stage
-from dsdpmodels.own import portion
+from dsdpmodels.own import _stage_memory
+from dsdpmodels.own._loader import open_model
+from dsdpmodels.own._stage_memory import FILLED, USEFUL, layers_within, places, size_of
 from dsdpmodels.own.layers import of_part, plan
-from dsdpmodels.own.opening import open_model
-from dsdpmodels.own.portion import FILLED, USEFUL, layers_within, places, size_of
-from dsdproto.policy.splitting import offered, usable
+from dsdproto.policy._layer_split import offered, usable
 from tests.backend_models import SMALL, write_model
 
 MB = 1_000_000
@@ -49,7 +49,7 @@ def test_a_head_leaves_stages_some_room() -> None:
 def give(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
     monkeypatch.setattr(memory, "free_bytes", lambda: free)
     monkeypatch.setattr(memory, "taken_bytes", lambda: 0)
-    monkeypatch.setattr(portion, "PROGRAM", 0)
+    monkeypatch.setattr(_stage_memory, "PROGRAM", 0)
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from dsdpmodels.files.layer_names import wanted
 from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.loading import load_head, load_stage, load_target
-from dsdpmodels.parts.places import Places
+from dsdpmodels.parts._slots import Places
 from dsdpmodels.parts.split import PartMissing
 from dsdproto.roles.work import RowsGiven, RowsWanted
 from tests.backend_models import ODD, SMALL, write_model

@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from dsdpmodels.base import ModelError, TreeRequest
-from dsdpmodels.files import hub as client
+from dsdpmodels.files._gguf.conversion_cache import sha256_of
+from dsdpmodels.files._hub import download as client
+from dsdpmodels.files._hub.cache import BLOB_NOTES, HubName, blob_lock, cache_folder
 from dsdpmodels.files._store import State, remove, resolve, stored
-from dsdpmodels.files.converted import sha256_of
-from dsdpmodels.files.hub_cache import BLOB_NOTES, HubName, blob_lock, cache_folder
 from dsdpmodels.files.models_store import locate, pull
 from dsdpmodels.loading import load_target
 from tests.support.hub_server import allow_only, serving

@@ -239,5 +239,5 @@ def test_vocabulary_digest_follows_file_contents(tmp_path: Path, monkeypatch: py
         (tmp_path / "added_tokens.json").write_text(json.dumps({added: 1}))
         digests.add(vocabulary(tmp_path))
     assert len(digests) == 3
-    monkeypatch.delattr("dsdpmodels.files.tokenizer_files.TokenizerFiles.entries")
+    monkeypatch.delattr("dsdpmodels.files._tokenizer.loader.TokenizerFiles.entries")
     assert vocabulary(tmp_path) in digests, "unchanged files are not parsed again"

@@ -14,13 +14,13 @@ import numpy as np
 import pytest
 
 from dsdpmodels.base import ExpandRequest, NumericProfile, TreeRequest
-from dsdpmodels.own._trail import GRID, MARKS, TAPE, Advice, Route, Trail
+from dsdpmodels.own._recurrent_cache import GRID, MARKS, TAPE, Advice, Route, Trail
 from dsdpmodels.own.draft import LlamaDraft
 from dsdpmodels.own.engine import BEFORE_END
 from dsdpmodels.own.heads import WholeHead
 from dsdpmodels.own.scoring import TreeTarget
 from dsdpmodels.own.stage import paths_of
-from dsdpmodels.parts.places import Places
+from dsdpmodels.parts._slots import Places
 from tests.models.lives import live, read
 
 WORDS = 500

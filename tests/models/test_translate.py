@@ -224,7 +224,7 @@ def test_a_model_of_another_vocabulary_drafts(tmp_path: Path) -> None:
 @pytest.mark.model
 def test_a_real_llama_server_drafts(tmp_path: Path) -> None:
     xllamacpp = pytest.importorskip("xllamacpp")
-    from dsdpmodels.files.gguf_export import write_gguf
+    from dsdpmodels.files._gguf.export import write_gguf
     from dsdpmodels.files.hf_files import read_config, read_weights
 
     files = locate("smollm2")

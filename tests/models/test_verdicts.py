@@ -13,10 +13,10 @@ import pytest
 from huggingface_hub import constants
 
 from dsdpmodels import llamacpp, memory
-from dsdpmodels.files import hub as fetching
-from dsdpmodels.files.hub_cache import HubName, cached_names, pick_gguf
+from dsdpmodels._memory_check import NoRoom, check_room, wanted
+from dsdpmodels.files._hub import download as fetching
+from dsdpmodels.files._hub.cache import HubName, cached_names, pick_gguf
 from dsdpmodels.files.models_store import ModelError, locate
-from dsdpmodels.room import NoRoom, check_room, wanted
 from reference_nodes.cli.main import main
 from tests.support.families import FAMILIES, STRANGE, Family, write_family
 from tests.support.hub_server import Hub, allow_only, serving
@@ -115,7 +115,7 @@ def test_an_engine_that_is_missing_stops_no_pull(
     hub: Hub, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     publish(hub, family="ernie4_5")
-    monkeypatch.setattr("dsdpmodels.choice.find_spec", lambda name: None)
+    monkeypatch.setattr("dsdpmodels._engine_selection.find_spec", lambda name: None)
     code, found = verdict(capsys, "acme/m")
     assert code == 1 and "[gguf]'" in found["why"]
     assert main(["pull", "acme/m"]) == 0 and "[gguf]'" in capsys.readouterr().err

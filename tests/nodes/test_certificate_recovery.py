@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from dsdproto.errors import PeerError
 from dsdproto.identity import node_id_text, spki_of
 from dsdproto.registry import Role
-from reference_nodes import renewal
+from reference_nodes._lifecycle import renewal
 from reference_nodes.cli._known_nodes import known_members
 from reference_nodes.cli.main import main
 from reference_nodes.joining import _recovery

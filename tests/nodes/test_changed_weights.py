@@ -6,12 +6,12 @@ import pytest
 from huggingface_hub import constants
 
 from dsdpmodels.compute import Compute
+from dsdpmodels.files._hub.cache import HubName, cache_folder, point_to
 from dsdpmodels.files._weights_guard import WeightsChanged, WeightsGuard
-from dsdpmodels.files.hub_cache import HubName, cache_folder, point_to
 from dsdpmodels.files.models_store import locate
 from dsdproto.roles.work import DraftWork, PrefillItem, VacateWork, VerifyWork
 from reference_nodes.control._model_request import REQUEST_FILE, take_refusal, write_request
-from reference_nodes.runtime.holding import load_some
+from reference_nodes.runtime._stage_loading import load_some
 from reference_nodes.runtime.offers import load_drafter, load_verifier
 from tests.nodes.upkeep import in_swarm
 from tests.support.tiny_gguf import write_gguf

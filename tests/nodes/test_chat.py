@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
+from reference_nodes._local.text_files import TextError
 from reference_nodes.cli.chat_command import piped, question
 from reference_nodes.cli.main import main
 from reference_nodes.client import make_contract
 from reference_nodes.text.vocabulary import Vocabulary
-from reference_nodes.textfiles import TextError
 from tests.live import TARGET, alone
 
 DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]

@@ -14,7 +14,7 @@ import pytest
 import trio
 
 import dsdp
-from dsdpmodels import choice
+from dsdpmodels import _engine_selection
 from dsdpmodels.compute import NO_GPU, PACKING, PACKING_CLASS
 from dsdproto.registry import Role
 from reference_nodes.cli.main import main
@@ -136,7 +136,7 @@ def test_a_gpu_does_not_take_the_model_from_the_receipts_engine(
     made: dict[Any, Document], check: Check, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(NO_GPU)
-    monkeypatch.setattr(choice, "_with_gpu", lambda *_: pytest.fail("the GPU was considered"))
+    monkeypatch.setattr(_engine_selection, "_with_gpu", lambda *_: pytest.fail("the GPU was considered"))
     assert check(made["free"])
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dsdplab.simulator._home_network import HomeNetwork, Machine, Request
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto._scheduler.planner import Mode
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
@@ -44,7 +44,7 @@ def test_nothing_is_compared_after_a_short_answer():
 
 def speed_lines(home, tokens=150):
     home.ask(tokens)
-    one, two = (node_id_text(madeup.node_id(name)) for name in (SERVER, "two"))
+    one, two = (node_id_text(_testing.node_id(name)) for name in (SERVER, "two"))
     document = {
         "node": one,
         "name": "one",
@@ -98,7 +98,7 @@ def test_status_names_a_slow_link_or_a_busy_machine(second, line):
     network.ask(Request(tokens=200))
     models = [{"role": "verifier", "name": "target"}]
     documents = [
-        {"node": node_id_text(madeup.node_id(name)), "name": name, "roles": ["leader", "verifier"], "models": models}
+        {"node": node_id_text(_testing.node_id(name)), "name": name, "roles": ["leader", "verifier"], "models": models}
         for name in "01"
     ]
     documents[0]["leader"] = {"verifiers": _verifiers(network.leader)}
@@ -134,7 +134,7 @@ def test_drafting_costs_of_0_5_0_are_read_whole():
 
 def peers_documents(count, added, unused=()):
     """Return the status documents of machines that all lead, verify and draft."""
-    ids = [node_id_text(madeup.node_id(str(number))) for number in range(count)]
+    ids = [node_id_text(_testing.node_id(str(number))) for number in range(count)]
     documents = []
     for number, node in enumerate(ids):
         pace = {"verifier": node, "speedup": 1.5, "finding": "faster", "added": added(ids)}

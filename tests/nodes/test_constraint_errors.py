@@ -2,8 +2,8 @@
 
 import pytest
 
+from reference_nodes.text._structured_output import json_shape
 from reference_nodes.text.constraint import _compiles_if_lenient
-from reference_nodes.text.shapes import json_shape
 
 
 @pytest.mark.parametrize(

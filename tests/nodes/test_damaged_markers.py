@@ -9,8 +9,8 @@ from itertools import count
 import pytest
 
 from dsdpmodels.files.chat import ChatTemplate
+from reference_nodes.text._reasoning import thought_and_text
 from reference_nodes.text.parsing import Calls, Reader, dialect_of
-from reference_nodes.text.thoughts import thought_and_text
 from tests.support.families import DONE, FAMILIES
 from tests.support.said import QUESTION
 

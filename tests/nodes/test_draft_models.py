@@ -15,26 +15,26 @@ import pytest
 from huggingface_hub import constants
 
 from dsdpmodels import memory
+from dsdpmodels._download import obtain
+from dsdpmodels._memory_check import wanted
 from dsdpmodels.compute import ONE_THREAD, Compute
 from dsdpmodels.files.models_store import ModelError, locate, locate_text
 from dsdpmodels.files.tokens import vocabulary_of
-from dsdpmodels.obtaining import obtain
-from dsdpmodels.room import wanted
 from dsdproto.registry import Role
 from reference_nodes.client import open_session
 from reference_nodes.control._benchmark import weigh
 from reference_nodes.control._cluster_load import Cluster, cluster_of
 from reference_nodes.control._probing import explore, first_draft
+from reference_nodes.draft_models import _benchmark as trials
 from reference_nodes.draft_models import candidates, forecast, size_of, size_of_files, speedup, survey, usual
 from reference_nodes.draft_models import families as table
-from reference_nodes.draft_models import trial as trials
+from reference_nodes.draft_models._benchmark import Said, Tried
+from reference_nodes.draft_models._local_files import published
 from reference_nodes.draft_models.estimates import AGREEMENT
 from reference_nodes.draft_models.families import Family, Member, family_of
 from reference_nodes.draft_models.gains import MOST_DRAFTS, DraftCost
-from reference_nodes.draft_models.here import published
 from reference_nodes.draft_models.sizes import size_of_config
 from reference_nodes.draft_models.survey import worth_fetching
-from reference_nodes.draft_models.trial import Said, Tried
 from reference_nodes.node import open_node
 from reference_nodes.runtime.offers import load_drafter
 from tests.live import TARGET, Brake, Town, drafter, in_trio
@@ -118,7 +118,7 @@ def test_a_member_comes_in_the_form_that_runs_here(monkeypatch: pytest.MonkeyPat
     file, folder = "unsloth/Qwen3.5-0.8B-GGUF:Q4_K_M", "Qwen/Qwen3.5-0.8B:q4"
     targets = "Qwen/Qwen3.8-27B", "a/Qwen3.8-27B-GGUF", "ollama:qwen3.8:27b", "Qwen3.8-27B-UD-Q4_K_XL"
     for missing, names in (("", [folder, *[file] * 3]), ("torch", [file] * 4), ("xllamacpp", [folder] * 4)):
-        monkeypatch.setattr("dsdpmodels.choice.find_spec", missing.__ne__)
+        monkeypatch.setattr("dsdpmodels._engine_selection.find_spec", missing.__ne__)
         assert [candidates(target)[0].name for target in targets] == names
 
 

@@ -20,7 +20,7 @@ from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.parameters import encode_parameters
 from reference_nodes.config import NodeConfig
 from reference_nodes.engine import Drafts, Request
-from reference_nodes.engine.board import WIDTH, Board, drafts_in
+from reference_nodes.engine._shared_drafts import WIDTH, Board, drafts_in
 from reference_nodes.engine.drafts import HISTORY
 from reference_nodes.node import open_node
 from tests.cluster import alone

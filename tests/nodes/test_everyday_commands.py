@@ -9,10 +9,10 @@ import pytest
 import trio
 
 from dsdproto.registry import Role
+from reference_nodes._local.pid_file import announced, process_of, take_request
 from reference_nodes.cli._loaded import loaded_models
 from reference_nodes.cli.main import main
 from reference_nodes.node import open_node
-from reference_nodes.process_file import announced, process_of, take_request
 from reference_nodes.trust import create_identity
 from tests.live import TARGET, Town, in_trio
 from tests.support.tiny_gguf import write_gguf

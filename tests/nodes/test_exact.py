@@ -9,10 +9,10 @@ import pytest
 from jsonschema import Draft202012Validator
 from pydantic import BaseModel, Field, TypeAdapter
 
+from reference_nodes.text._structured_output import json_shape
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.exclusive import Exclusion
 from reference_nodes.text.keywords import schemas_in
-from reference_nodes.text.shapes import json_shape
 from tests.models.test_grammars import Tongue, tongue
 from tests.nodes.test_shapes import taken
 

@@ -14,17 +14,17 @@ import pytest
 from jsonschema import Draft202012Validator
 from llguidance import LLTokenizer, TokenizerWrapper
 
-from dsdpmodels.files.tokenizer_files import TokenizerFiles
+from dsdpmodels.files._tokenizer.loader import TokenizerFiles
 from dsdpmodels.grammar._matcher import LibraryMatcher, build
-from dsdpmodels.grammar.words import Words
+from dsdpmodels.grammar._vocabulary import Words
 from dsdproto.sampling.grammar import GrammarError, GrammarStuck
 from reference_nodes.http.requests import read_chat
-from reference_nodes.text.answer import reader_for
+from reference_nodes.text._output_decoder import Pieces, pieces_of
+from reference_nodes.text._response import reader_for
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.constraint import parameters_of
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.parsing import CALLS, Kind
-from reference_nodes.text.pieces import Pieces, pieces_of
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.nodes.test_schemas_kept import random_schema, random_string

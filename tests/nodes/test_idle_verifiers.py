@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from dsdplab.simulator.parts import one_by_one
+from dsdplab.simulator._split_model import one_by_one
 from dsdplab.simulator.world import ALL_FEATURES, SimNode
 from dsdpmodels import memory
 from dsdpmodels.compute import ONE_THREAD
@@ -22,8 +22,8 @@ from dsdproto.roles.verifier._assistant import IDLE_TIMEOUT_S
 from dsdproto.roles.work import LayersWork, SeatWork, VerifyWork
 from dsdproto.wire.messages import Assign
 from reference_nodes.node import open_node
+from reference_nodes.runtime._stage_loading import assistant_of, pipeline_of
 from reference_nodes.runtime.executors import DraftExecutor
-from reference_nodes.runtime.holding import assistant_of, pipeline_of
 from reference_nodes.runtime.offers import load_verifier
 from reference_nodes.text.generation import generate
 from tests.backend_models import SMALL, write_model

@@ -9,12 +9,12 @@ import trio
 from dsdplab.bench._vision_files import draw_picture
 from dsdpmodels._vision import open_encoder
 from dsdpmodels.compute import Compute
-from dsdpmodels.files.hub_cache import HubName, is_whole
+from dsdpmodels.files._hub.cache import HubName, is_whole
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import Text
 from dsdproto._images import ImageToken, with_placeholders
 from dsdproto.registry import Role
-from dsdproto.roles import group
+from dsdproto.roles import _pipeline_stages
 from dsdproto.roles.client import Committed
 from dsdproto.sampling import SamplingParameters
 from reference_nodes.client import make_contract, open_session
@@ -103,7 +103,9 @@ async def check_same_tokens(home, model, prompt, images, draft):
 def test_random_models(tmp_path, monkeypatch, family):
     from tests.support.vision_models import HIDDEN, TinyVision
 
-    monkeypatch.setattr(group, "PIECE", 4 * HIDDEN * 5)  # Each image then spans more ROWS than may be unanswered.
+    monkeypatch.setattr(
+        _pipeline_stages, "PIECE", 4 * HIDDEN * 5
+    )  # Each image then spans more ROWS than may be unanswered.
     tiny = TinyVision(family, tmp_path / "model")
     inputs, _ = tiny.reference([(4, 7), (6, 5)])
     images = dict.fromkeys(token.image for token in inputs if isinstance(token, ImageToken))

@@ -34,7 +34,7 @@ from reference_nodes.control import _join_tokens
 from reference_nodes.control._addresses import MAX_ADDRESSES, MAX_NODES, _AddressBook, listens, maintain_addresses
 from reference_nodes.control._membership import Place
 from reference_nodes.control._saved_state import keep, recall
-from reference_nodes.http.inviting import reachable
+from reference_nodes.http._join_tokens import reachable
 from reference_nodes.joining.join import join
 from reference_nodes.network._known_addresses import KnownAddresses, known_here, load_known, save_known
 from reference_nodes.node import Node, NodeConfig, open_node

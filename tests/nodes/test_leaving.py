@@ -17,12 +17,12 @@ import trio
 
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.roles.client import Committed, Completed
-from reference_nodes import locks
+from reference_nodes._lifecycle.draining import DRAIN, REQUESTED, farewell, leading, leave, replaceable, verifying
+from reference_nodes._local import locks
+from reference_nodes._local.pid_file import PLACE, Elsewhere, announced, process_of
 from reference_nodes.cli.main import main
 from reference_nodes.client import Session, SessionFailed, end_session, open_session
-from reference_nodes.leaving import DRAIN, REQUESTED, farewell, leading, leave, replaceable, verifying
 from reference_nodes.node import Node, open_node
-from reference_nodes.process_file import PLACE, Elsewhere, announced, process_of
 from reference_nodes.status import status_document
 from tests.live import TARGET, Town, alone, contract, in_trio
 from tests.support.releases import ROOT, unpack

@@ -11,13 +11,13 @@ import pytest
 import trio
 from huggingface_hub import constants
 
-from dsdpmodels import shelf
+from dsdpmodels import _model_info
 from dsdpmodels.base import ModelError
 from dsdpmodels.embedding import find_model, stored_models
 from dsdpmodels.files import ollama_models
-from dsdpmodels.files.hub_cache import SHORT
+from dsdpmodels.files._hub.cache import SHORT
+from dsdpmodels.files._served_names import alias, remember, served_name
 from dsdpmodels.files.models_store import Q4, locate, meant
-from dsdpmodels.files.served import alias, remember, served_name
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.loading import load_target
 from dsdproto.registry import Role
@@ -25,7 +25,7 @@ from reference_nodes.cli._loaded import names_of
 from reference_nodes.cli.leader import _served_name
 from reference_nodes.cli.main import main
 from reference_nodes.control._local_models import on_disk
-from reference_nodes.draft_models.here import relatives
+from reference_nodes.draft_models._local_files import relatives
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
 from reference_nodes.text._on_demand import full_name, loadable
@@ -54,7 +54,7 @@ def in_cache(cache: Path, repository: str) -> Path:
 def home(tmp_path, monkeypatch):
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-    monkeypatch.setattr("dsdpmodels.own.opening.WORTH_KEEPING", 0)
+    monkeypatch.setattr("dsdpmodels.own._loader.WORTH_KEEPING", 0)
 
 
 def serve_once(name):
@@ -83,7 +83,7 @@ def typed(request, tmp_path):
 def listed_with(typed):
     """All spellings of that model: as typed, in `dsdp models`, and in `dsdp status` and the APIs."""
     files = locate(typed)
-    stored = [each.name for each in shelf.stored() if served_name(each.name) == files.name]
+    stored = [each.name for each in _model_info.stored() if served_name(each.name) == files.name]
     return list(dict.fromkeys([typed, *stored, files.name]))
 
 
@@ -98,7 +98,7 @@ def test_each_spelling_names_the_same_files_in_each_command(typed, tmp_path, cap
         assert main(["models", name, "--json"]) == 0 and json.loads(capsys.readouterr().out)["model"] == files.name
         assert main(["models", "--remove", name]) == 0, capsys.readouterr()
         assert ("kept its own files" in capsys.readouterr().out) == Path(typed).exists()
-        left = [served_name(each.name) for each in shelf.stored()]
+        left = [served_name(each.name) for each in _model_info.stored()]
         assert left == [files.name.removesuffix(Q4)] * typed.endswith(Q4), "NAME:q4 removes only the four-bit form"
         shutil.copytree(backup, tmp_path, dirs_exist_ok=True)
 
@@ -147,7 +147,7 @@ async def test_a_four_bit_form_is_offered_before_it_is_made_with_a_digest_and_si
         status, _, unknown = await ask(side, "POST", "/api/show", {"model": "absent"})
         assert status == 404 and repr(typed + Q4) in unknown["error"]
     assert running["digest"] == whole["digest"] != packed["digest"]
-    parameters = shelf.about(locate(typed), node.config.compute)["parameters"]
+    parameters = _model_info.about(locate(typed), node.config.compute)["parameters"]
     assert running["size"] == whole["size"] == pytest.approx(2 * parameters, rel=0.01)
     assert packed["size"] == round(whole["size"] * 4.5 / 16)
 
@@ -157,7 +157,7 @@ def test_a_name_that_two_folders_have_means_neither(tmp_path):
     for path in paths:
         load_target(locate(path + Q4))
     assert on_disk() == {}
-    for use in (lambda: locate("twin"), lambda: alias(paths[0]), lambda: shelf.remove("twin")):
+    for use in (lambda: locate("twin"), lambda: alias(paths[0]), lambda: _model_info.remove("twin")):
         with pytest.raises(ModelError, match="are both served as 'twin'; rename one"):
             use()
 
@@ -168,11 +168,11 @@ def test_pulled_path_loads_on_demand_by_any_relative_path(file, tmp_path, monkey
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
     assert main(["pull", f"../{file}"]) == 0
-    assert [each.name for each in shelf.stored()] == [str(path)]
+    assert [each.name for each in _model_info.stored()] == [str(path)]
     assert on_disk()[_served_name(f"../{file}")] == str(path)
     monkeypatch.chdir(tmp_path)
     assert _served_name(f"./{file}:q4") == "mini:q4"
-    shelf.remove(f"./{file}")
+    _model_info.remove(f"./{file}")
     assert path.exists() and on_disk() == {}
 
 
@@ -181,7 +181,7 @@ def test_identical_gguf_files_stay_separate_models(tmp_path):
     for path in paths.values():
         assert main(["pull", path]) == 0
     assert on_disk() == paths
-    shelf.remove("b")
+    _model_info.remove("b")
     assert on_disk() == {"a": paths["a"]}
 
 
@@ -194,10 +194,10 @@ def test_ollama_model_keeps_its_name_and_its_file(tmp_path, monkeypatch):
     manifest.write_text(json.dumps({"layers": [{"mediaType": ollama_models.WEIGHTS, "digest": "sha256:abc"}]}))
     name = "ollama:local/test/mini"
     assert main(["pull", name]) == 0
-    [model] = shelf.stored()
+    [model] = _model_info.stored()
     assert on_disk() == {name: name}
-    assert shelf.remove(f"{name}:latest").size == model.size - blob.stat().st_size
-    assert shelf.stored() == []
+    assert _model_info.remove(f"{name}:latest").size == model.size - blob.stat().st_size
+    assert _model_info.stored() == []
 
 
 def test_registered_folder_is_not_chosen_as_a_draft_model(tmp_path):
@@ -213,9 +213,9 @@ def test_letter_case_does_not_matter(typed):
     assert locate(other).path == files.path
     assert meant(other, on_disk()) == files.name
     serve_once(other + Q4)
-    assert len(shelf.stored()) == 2
-    shelf.remove(other)
-    assert shelf.stored() == []
+    assert len(_model_info.stored()) == 2
+    _model_info.remove(other)
+    assert _model_info.stored() == []
 
 
 @in_trio
@@ -252,8 +252,8 @@ def test_link_is_served_under_its_own_name(tmp_path):
     assert locate("mine.v1").name == "mine.v1"
     assert "mine.v1" in on_disk() and "mine.v1" in names_of("acme/tiny")
     for _ in links:
-        shelf.remove("mine.v1")
-    assert [(each.name, each.ready) for each in shelf.stored()] == [("acme/tiny", True)]
+        _model_info.remove("mine.v1")
+    assert [(each.name, each.ready) for each in _model_info.stored()] == [("acme/tiny", True)]
 
 
 @pytest.mark.parametrize("moved", ["", "blobs"])
@@ -265,5 +265,5 @@ def test_remove_follows_a_repository_to_another_disk(moved, tmp_path):
     (snapshot / "tiny.gguf").symlink_to("../../blobs/abc")
     disk = (root / moved).rename(tmp_path / "disk")
     (root / moved).symlink_to(disk)
-    assert shelf.remove("acme/tiny").size >= size
-    assert (list(disk.iterdir()), shelf.stored()) == ([], [])
+    assert _model_info.remove("acme/tiny").size >= size
+    assert (list(disk.iterdir()), _model_info.stored()) == ([], [])

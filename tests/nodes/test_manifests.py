@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from dsdproto.registry import Role
+from reference_nodes._lifecycle.draining import LEAVE_SECONDS
 from reference_nodes.cli.main import make_parser
 from reference_nodes.http import parse_place
-from reference_nodes.leaving import LEAVE_SECONDS
 from tests.http.test_http_programs import ask, served
 from tests.live import Town, in_trio
 from tests.support.manifests import (

@@ -44,7 +44,7 @@ def test_list_explain_remove(
     assert said(capsys).startswith("no models yet")
     assert "tm-1" in said(capsys, "tm-1")
     folder = write_folder(tmp_path / "olmo2", architectures=["Olmo2ForCausalLM"], model_type="olmo2")
-    monkeypatch.setattr("dsdpmodels.choice.find_spec", lambda name: None)
+    monkeypatch.setattr("dsdpmodels._engine_selection.find_spec", lambda name: None)
     assert main(["models", str(folder), "--json"]) == 1, "its engine is not installed"
     found = json.loads(capsys.readouterr().out)
     assert found["engine"] is None and "architectures is ['Olmo2ForCausalLM']" in found["why"]

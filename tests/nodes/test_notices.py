@@ -12,10 +12,10 @@ import pytest
 import trio
 
 from dsdproto.registry import Role
+from reference_nodes._lifecycle.notices import notices
 from reference_nodes.config import ConfigError, NodeConfig
 from reference_nodes.network.discovery import Found
 from reference_nodes.node import Node, open_node
-from reference_nodes.notices import notices
 from reference_nodes.status import status_document
 from reference_nodes.trust import read_identity, renew_identity
 from reference_nodes.trust.authority import issue
@@ -82,7 +82,7 @@ async def test_a_copied_identity_is_told(town: Town, monkeypatch: pytest.MonkeyP
             while len(leader.links_to(Role.DRAFTER)) < 2:
                 await leader.peers.wait_for_change()
             assert not notices(leader), "it may have been started again"
-            monkeypatch.setattr("reference_nodes.notices.DOUBLE_SECONDS", 0.0)
+            monkeypatch.setattr("reference_nodes._lifecycle.notices.DOUBLE_SECONDS", 0.0)
             (notice,) = notices(leader)
             assert notice.code == "one-identity-twice" and notice.text.count("127.0.0.1") == 2
 

@@ -21,7 +21,7 @@ from dsdproto.wire.messages import Open, Sampling
 from reference_nodes.cli.main import main, make_parser
 from reference_nodes.client import make_contract
 from reference_nodes.node import open_node
-from reference_nodes.text import _voters, answer
+from reference_nodes.text import _response, _voters
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.live import TARGET, Town, alone, in_trio, vocabulary
 
@@ -77,9 +77,9 @@ Serve = Callable[..., Any]
 @pytest.fixture
 def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve:
     town, opens, sessions = Town.found(tmp_path), list[Open](), list[dict[str, Any]]()
-    take, give = opening.open_session, answer.open_session
+    take, give = opening.open_session, _response.open_session
     monkeypatch.setattr(opening, "open_session", lambda *all: (opens.append(all[2]), take(*all))[1])
-    monkeypatch.setattr(answer, "open_session", lambda *all, **more: (sessions.append(more), give(*all, **more))[1])
+    monkeypatch.setattr(_response, "open_session", lambda *all, **more: (sessions.append(more), give(*all, **more))[1])
     monkeypatch.setattr(sys, "stdin", sys.stdin)
 
     @asynccontextmanager

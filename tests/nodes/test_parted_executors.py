@@ -26,8 +26,8 @@ from dsdproto.roles.work import (
     VerifyWork,
 )
 from dsdproto.wire.messages import Sampling
+from reference_nodes.runtime._head_executor import HeadExecutor, StageExecutor
 from reference_nodes.runtime.executors import VerifyExecutor
-from reference_nodes.runtime.parted import HeadExecutor, StageExecutor
 from tests.backend_models import SMALL, write_model
 
 SAMPLING = Sampling(method=0, temperature=52429, top_k=40, top_p=62259, seed=42)

@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import reference_nodes
+from reference_nodes._local.terminal_output import Lines, echo, plain
 from reference_nodes.cli._up_screen import print_row
 from reference_nodes.cli.output import Painter, figures, say, table
 from reference_nodes.cli.serving import _link_line
-from reference_nodes.plain import Lines, echo, plain
 
 RENAMED = "a\x1b]0;title\x07b\x9b2Jc"
 SHOWN = "a␛]0;title␇b\\x9b2Jc"
@@ -67,6 +67,7 @@ def test_a_running_node_prints_only_through_echo():
     root = Path(reference_nodes.__file__).parent
     paths = [path for path in root.glob("*/**/*.py") if path.parent.name not in ("cli", "door", "text")]
     paths += [*root.glob("cli/_up_*.py"), *root.glob("cli/serv*.py")]
+    paths.remove(root / "_local" / "terminal_output.py")  # It defines `echo`.
     for path in paths:
         if "print(" in (source := path.read_text("utf-8")):
             assert "print" not in {node.id for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Name)}, path

@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 
 from dsdplab.bench._prefill import VERIFIER, Machines, _Timed, bench_prefill, prefill_text
 from dsdpmodels.compute import ONE_THREAD
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto._scheduler.pipelining import balance_layers
 from dsdproto._scheduler.tuning import TAIL_ROWS
 from dsdproto.effects import Received
-from dsdproto.policy.splitting import Holding
+from dsdproto.policy._layer_split import Holding
 from dsdproto.registry import Role
 from dsdproto.roles.work import LayersWork
 from dsdproto.wire.messages import Kept, Release
@@ -27,7 +27,7 @@ from reference_nodes.control import _prefill_assist
 from reference_nodes.control._assignment import Part
 from reference_nodes.control._prefill_assist import share
 from reference_nodes.node import open_node
-from reference_nodes.runtime.holding import LoadedStage, load_some
+from reference_nodes.runtime._stage_loading import LoadedStage, load_some
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.text.generation import generate
 from tests.backend_models import SMALL, write_model
@@ -184,7 +184,9 @@ def test_state_waits_for_the_link_message_by_message(loaded: Loaded, monkeypatch
 async def test_real_nodes_give_the_text_of_one(loaded: Loaded, tmp_path: Path, monkeypatch) -> None:
     wait_for_helpers(monkeypatch)
     town, offer = Town.found(tmp_path), loaded.target.offer
-    contract = madeup.contract(PROMPT, 8, (offer.vocabulary_size, offer.vocabulary_digest), temperature=0.8, seed=SEED)
+    contract = _testing.contract(
+        PROMPT, 8, (offer.vocabulary_size, offer.vocabulary_digest), temperature=0.8, seed=SEED
+    )
     async with open_node(town.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=loaded.name)) as node:
         config = town.config(Role.STAGE, target=loaded.name, layers="1:3", peers=(str(node.address),))
         async with open_node(config) as stage:

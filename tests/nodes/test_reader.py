@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from reference_nodes.text._reasoning import thought_and_text
 from reference_nodes.text.parsing import CALLS, THOUGHTS, Call, Calls, Kind, Reader, _cursor
-from reference_nodes.text.thoughts import thought_and_text
 
 PROPERTIES = {
     "s": {"type": "string"}, "n": {"type": "integer"}, "list": {"type": "array"}, "any": {},

@@ -12,11 +12,11 @@ from reference_nodes.http.requests import read_chat
 from reference_nodes.node import open_node
 from reference_nodes.text._budget import ReasoningBudget
 from reference_nodes.text._budget_session import MAX_CLOSINGS
-from reference_nodes.text.answer import open_answer, reader_for
+from reference_nodes.text._output_decoder import Pieces
+from reference_nodes.text._response import open_answer, reader_for
 from reference_nodes.text.catalogue import Target, engine_of
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.generation import read_all
-from reference_nodes.text.pieces import Pieces
 from tests.live import Town, in_trio
 from tests.support.families import DONE, FAMILIES, Actor
 from tests.support.said import QUESTION, Sample

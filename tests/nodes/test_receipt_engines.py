@@ -90,7 +90,7 @@ def test_missing_engine_names_its_extra(
     engine: str, llama_receipt: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(OWN_BUILD, raising=False)
-    monkeypatch.setattr("dsdpmodels.choice.find_spec", lambda name: None)
+    monkeypatch.setattr("dsdpmodels._engine_selection.find_spec", lambda name: None)
     code, report = check(llama_receipt, capsys)
     assert (code, report["error"]["code"]) == (1, "cannot-check")
     assert install_command(EXTRAS[engine]) in str(report["error"])

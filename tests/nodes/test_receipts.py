@@ -29,7 +29,7 @@ from reference_nodes.receipts import BadReceipt, CannotCheck, Receipt, check_sig
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.trust import cluster_id_of
-from reference_nodes.trust.notary import NodeNotary
+from reference_nodes.trust._receipt_signer import NodeNotary
 from tests.cluster import TARGET, VOCABULARY_DIGEST, Cluster, contract
 from tests.core.test_image_sessions import image, with_pictures
 from tests.core.test_sessions_parameters import LINES, asking, constrained, said

@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants, hf_hub_download
 
-from dsdpmodels.files import converted, served
+from dsdpmodels.files import _served_names
+from dsdpmodels.files._gguf import conversion_cache
 from dsdpmodels.files._peers import _index
 from dsdpmodels.files._store import Manifest, Origin, State, own_models, resolve, stored
 from dsdproto.registry import Role
@@ -53,7 +54,7 @@ def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_registered_and_served_models(root: Path) -> None:
     assert own_models() == {str(root / "mine"): "mine", str(root / "tiny.gguf"): "tiny"}
-    assert served.recall("tiny", bytes(32)).path == root / "home/models" / GGUF_FOLDER
+    assert _served_names.recall("tiny", bytes(32)).path == root / "home/models" / GGUF_FOLDER
 
 
 def test_copy_from_peers(root: Path) -> None:
@@ -73,17 +74,17 @@ def test_hub_notes_detect_a_truncated_file(root: Path, monkeypatch: pytest.Monke
 def test_cached_digests_need_no_hashing(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     models = root / "home/models"
     # An entry is valid only for the timestamps that its file had, which a copy cannot have.
-    monkeypatch.setattr("dsdpmodels.files.known.changed", lambda path: timestamps[path])
+    monkeypatch.setattr("dsdpmodels.files._digest_cache.changed", lambda path: timestamps[path])
     timestamps = {}
-    for cache in (converted.KNOWN, _index.CACHE):
+    for cache in (conversion_cache.KNOWN, _index.CACHE):
         for name, (_, modified, _, changed) in json.loads((models / cache).read_text("utf-8")).items():
             os.utime(name, ns=(modified, modified))
             timestamps[Path(name)] = changed
-    monkeypatch.setattr(converted, "sha256_of", lambda path: pytest.fail("hashed again"))
+    monkeypatch.setattr(conversion_cache, "sha256_of", lambda path: pytest.fail("hashed again"))
     monkeypatch.setattr(_index, "_hash", lambda path, pause: pytest.fail("hashed again"))
     assert len(timestamps) == 3
     for path in timestamps:
-        assert converted.known_sha256(path, models) == hashlib.sha256(path.read_bytes()).hexdigest()
+        assert conversion_cache.known_sha256(path, models) == hashlib.sha256(path.read_bytes()).hexdigest()
     weights = root / "mine/model.safetensors"
     entry, chunks = _index.index_file(weights.name, weights, lambda: None)
     assert entry.digest == chunks == hashlib.sha256(weights.read_bytes()).digest()  # The file is a single chunk.

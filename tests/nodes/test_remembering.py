@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdpmodels.base import Candidates
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto.effects import Compute, Computed, Event, LinkUp, Received, Send, SetTimer, TimerFired
 from dsdproto.policy._response_history import MAX_OWNER_TOKENS, MAX_OWNERS, RESPONSE_TTL_S, ResponseHistory
 from dsdproto.policy.acceptance import AcceptanceEstimator
@@ -26,7 +26,7 @@ from dsdproto.wire.messages import Advance, Attach, Detach, Propose
 from reference_nodes.cli.main import main
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
-from reference_nodes.runtime._recalling import BEGIN, MAX_MATCH_TOKENS, Recall
+from reference_nodes.runtime._history_bias import BEGIN, MAX_MATCH_TOKENS, Recall
 from reference_nodes.runtime.offers import load_drafter
 from tests.live import TARGET, Town, drafter, in_trio
 
@@ -49,7 +49,7 @@ class Desk:
         """messages and work"""
         self.timers: dict[Any, float] = {}
         for link in (LEADER, OTHER):
-            self.handle(LinkUp(link, madeup.hello(f"leader {link}", [Role.LEADER], []), frozenset(Feature), False))
+            self.handle(LinkUp(link, _testing.hello(f"leader {link}", [Role.LEADER], []), frozenset(Feature), False))
 
     def handle(self, first: Event) -> None:
         events = deque([first])
@@ -66,7 +66,7 @@ class Desk:
     def session(self, domain: bytes | None, answer: Sequence[int], link: int = LEADER) -> list[Any]:
         """Return the drafter's jobs and messages for a session whose target generates ``answer`` token by token."""
         offer, self.done, self._channel = self._loaded.offer, [], self._channel + 2
-        terms = madeup.contract((1, 2, 3), 100, (offer.vocabulary_size, offer.vocabulary_digest))
+        terms = _testing.contract((1, 2, 3), 100, (offer.vocabulary_size, offer.vocabulary_digest))
         attach = Attach(session=bytes(16), contract=terms, committed=(), credit=8, window=1, width=1, domain=domain)
         steps = [Advance(position=4 + at, ref=0, tokens=(token,)) for at, token in enumerate(answer)]
         for message in (attach, *steps, Detach(reason=0)):

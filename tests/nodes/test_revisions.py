@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 from huggingface_hub import constants
 
+from dsdpmodels._download import obtain_layers
 from dsdpmodels.compute import Compute
-from dsdpmodels.obtaining import obtain_layers
 from dsdproto.roles.layout import fits
 from dsdproto.wire.messages import ModelOffer
-from reference_nodes.runtime.holding import LoadedHead, load_some, part_of
+from reference_nodes.runtime._stage_loading import LoadedHead, load_some, part_of
 from tests import cluster
 from tests.live import Town
 from tests.support.hub_server import Hub, allow_only, serving

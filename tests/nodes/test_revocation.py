@@ -16,7 +16,7 @@ from dsdp import connect
 from dsdproto.connection import Connection, Side
 from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.registry import ALPN, ALPN_STATE, Role
-from reference_nodes import revocation
+from reference_nodes._lifecycle import revocation
 from reference_nodes.cli import _publishing
 from reference_nodes.cli._up_tokens import suggest_backup
 from reference_nodes.cli.asking import Asker, ask_status

@@ -20,9 +20,9 @@ from hypothesis import strategies as st
 from dsdproto.sampling.grammar import GrammarError
 from reference_nodes.text._formats import ZOD_DURATION
 from reference_nodes.text._patterns import Unenforceable, translated
+from reference_nodes.text._strict_schemas import COUNTS
+from reference_nodes.text._structured_output import schema_text
 from reference_nodes.text.errors import RequestError
-from reference_nodes.text.exact import COUNTS
-from reference_nodes.text.shapes import schema_text
 from tests.models.test_grammars import Tongue, is_right, takes, tongue
 
 __all__ = ["tongue"]

@@ -21,10 +21,10 @@ from pathlib import Path
 import pytest
 
 from dsdproto.roles.client import Waiting
-from reference_nodes.cli.answer_text import tell_stall
+from reference_nodes.cli._response_display import tell_stall
 from reference_nodes.cli.output import WholeAnswer, say
-from reference_nodes.text.figures import Stall
-from reference_nodes.text.waiting import WaitingLine
+from reference_nodes.text._session_stats import Stall
+from reference_nodes.text._wait_status import WaitingLine
 
 WORDS = ("a", " sky", " is", " blue.", "\n", "\n\n", " naïve", "\t", "空", "e\u0301", " " + "long" * 9, "")
 ROWS = 4

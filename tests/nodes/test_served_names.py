@@ -16,8 +16,8 @@ from huggingface_hub import constants
 
 import dsdp
 from dsdpmodels.base import ModelError
+from dsdpmodels.files._served_names import recall
 from dsdpmodels.files.models_store import meant
-from dsdpmodels.files.served import recall
 from dsdproto.registry import Role
 from reference_nodes.cli import chat_command
 from reference_nodes.cli.leader import vocabulary_for
@@ -54,7 +54,7 @@ def town(tmp_path: Path) -> Town:
 @asynccontextmanager
 async def served(town: Town, model: str) -> AsyncIterator[Node]:
     """Run a node with the model, whose downloads are hidden from the client as if on another machine."""
-    from dsdpmodels.obtaining import obtain
+    from dsdpmodels._download import obtain
 
     await trio.to_thread.run_sync(obtain, model)
     async with trio.open_nursery() as nursery:

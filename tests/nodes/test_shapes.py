@@ -12,8 +12,8 @@ from pydantic import BaseModel
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError
 from reference_nodes.errors import UsageError
-from reference_nodes.text.calls import Manner, Wanted, manner_of, shape_of_calls, told
-from reference_nodes.text.shapes import (
+from reference_nodes.text._reasoning import Afterwards, ThoughtReader
+from reference_nodes.text._structured_output import (
     Shape,
     behind_thought,
     choice_shape,
@@ -22,7 +22,7 @@ from reference_nodes.text.shapes import (
     schema_of,
     schema_text,
 )
-from reference_nodes.text.thoughts import Afterwards, ThoughtReader
+from reference_nodes.text._tool_grammars import Manner, Wanted, manner_of, shape_of_calls, told
 from tests.models.test_grammars import STOP, Tongue, tongue
 
 __all__ = ["tongue"]

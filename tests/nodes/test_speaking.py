@@ -17,7 +17,7 @@ from dsdproto.wire.messages import DrafterEntry
 from reference_nodes._display.status_view import StatusView, names_in
 from reference_nodes.cli import chat_command
 from reference_nodes.cli._details import with_details
-from reference_nodes.cli.answer_text import document, summary_text
+from reference_nodes.cli._response_display import document, summary_text
 from reference_nodes.cli.main import main
 from reference_nodes.cli.output import Painter
 from reference_nodes.cli.status_command import overview_text
@@ -25,7 +25,7 @@ from reference_nodes.control.placement import GRACE, Room
 from reference_nodes.network._known_addresses import KnownAddresses, save_known
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
-from reference_nodes.text.figures import Generation, Stall
+from reference_nodes.text._session_stats import Generation, Stall
 from reference_nodes.trust import create_identity
 from reference_nodes.trust.members import Member, remember
 from reference_nodes.trust.revoked import revoke

@@ -20,7 +20,7 @@ from reference_nodes._display.names import learn_name
 from reference_nodes._display.overview import Overview
 from reference_nodes._display.status_view import attributed
 from reference_nodes.cli import _known_nodes, diagnose, doctor_command, leader, local, status_command
-from reference_nodes.http.live import leader_status
+from reference_nodes.http._status_stream import leader_status
 from reference_nodes.http.view import cluster_view
 from reference_nodes.text._reasons import explain
 from reference_nodes.text.errors import RequestError

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdplab.simulator.plan.workload import read_trace
+from reference_nodes._local.text_files import TextError, decode, from_json, lines, typed
 from reference_nodes.config import ConfigError
 from reference_nodes.errors import UsageError
 from reference_nodes.http import find_key
 from reference_nodes.text.prompt_files import Prompt, conversation, read_prompts
-from reference_nodes.textfiles import TextError, decode, from_json, lines, typed
 
 QUESTION = "Naïve café: 2 + 2?\u2028“Yes” 🦙"
 ENCODINGS = ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32")

@@ -16,6 +16,7 @@ from dsdproto.errors import PeerError
 from dsdproto.identity import JoinToken, spki_of
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Join, Renew
+from reference_nodes._lifecycle.renewal import Renewal, rejoined
 from reference_nodes.cli.main import main
 from reference_nodes.client import open_session
 from reference_nodes.joining._handler import JoinHandler, invite
@@ -24,7 +25,6 @@ from reference_nodes.joining.join_service import MAX_WRONG
 from reference_nodes.node import open_node
 from reference_nodes.paths import CLIENT_NAME
 from reference_nodes.receipts import BadReceipt, check_signatures, receipt_of
-from reference_nodes.renewal import Renewal, rejoined
 from reference_nodes.trust import NodeIdentity, create_identity, issue, load_identity, new_key, renew_identity, utc_now
 from reference_nodes.trust._limits import RoleNotCertified
 from reference_nodes.trust._lists import fleet_entry

@@ -18,12 +18,12 @@ from dsdpmodels import disk
 from dsdproto.errors import PeerError
 from dsdproto.identity import JoinToken
 from dsdproto.registry import MAX_REVOKED
+from reference_nodes._lifecycle.renewal import deny
+from reference_nodes._local.pid_file import announced
 from reference_nodes.cli.main import main
 from reference_nodes.joining._handler import JoinHandler
 from reference_nodes.joining.join import JoinDesk
 from reference_nodes.paths import AlreadyThere
-from reference_nodes.process_file import announced
-from reference_nodes.renewal import deny
 from reference_nodes.trust import TrustError, _tokens, begin
 from reference_nodes.trust._backup import BadBackup, _checksum, back_up, restore
 from reference_nodes.trust._lists import fleet_entry
@@ -80,7 +80,7 @@ def test_entries_leave_a_month_after_their_last_renewable_certificate(cluster, t
 
 
 def test_simultaneous_revocations_are_all_kept(cluster, monkeypatch):
-    monkeypatch.setattr("reference_nodes.locks.LOCK_TIMEOUT_S", 60)
+    monkeypatch.setattr("reference_nodes._local.locks.LOCK_TIMEOUT_S", 60)
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda node: revoke(cluster, node), IDS[:8]))
     assert read_revoked(cluster.directory).nodes == tuple(IDS[:8])

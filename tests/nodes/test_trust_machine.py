@@ -28,12 +28,13 @@ from dsdproto.errors import PeerError
 from dsdproto.identity import spki_of
 from dsdproto.registry import ALPN, Role
 from dsdproto.wire.messages import Renew
-from reference_nodes import paths, renewal
+from reference_nodes import paths
+from reference_nodes._lifecycle import renewal
+from reference_nodes._lifecycle.revocation import Revocation
 from reference_nodes.joining._handler import JoinHandler
 from reference_nodes.joining.join import JoinDesk
 from reference_nodes.network._weights.server import WeightsServer
 from reference_nodes.network.peers import Peers
-from reference_nodes.revocation import Revocation
 from reference_nodes.trust import _store, authority, begin, new_key, renew_identity, save_identity
 from reference_nodes.trust._backup import back_up, restore
 from reference_nodes.trust._tokens import RETENTION_S, TokenPolicy, load_token, new_token, store_token

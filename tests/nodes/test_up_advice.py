@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dsdpmodels.room import KNOWN
+from dsdpmodels._memory_check import KNOWN
 from reference_nodes.control._model_advice import better_than
 
 

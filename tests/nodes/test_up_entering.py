@@ -10,13 +10,13 @@ import trio
 
 from dsdproto.identity import JoinToken
 from reference_nodes import trust
+from reference_nodes._local.pid_file import announced
 from reference_nodes.cli.main import main
 from reference_nodes.control._cluster_switch import KEPT
 from reference_nodes.control._membership import enter
 from reference_nodes.joining.join import JoinError
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, AlreadyThere, cluster_dir
-from reference_nodes.process_file import announced
-from reference_nodes.runtime.patience import still
+from reference_nodes.runtime._progress import still
 from reference_nodes.trust.members import FILE, Member, members, remember
 from tests.live import TARGET, in_trio
 from tests.test_join import offering

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from dsdpmodels._memory_check import NoRoom
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import fitting, name_of
-from dsdpmodels.room import NoRoom
 from dsdproto.registry import Role
 from dsdproto.wire.messages import HeadReport, PeerReport
 from reference_nodes.cli.main import make_parser

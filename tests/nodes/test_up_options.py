@@ -16,6 +16,7 @@ import trio
 from dsdproto.errors import NodeError
 from dsdproto.registry import Role
 from reference_nodes import trust
+from reference_nodes._local.pid_file import announced
 from reference_nodes.cli import up_command
 from reference_nodes.cli._up_options import savable_options
 from reference_nodes.cli.main import main, make_parser
@@ -23,7 +24,6 @@ from reference_nodes.control._membership import enter
 from reference_nodes.control._options import FILE, change_options
 from reference_nodes.errors import UsageError
 from reference_nodes.paths import cluster_dir, node_dir
-from reference_nodes.process_file import announced
 from tests.live import in_trio
 from tests.test_join import offering
 

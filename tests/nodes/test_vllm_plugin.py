@@ -20,10 +20,10 @@ from dsdproto.registry import GrammarKind, Role
 from dsdproto.sampling import CoupledSampler, SamplingParameters
 from reference_nodes.config import NodeConfig
 from reference_nodes.engine import Request
-from reference_nodes.engine.board import BASE, COUNT, SERIAL, TOKENS, WIDTH, drafts_in
+from reference_nodes.engine._shared_drafts import BASE, COUNT, SERIAL, TOKENS, WIDTH, drafts_in
 from reference_nodes.engine.drafts import HISTORY, REFUSED
 from reference_nodes.node import open_node
-from reference_nodes.vllm.choice import Choice
+from reference_nodes.vllm._sampling import Choice
 from reference_nodes.vllm.drafting import LONGEST_PAUSE, PAUSE, RELIEF, TOO_FAR, Drafting, _start
 from reference_nodes.vllm.options import Options, options_of
 from reference_nodes.vllm.requests import engine_of, request_of, seed_of
@@ -598,7 +598,7 @@ def vars_of(request: Request) -> dict[str, Any]:
 
 
 def service_of(offer: Any) -> Any:
-    from dsdproto.roles.engine_seat import EngineSeats
+    from dsdproto.roles._external_verifier import EngineSeats
     from reference_nodes.engine.process import Service
 
     return Service(EngineSeats(offer, DRAFTS), None)  # type: ignore[arg-type]

@@ -7,11 +7,12 @@ import pytest
 import trio
 
 from dsdproto.registry import CommitProfile
-from reference_nodes import _voting, running
+from reference_nodes import running
+from reference_nodes._lifecycle import voter_supervisor
+from reference_nodes._lifecycle.notices import notices
 from reference_nodes.client import open_session
 from reference_nodes.control._assignment import AS_ASKED, FOUNDER
 from reference_nodes.http.metrics import Metrics
-from reference_nodes.notices import notices
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.votes.journal_file import JournalError
 from tests.live import alone, contract
@@ -23,7 +24,7 @@ async def test_voter_stops_on_a_full_disk_and_recovers(swarm: Swarm, monkeypatch
     one, two, three = [await swarm.up(why=AS_ASKED) for _ in range(3)]
     await swarm.until(lambda: len(one.node.links_to()) == 2, 5)
     full = {two.identity.directory}
-    for module in (_voting, running):
+    for module in (voter_supervisor, running):
         monkeypatch.setattr(module, "disk_is_full", full.__contains__)
     two.node.votes.append = Mock(side_effect=JournalError("votes.db cannot grow."))
     request = replace(contract(200), commit_profile=CommitProfile.QUORUM)
@@ -50,7 +51,7 @@ async def test_cluster_with_a_stopped_voter_is_not_safe(swarm: Swarm, monkeypatc
     members = [await swarm.up(FOUNDER, why=AS_ASKED) for _ in range(3)]
     await swarm.until(lambda: all(each.safe for each in members), 15)
     with monkeypatch.context() as disk:
-        disk.setattr(_voting, "disk_is_full", lambda directory: True)
+        disk.setattr(voter_supervisor, "disk_is_full", lambda directory: True)
         members[2].node.votes.append = Mock(side_effect=JournalError("votes.db cannot grow."))
         await swarm.ask(members[0], quorum=True)
         await swarm.until(lambda: not any(each.safe for each in members), 15)
@@ -61,7 +62,7 @@ async def test_cluster_with_a_stopped_voter_is_not_safe(swarm: Swarm, monkeypatc
 async def test_failed_write_sends_no_vote(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     one, *others = [await swarm.up(why=AS_ASKED) for _ in range(3)]
     await swarm.until(lambda: len(one.node.links_to()) == 2, 5)
-    monkeypatch.setattr(_voting, "disk_is_full", lambda directory: True)
+    monkeypatch.setattr(voter_supervisor, "disk_is_full", lambda directory: True)
     for member in others:
         member.node.votes.append = Mock(side_effect=JournalError("votes.db cannot grow."))
     with pytest.raises((trio.TooSlowError, SessionFailed)), trio.fail_after(10):

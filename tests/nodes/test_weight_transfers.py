@@ -14,12 +14,13 @@ import trio
 from huggingface_hub import constants
 from trio.testing import MockClock
 
+from dsdpmodels._download import obtain, obtain_layers
 from dsdpmodels.base import ModelError
-from dsdpmodels.files import _peers, hub_layers, known
+from dsdpmodels.files import _digest_cache, _peers
+from dsdpmodels.files._gguf.conversion_cache import open_gguf
+from dsdpmodels.files._hub import partial_download as hub_layers
 from dsdpmodels.files._store import State, part_path, remove, stored
-from dsdpmodels.files.converted import open_gguf
 from dsdpmodels.files.models_store import locate, locate_text
-from dsdpmodels.obtaining import obtain, obtain_layers
 from dsdproto.registry import CHUNK_BYTES, Role
 from dsdproto.wire.messages import Error, Manifest, ManifestEntry, ManifestRequest, RangeRequest
 from reference_nodes.control._local_models import find_on_peers, weights_at
@@ -300,7 +301,7 @@ def test_the_wait_for_a_hashing_source_is_bounded(run, folder, monkeypatch):
 def test_a_source_with_a_full_disk_hashes_once_and_warns(folder, tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(_peers._index, "MIN_CACHED_BYTES", 0)
-    monkeypatch.setattr(known, "note", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    monkeypatch.setattr(_digest_cache, "note", Mock(side_effect=OSError(errno.ENOSPC, "full")))
     first, second = Mock(), Mock()
     assert _peers.index_file(WEIGHTS, folder / WEIGHTS, first) == _peers.index_file(WEIGHTS, folder / WEIGHTS, second)
     assert first.called and not second.called

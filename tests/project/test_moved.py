@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import re
 import subprocess
 import sys
@@ -10,6 +10,7 @@ from importlib import resources
 
 import pytest
 
+from conformance.mutants._mutation_sites import source_of
 from dsdproto import old_paths
 from reference_nodes import door, trust, votes
 from tests.support.aliases import MOVED, OLD_NAMES
@@ -70,6 +71,47 @@ reference_nodes.simulator.plan.paper: awc compare inputs paper setting table tra
 """The first release's modules, by package."""
 
 SINCE = """\
+conformance.chaos: casting
+conformance.live.cases_lives: around
+conformance.live: cases_room foreign refusals seating settling story
+conformance.mutants: _entrance _guesses _remembering broken_company broken_guesses places warm
+conformance.reach: _answers places
+conformance.referee: counting leads seats
+conformance: stories teaching wording
+conformance.versions: asked
+dsdplab.bench: apart apart_text contenders load_beside part_memory receipt_changes stage state_fronts
+    structured_beside structured_questions takeover_stage vllm_made_up
+dsdplab.simulator.mutants: planting
+dsdplab.simulator: parts watched
+dsdplab.simulator.plan: lanes newcomers wishes words
+dsdplab.simulator.plan.rounds: asking drafting leading verifying
+dsdpmodels: _tm1_layers choice gpus groups obtaining pretended probe repeats room shelf tm1_parts
+dsdpmodels.files: _gguf_types _weight_types control_tokens converted gguf_blocks gguf_config gguf_export gguf_reader
+    gguf_tokenizer hub hub_cache hub_layers hub_listing known mapped retelling rounded sandbox served spelling
+    splitters tokenizer_files
+dsdpmodels.grammar: heavy trial words
+dsdpmodels.own: _guessing _trail kept opening parted portion rounding team
+dsdpmodels.parts: places
+dsdpmodels.pytorch: part
+dsdproto: madeup
+dsdproto.policy: abreast following gathering pace pieces placement splitting worth
+dsdproto.roles: engine_seat group judging part stage_seat
+dsdproto.roles.leader: audit_book changing_over choosing following
+dsdproto.roles.verifier: exchange memory reading room turns
+dsdproto.state: holder taker
+reference_nodes: _voting leaving locks notices plain process_file redrafting renewal revocation textfiles
+reference_nodes.cli: answer_text question
+reference_nodes.draft_models: here trial
+reference_nodes.engine: board
+reference_nodes.http: answering choosing exchange fetching foreign forms inviting live refusals several sorting
+reference_nodes.http.chat: answers colours growing heard
+reference_nodes.http.messages: counting reading writing
+reference_nodes.http.ollama: reading writing
+reference_nodes.http.responses: reading writing
+reference_nodes.runtime: following holding parted patience
+reference_nodes.text: answer calls exact figures pieces reading shapes thoughts usual_prompts waiting
+reference_nodes.trust: notary
+reference_nodes.vllm: choice
 reference_nodes.bench: apart apart_text contenders engines hf_gguf http http_client llama_server llamacpp load models
     path_identity random_llama random_models stage state state_fronts state_world takeover takeover_stage vllm
     vllm_engine vllm_steps
@@ -127,6 +169,9 @@ def test_the_list_is_whole() -> None:
 def test_every_module_is_imported_by_its_old_path(package: str, names: list[str]) -> None:
     for name in names:
         path = f"{package}.{name}"
+        if name == "vllm_made_up":  # Importing it needs vLLM.
+            assert importlib.util.find_spec(path) is not None
+            continue
         module, now = importlib.import_module(path), NOW.get(path) or old_paths.present(path, MOVED) or path
         if path in old_paths.CHANGED:
             now = path
@@ -220,3 +265,13 @@ def test_old_names_are_aliases() -> None:
         module = importlib.import_module(path)
         for old, new in names.items():
             assert getattr(module, old) is getattr(module, new)
+
+
+def test_old_paths_are_package_attributes() -> None:
+    program = "import dsdpmodels, dsdproto.policy; print(dsdpmodels.groups.__name__, dsdproto.policy.pieces.__name__)"
+    assert python("-c", program).split() == ["dsdpmodels._cgroups", "dsdproto.policy._prefill_chunking"]
+
+
+def test_mutation_sites_need_the_current_path() -> None:
+    with pytest.raises(ModuleNotFoundError, match="_micro_batching"):
+        source_of("dsdproto.policy.abreast")

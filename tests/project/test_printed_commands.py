@@ -12,8 +12,8 @@ from importlib.util import find_spec
 
 import pytest
 
+from reference_nodes._local.text_files import TextError, decode
 from reference_nodes.cli.main import make_parser
-from reference_nodes.textfiles import TextError, decode
 from tests.support.printed import COMMAND, ROOT, Printed, all_lines
 
 TYPED = "tests/lan/test_printed.py::test_they_work_as_printed"

@@ -16,7 +16,7 @@ import trio
 from ifaddr import IP, Adapter
 
 from conformance.cli import main as suite
-from conformance.mutants import trial_runs, warm
+from conformance.mutants import _fork_server, trial_runs
 from conformance.reach.process import START_SECONDS, DoorBroken, Process
 from dsdpmodels import cores, memory
 from dsdpsystem import _memory, _network, _processes, _processors, _windows
@@ -167,8 +167,8 @@ def test_patience_counts_for_a_testees_start(monkeypatch: pytest.MonkeyPatch, pa
 
 @pytest.mark.slow
 def test_mutants_start_where_nothing_is_forked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(warm, "CAN_FORK", False)
-    monkeypatch.setattr(warm, "_server", None)
+    monkeypatch.setattr(_fork_server, "CAN_FORK", False)
+    monkeypatch.setattr(_fork_server, "_server", None)
     probe = trial_runs.PROBES["verifier"]
     answer = trial_runs.carry_out(trial_runs.Order("none", "verifier", (), (), (probe,), 1, 3.0, 1))
     assert answer.verdicts == {probe: "PASS"}, answer

@@ -22,11 +22,11 @@ from dsdpmodels import cores, memory
 from dsdpmodels.files.scratch import clean, scratch
 from dsdproto.errors import LocalError
 from dsdpsystem import _files, _network, _processes, _windows
+from reference_nodes._local.pid_file import announced, ask_to_drain, process_of, take_request
 from reference_nodes.cli import drain_command
 from reference_nodes.cli.main import main
 from reference_nodes.network.interfaces import list_interfaces
 from reference_nodes.paths import publish_directory, replace_file, sync_directory
-from reference_nodes.process_file import announced, ask_to_drain, process_of, take_request
 
 MB = 1 << 20
 HANG = 240.0

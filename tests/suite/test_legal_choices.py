@@ -7,9 +7,9 @@ import trio
 
 from conformance.case import load
 from conformance.door.exec import ExecDoor
+from conformance.live._other_models import Foreign
 from conformance.live.cases_dialer import _may_be_a_refusal
 from conformance.live.cases_verify_refusals import _too_many
-from conformance.live.foreign import Foreign
 from conformance.live.newcomer import NoService
 from conformance.runner import Options, Runner
 from conformance.verdict import Info, Skipped, Unsupported, Verdict

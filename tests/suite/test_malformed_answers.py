@@ -6,7 +6,7 @@ import pytest
 
 from conformance.case import load
 from conformance.door.exec import ExecDoor
-from conformance.reach._answers import outcomes_of, started
+from conformance.reach._responses import outcomes_of, started
 from conformance.runner import Options, Runner
 from conformance.verdict import DOOR, Failed, Verdict
 

@@ -17,10 +17,10 @@ import conformance
 from conformance import _retry
 from conformance.case import Case, Registry, Rung, case, load
 from conformance.door import dial
+from conformance.live._random_scenario import Life, act, tell
 from conformance.live.cases_lives.leader import LeaderLife
 from conformance.live.joining import Line
 from conformance.live.sessions import Model, make_session
-from conformance.live.story import Life, act, tell
 from conformance.report.html import headline, page
 from conformance.report.make import report
 from conformance.report.terminal import summary

@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from conformance.case import CASES, load
-from conformance.chaos.casting import Casting
+from conformance.chaos._node_assignment import Casting
 from conformance.chaos.pool import Stock
 from conformance.cli import main
 from conformance.door.exec import ExecDoor

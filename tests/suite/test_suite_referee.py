@@ -14,24 +14,24 @@ from typing import Any
 
 import pytest
 
+from conformance._extra_scenarios import named
 from conformance.case import load as load_cases
 from conformance.clauses import known
 from conformance.cli import main
 from conformance.commands import FAILED, PASSED
-from conformance.live.story import Life, act, drawn
+from conformance.live._random_scenario import Life, act, drawn
 from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, kept_aside
 from conformance.mutants.planted.nodes import EXAMPLES
 from conformance.referee import Link, Party, Referee
+from conformance.referee._leader_state import prompt_of
 from conformance.referee.capture import of_transcript
-from conformance.referee.leads import prompt_of
 from conformance.requirements import requirements
 from conformance.runner import concluded
 from conformance.static.vectors import files, load
-from conformance.stories import named
 from conformance.transcripts import HERE, KIND
 from conformance.trial import Trial
 from conformance.verdict import Finding, Verdict
-from dsdproto.madeup import contract, hello
+from dsdproto._testing import contract, hello
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire import messages as m
 

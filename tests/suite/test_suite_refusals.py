@@ -6,7 +6,7 @@ from base64 import b64encode
 
 import pytest
 
-from conformance.live.refusals import faults, prompt_of
+from conformance.live._error_checks import faults, prompt_of
 from conformance.live.sessions import Model, make_session
 from dsdproto.registry import ErrorCode, MessageType
 from dsdproto.wire.codec import encode_payload

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from conformance.mutants import sweep
-from conformance.mutants.places import places, source_of
+from conformance.mutants._mutation_sites import places, source_of
 
 MODULES = ("dsdproto.wire.frames", "dsdproto.commit.ledger", "dsdproto.roles.readers")
 

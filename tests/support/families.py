@@ -19,7 +19,7 @@ import numpy as np
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 
 from dsdpmodels.base import Counters, NumericProfile, TreeRequest
-from dsdpmodels.files.spelling import BYTES
+from dsdpmodels.files._tokenizer.token_bytes import BYTES
 from reference_nodes.http import HttpSide
 from reference_nodes.runtime import offers
 from reference_nodes.text.vocabulary import Vocabulary

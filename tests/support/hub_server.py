@@ -234,7 +234,7 @@ def allow_only(monkeypatch: pytest.MonkeyPatch, url: str, *more: str) -> list[fl
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     huggingface_hub.set_client_factory(client)
     waits: list[float] = []
-    monkeypatch.setattr("dsdpmodels.files._hub_requests.sleep", waits.append)
+    monkeypatch.setattr("dsdpmodels.files._hub.client.sleep", waits.append)
     return waits
 
 

@@ -7,8 +7,8 @@ from typing import Any
 
 from conformance.examples.python.answers import from_json
 from dsdproto.registry import STATE_BLOCK
+from dsdproto.state._receiver import Portion
 from dsdproto.state.names import Form, block_names
-from dsdproto.state.taker import Portion
 from dsdproto.testmodel import CONTEXT_START, advance, state_row
 from dsdproto.wire.messages import Held, Part
 

@@ -12,11 +12,11 @@ from typing import Any
 import trio
 
 from conformance.live import hands
+from conformance.live._mock_head import chain, seat
 from conformance.live._session_helpers import flip_last_bit, forbid_sessions, live_case
 from conformance.live.cases_leader import solo
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
-from conformance.live.seating import chain, seat
 from conformance.live.sessions import Model, Session
 from conformance.live.streams import open_stream
 from conformance.live.testee import LiveTestee

@@ -8,6 +8,7 @@ from typing import Any
 
 from conformance.live import hands
 from conformance.live._dimensions import BOUNDARIES, COUNTERS, WITH_VOTERS, register
+from conformance.live._mock_head import seat
 from conformance.live._quorum_stepping import SteppedVerifier, founded, part, voters_only_here
 from conformance.live.cases_leader import solo
 from conformance.live.cases_liveness import quiet
@@ -15,7 +16,6 @@ from conformance.live.cases_quorum import quorum_session
 from conformance.live.drafting import attach
 from conformance.live.every_role import EVERY
 from conformance.live.peer import Peer
-from conformance.live.seating import seat
 from conformance.live.serving import serve
 from conformance.live.streams import open_stream
 from conformance.live.testee import LiveTestee

@@ -7,7 +7,7 @@ from typing import Any
 
 import trio
 
-from conformance.live import hands, seating
+from conformance.live import _mock_head, hands
 from conformance.live._dimensions import counter
 from conformance.live.cases_leader import solo, whole
 from conformance.live.drafting import attach
@@ -40,7 +40,7 @@ class _Sessions:
         if t.role is Role.LEADER:
             await hands.verifier(t, t.own_model())
         if t.role is Role.STAGE:
-            return await t.connect(features=seating.FEATURES)
+            return await t.connect(features=_mock_head.FEATURES)
         if t.role is Role.VOTER:
             self._group = await make_group(t, max_tokens=1)
             leading = await self._group.lead()
@@ -68,8 +68,8 @@ class _Sessions:
                 await reader.read_to((*prompt, 5))
                 await reader.ends(int(Finish.LENGTH))
             case Role.STAGE:
-                seat = await seating.seat(t, peer)
-                await seat.compute(seating.chain([5]))
+                seat = await _mock_head.seat(t, peer)
+                await seat.compute(_mock_head.chain([5]))
                 await peer.send(m.Vacate(), seat.channel)
 
 

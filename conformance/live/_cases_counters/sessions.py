@@ -8,12 +8,12 @@ from functools import partial
 
 from conformance.live import hands
 from conformance.live._dimensions import BOUNDARIES, counter, filler, require_payload
+from conformance.live._mock_head import chain, offer_of, seat
 from conformance.live._session_helpers import VerdictGate, asked, under_way
 from conformance.live._stepping import SteppedSession
 from conformance.live.cases_client import content
 from conformance.live.cases_leader import solo, whole
 from conformance.live.drafting import attach
-from conformance.live.seating import chain, offer_of, seat
 from conformance.live.serving import serve
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream

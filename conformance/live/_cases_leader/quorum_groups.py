@@ -27,7 +27,7 @@ from conformance.live.sessions import NO_PROFILE
 from conformance.live.streams import open_stream
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import resume_at
-from conformance.referee.counting import members_of
+from conformance.referee._vote_tally import members_of
 from conformance.verdict import Failed
 from dsdproto.registry import MAX_GROUP, DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Assign, Assigned

@@ -8,14 +8,14 @@ from typing import Any, ClassVar
 
 import trio
 
-from conformance.live import seating
+from conformance.live import _mock_head
 from conformance.live._baseline import predictable_session
 from conformance.live._pairwise import FAILURE, LINK_FACTORS, Scenario, excluded, register
+from conformance.live._random_scenario import with_room
 from conformance.live.cases_verifier import random_tree
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
-from conformance.live.story import with_room
 from conformance.live.verifying import Assignment, assign
 from conformance.referee.links import MOMENT
 from dsdproto.registry import Feature, Role
@@ -180,18 +180,18 @@ class Stage(Worker):
         **FACTORS,
     }
 
-    def places(self) -> list[seating.Place]:
+    def places(self) -> list[_mock_head.Place]:
         tokens, tree = self.t.rng.sample(range(4, 64), 6), self.row["rows"] == "tree"
         return [(n, max(n - 1, 0) // (2 if tree else 1), token) for n, token in enumerate(tokens)]
 
     async def play(self) -> None:
-        peer = await self.link(seating.FEATURES)
-        seat = await seating.seat(self.t, peer)  # Reserve the stage's layers as a mock head.
+        peer = await self.link(_mock_head.FEATURES)
+        seat = await _mock_head.seat(self.t, peer)  # Reserve the stage's layers as a mock head.
         if self.row["state"] != "just seated":
             await (seat.compute if self.row["state"] == "after PASSED" else seat.ask)(self.places())
         await self.event(peer, seat.channel, Vacate())
-        peer = await self.link(seating.FEATURES) if peer.history.ended else peer
-        await (await seating.seat(self.t, peer)).compute(self.places())
+        peer = await self.link(_mock_head.FEATURES) if peer.history.ended else peer
+        await (await _mock_head.seat(self.t, peer)).compute(self.places())
 
 
 TITLE = "Combinations of event, state, limits and roles: "

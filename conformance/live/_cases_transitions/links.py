@@ -9,7 +9,7 @@ from typing import Any
 
 import trio
 
-from conformance.live import hands, seating
+from conformance.live import _mock_head, hands
 from conformance.live._dimensions import TRANSITIONS, max_payload, register
 from conformance.live._quorum_stepping import error_of, part
 from conformance.live.cases_leader import solo
@@ -128,9 +128,9 @@ async def _voter(t: LiveTestee, **hello: Any) -> States:
 
 
 async def _stage(t: LiveTestee, **hello: Any) -> States:
-    peer = await t.connect(features=seating.FEATURES, **hello)
-    seat = await seating.seat(t, peer)
-    await seat.compute(seating.chain([5]))
+    peer = await t.connect(features=_mock_head.FEATURES, **hello)
+    seat = await _mock_head.seat(t, peer)
+    await seat.compute(_mock_head.chain([5]))
     yield "seated", peer
     await peer.send(m.Vacate(), seat.channel)
     yield "vacated", peer

@@ -10,11 +10,11 @@ from typing import Any
 import trio
 
 from conformance.live._dimensions import TRANSITIONS, register, require_payload
+from conformance.live._mock_head import chain, seat
 from conformance.live._quorum_stepping import error_of, part
 from conformance.live._session_helpers import WATCH_S
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
-from conformance.live.seating import chain, seat
 from conformance.live.testee import LiveTestee
 from conformance.live.verifying import assign
 from conformance.verdict import Skipped

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 from conformance.case import Rung, case
 from conformance.live import hands
+from conformance.live._mock_head import FEATURES, Place, Seating, chain, offer_of, seat
 from conformance.live.cases_leader import solo, whole
 from conformance.live.peer import described
-from conformance.live.seating import FEATURES, Place, Seating, chain, offer_of, seat
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed, Unsupported
 from dsdproto.registry import ErrorCode, Feature, Role

@@ -10,10 +10,10 @@ import trio
 
 from conformance.case import ALONE
 from conformance.live._cases_verifier.verdicts import verifier_case
+from conformance.live._random_scenario import with_room
 from conformance.live._session_helpers import flip_last_bit
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
-from conformance.live.story import with_room
 from conformance.live.testee import LiveTestee
 from conformance.live.verifying import Assignment, assign
 from conformance.verdict import Failed, Skipped

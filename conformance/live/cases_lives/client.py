@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from conformance.live._random_scenario import Life, act, life_cases
 from conformance.live.cases_client import content
 from conformance.live.cases_client_quorum import Circle, circle
 from conformance.live.serving import Resumed
-from conformance.live.story import Life, act, life_cases
 from conformance.live.testee import LiveTestee
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Error

@@ -6,9 +6,9 @@ from functools import partial
 
 import trio
 
+from conformance.live._random_scenario import FEATURES, Life, act, life_cases, with_room
 from conformance.live.drafting import Attachment, attach
 from conformance.live.peer import Peer
-from conformance.live.story import FEATURES, Life, act, life_cases, with_room
 from conformance.live.testee import LiveTestee
 from dsdproto.registry import Feature, Role
 

@@ -6,11 +6,11 @@ from dataclasses import dataclass, field
 
 import trio
 
-from conformance.live.cases_lives.around import Surrounded
+from conformance.live._random_scenario import act, life_cases, with_room
+from conformance.live.cases_lives._mock_peers import Surrounded
 from conformance.live.members import Member, Prefix
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session, make_session
-from conformance.live.story import act, life_cases, with_room
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Group
 from conformance.verdict import Failed

@@ -6,10 +6,10 @@ from dataclasses import dataclass, field
 
 import trio
 
-from conformance.live.cases_lives.around import Surrounded
+from conformance.live._random_scenario import act, life_cases
+from conformance.live.cases_lives._mock_peers import Surrounded
 from conformance.live.peer import described
 from conformance.live.sessions import make_session
-from conformance.live.story import act, life_cases
 from conformance.live.streams import Stream, open_stream
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed

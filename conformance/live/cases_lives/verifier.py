@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
+from conformance.live._random_scenario import FEATURES, Life, act, life_cases, with_room
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
-from conformance.live.story import FEATURES, Life, act, life_cases, with_room
 from conformance.live.testee import LiveTestee
 from conformance.live.verifying import Assignment, assign
 from dsdproto.registry import Feature, Role

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import trio
 
+from conformance.live._random_scenario import Life, act, life_cases
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model
-from conformance.live.story import Life, act, life_cases
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Group, Leading, Reading, make_group, resume_at
 from conformance.trial import Trial

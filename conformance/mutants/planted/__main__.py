@@ -16,13 +16,13 @@ from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 
+from conformance._extra_scenarios import FAMILY
 from conformance.case import Case, Rung, load
 from conformance.door.exec import TOGETHER, ExecDoor
 from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, kept_aside
 from conformance.mutants.planted.errors import Planted
 from conformance.mutants.planted.nodes import planted
 from conformance.runner import Options, Result, Runner
-from conformance.stories import FAMILY
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
 

@@ -5,7 +5,7 @@
     steps       times draft tokens and prompt tokens in the tab and in the native engine
     live        connects the real tab to a real node as a guest, and checks that the output is unchanged
     recording   runs the target once, recording its responses and forward pass times
-    replay      replays those responses on the simulated clock, with the stub models of `stand_ins`
+    replay      replays those responses on the simulated clock, with the stub models of `stubs`
     report      formats the results as JSON and as text
 """
 
@@ -20,8 +20,8 @@ from dsdplab.bench._phone import report
 from dsdplab.bench._phone.live import draft_live
 from dsdplab.bench._phone.recording import record
 from dsdplab.bench._phone.replay import replay_all
-from dsdplab.bench._phone.stand_ins import Engine
 from dsdplab.bench._phone.steps import NATIVE, POSITIONS, Native, time_steps
+from dsdplab.bench._phone.stubs import Engine
 from dsdplab.bench._phone.tab import open_tab
 from dsdplab.bench.alone import decode_alone
 from dsdplab.bench.cluster import contracts

@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dsdplab.bench._phone.recording import Recording
-from dsdplab.bench._phone.stand_ins import Engine, StubModels
-from dsdplab.bench.stage import HOUR, AsNodes, Nodes, Stage, Told
+from dsdplab.bench._phone.stubs import Engine, StubModels
+from dsdplab.bench._simulated_cluster import HOUR, AsNodes, Nodes, Stage, Told
 from dsdplab.profile.measure import Report
 from dsdplab.simulator.cluster import node_id
 from dsdplab.simulator.plan.contracts import Asked

@@ -13,13 +13,13 @@ from typing import Any
 
 from dsdplab.bench._phone.replay import Setting
 from dsdplab.bench._phone.steps import NATIVE, POSITIONS, PROMPT, Times
+from dsdplab.bench._simulated_cluster import Told
 from dsdplab.bench.spread import by_class, spread, spread_text
-from dsdplab.bench.stage import Told
 from dsdpmodels.browser import Image
 from dsdproto.wire.messages import Contract
 from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import table
-from reference_nodes.text.figures import Generation
+from reference_nodes.text._session_stats import Generation
 
 SIMULATED = (
     "Speedups are simulated. The state machines of real nodes run on a simulated clock, which advances by the measured "

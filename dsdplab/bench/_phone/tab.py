@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from dsdplab.bench._simulated_cluster import StageError
 from dsdplab.bench.chromium import Browser
-from dsdplab.bench.stage import StageError
 from dsdpmodels.base import Candidates
 from dsdpmodels.browser import KINDS, Image
 from dsdproto.identity import guest_id

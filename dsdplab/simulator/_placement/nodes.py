@@ -11,18 +11,18 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Any
 
+from dsdplab.simulator._split_model import HeadTable, StageTable
 from dsdplab.simulator.cluster import MODEL, MODEL_SEED, VOCABULARY, _hello, _layers, _offer, model_of, node_id
 from dsdplab.simulator.disk import Disk
 from dsdplab.simulator.host import SimNode
 from dsdplab.simulator.network import Conditions, Dialing, FaultyWorld
-from dsdplab.simulator.parts import HeadTable, StageTable
 from dsdplab.simulator.scenario import CLIENT
 from dsdplab.simulator.tables import TableDrafter, TableVerifier
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
+from dsdproto.roles._pipeline_stages import Group, GroupConfig
 from dsdproto.roles.client import Clients
 from dsdproto.roles.drafter import Drafter, DrafterConfig
-from dsdproto.roles.group import Group, GroupConfig
 from dsdproto.roles.head import Head
 from dsdproto.roles.layout import Layout
 from dsdproto.roles.leader import Leader, LeaderConfig

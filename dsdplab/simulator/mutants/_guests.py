@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dsdplab.simulator.mutants.planting import mutant
+from dsdplab.simulator.mutants._injection import mutant
 from dsdproto.roles.leader import Leader, workers
 from dsdproto.roles.leader.session import Session
 

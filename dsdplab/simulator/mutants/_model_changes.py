@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from dsdplab.simulator.mutants.planting import mutant
+from dsdplab.simulator.mutants._injection import mutant
 from reference_nodes.control import _events as e
 from reference_nodes.control import _startup
 from reference_nodes.control._model_register import ModelRegister

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from dsdplab.simulator.mutants.planting import mutant
+from dsdplab.simulator.mutants._injection import mutant
 from dsdproto.effects import Refuse
-from dsdproto.roles.leader import Leader, changing_over, choosing, following, workers
+from dsdproto.roles.leader import Leader, _failover, _followers, _worker_selection, workers
 from dsdproto.roles.leader.session import EVERYTHING, Answers, Session, VerifierSeat
 from dsdproto.roles.verifier import requests
 from dsdproto.roles.verifier.checks import Asked
@@ -29,7 +29,7 @@ def follow_is_taken_without_its_base(original: Callable[..., None]) -> Callable[
     return check
 
 
-@mutant("L-16", (changing_over, "catch_up"), followers=True)
+@mutant("L-16", (_failover, "catch_up"), followers=True)
 def changing_over_loses_tokens(original: Callable[..., None]) -> Callable[..., None]:
     """A follower that becomes the session's verifier is not told what was verified since the last FOLLOW."""
 
@@ -51,7 +51,7 @@ def silent_verifier_is_not_let_go(original: Callable[..., None]) -> Callable[...
     return answer_due
 
 
-@mutant("L-5", (following, "same_target"), (choosing, "same_target"), followers=True)
+@mutant("L-5", (_followers, "same_target"), (_worker_selection, "same_target"), followers=True)
 def another_profile_is_good_enough(original: Callable[..., bool]) -> Callable[..., Any]:
     """A verifier with a different numeric profile follows the session, and takes it over."""
 

@@ -13,11 +13,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from dsdplab.simulator.mutants.planting import mutant
+from dsdplab.simulator.mutants._injection import mutant
 from dsdproto.effects import Effect, Key
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
-from dsdproto.roles.group import Group
+from dsdproto.roles._pipeline_stages import Group
 from dsdproto.roles.stage import Stage
 from dsdproto.roles.work import RowsWanted
 from dsdproto.wire.messages import ModelOffer

@@ -13,15 +13,15 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from dsdplab.simulator.mutants.planting import mutant
+from dsdplab.simulator.mutants._injection import mutant
 from dsdpmodels import tm1
 from dsdpmodels.base import StateDiffers
 from dsdpmodels.tm1 import ROW_BYTES, Tm1Target
 from dsdproto.effects import Key
 from dsdproto.registry import DIGEST_BYTES, STATE_BLOCK
 from dsdproto.roles.verifier import Verifier, leaving
-from dsdproto.roles.verifier.exchange import Prefix
-from dsdproto.state.taker import Portion
+from dsdproto.roles.verifier._kv_transfer import Prefix
+from dsdproto.state._receiver import Portion
 from dsdproto.wire.messages import Held
 
 

@@ -6,9 +6,9 @@ Stored scenarios keep their results through this baseline. Live leaders compare 
 from __future__ import annotations
 
 from dsdproto._scheduler.migration import Move
+from dsdproto.policy._migration import Stay
 from dsdproto.policy.cost import CostModel
-from dsdproto.policy.placement import Stay
-from dsdproto.roles.leader import following
+from dsdproto.roles.leader import _followers
 from dsdproto.roles.leader.session import Session
 from dsdproto.roles.leader.state import LeaderState
 
@@ -23,7 +23,7 @@ def propose(leader: LeaderState, sessions: list[Session]) -> list[tuple[Session,
     found = []
     for session in sessions:
         assert session.verifier is not None
-        if not session.rounds or (to := following.find(leader, session, leader.now, moving=True)) is None:
+        if not session.rounds or (to := _followers.find(leader, session, leader.now, moving=True)) is None:
             continue
         here = session.verifier.key[0]
         generated = session.chain.position - len(session.contract.prompt)
@@ -55,5 +55,5 @@ def _round_seconds(leader: LeaderState, link: int, known: int) -> float:
     if verifier.cost is not None and verifier.cost.forward and verifier.served:
         return verifier.cost.queue + verifier.cost.forward
     like = leader.links[known].cost
-    busy = 0.0 if verifier.load is None else (verifier.load.busy or 0) / following.WHOLE
+    busy = 0.0 if verifier.load is None else (verifier.load.busy or 0) / _followers.WHOLE
     return 0.0 if like is None else like.alone * (1.0 + busy / 2)  # On average a request arrives mid-pass.

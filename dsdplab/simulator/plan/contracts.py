@@ -16,7 +16,7 @@ from dsdplab.simulator.plan.oracle import VOCABULARY, begun, prompt_of, seed_of
 from dsdplab.simulator.plan.scenario import FromPrompts, Live, Scenario
 from dsdplab.simulator.plan.schema import ScenarioError
 from dsdplab.simulator.plan.workload import Request
-from dsdproto.madeup import contract
+from dsdproto._testing import contract
 from dsdproto.registry import CommitProfile
 from dsdproto.wire.messages import Contract
 
@@ -93,7 +93,7 @@ STRIDE = 17
 def asked_of(scenario: Scenario, target: Live) -> Asked:
     """Return the contracts for a scenario with live devices. Raises ScenarioError for an unusable prompt file."""
     from reference_nodes.cli.options import Prompt, UsageError, read_prompts
-    from reference_nodes.text.usual_prompts import questions
+    from reference_nodes.text._default_prompts import questions
     from reference_nodes.text.vocabulary import Vocabulary
 
     vocabulary: Vocabulary = Vocabulary(target.model)

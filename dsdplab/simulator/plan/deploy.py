@@ -19,14 +19,14 @@ from operator import add
 from statistics import fmean
 from typing import Any
 
+from dsdplab.simulator.plan._deployment_spec import Choice as Choice
+from dsdplab.simulator.plan._deployment_spec import Wishes as Wishes
+from dsdplab.simulator.plan._deployment_spec import load_wishes as load_wishes
+from dsdplab.simulator.plan._deployment_spec import ready as ready
 from dsdplab.simulator.plan.loader import parse
 from dsdplab.simulator.plan.run import run
 from dsdplab.simulator.plan.schema import ScenarioError, plain
-from dsdplab.simulator.plan.wishes import Choice as Choice
-from dsdplab.simulator.plan.wishes import Wishes as Wishes
-from dsdplab.simulator.plan.wishes import load_wishes as load_wishes
-from dsdplab.simulator.plan.wishes import ready as ready
-from dsdproto.policy.splitting import gaps
+from dsdproto.policy._layer_split import gaps
 
 GOALS = {
     "latency": ("latency.e2e.mean", False),

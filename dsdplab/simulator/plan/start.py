@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from dsdplab.simulator.plan._deployment_spec import Choice, Wishes
 from dsdplab.simulator.plan.deploy import GOALS, Planned
 from dsdplab.simulator.plan.results import rounded
-from dsdplab.simulator.plan.wishes import Choice, Wishes
 
 UNITS = {"latency": "ms for an answer", "cost": "tokens per unit of money", "energy": "tokens per joule"}
 """The displayed unit of each goal's metric."""

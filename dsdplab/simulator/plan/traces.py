@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from dsdplab.simulator.plan._columns import DATE_FORMAT_HINT, BadCell, counts, times
 from dsdplab.simulator.plan.schema import ScenarioError
-from reference_nodes import textfiles
+from reference_nodes._local import text_files
 
 FIELDS = ("arrival_ms", "prompt_tokens", "target_tokens")
 """The fields of each line in DSDP's format."""
@@ -63,10 +63,10 @@ class TraceLine:
 def read_trace(path: Path) -> tuple[TraceLine, ...]:
     """Return a trace's requests, sorted by time. Raises ScenarioError with the file and line."""
     try:
-        text = textfiles.read(path)
+        text = text_files.read(path)
         objects = text.lstrip().startswith("{")
-        table = None if objects else textfiles.table(text, "its table", lambda names: len(KNOWN & set(names)) > 1)
-    except (OSError, textfiles.TextError) as error:
+        table = None if objects else text_files.table(text, "its table", lambda names: len(KNOWN & set(names)) > 1)
+    except (OSError, text_files.TextError) as error:
         raise ScenarioError("workload.file", f"cannot be read: {error}", str(path)) from None
     separator, rows = table or (",", list(_objects(text, path)))
     names = rows[0][1] if rows else {}
@@ -91,11 +91,11 @@ def _published() -> str:
 
 def _objects(text: str, path: Path) -> Iterator[Row]:
     """Parse JSON lines into rows. Raises ScenarioError."""
-    for number, line in enumerate(textfiles.lines(text), start=1):
+    for number, line in enumerate(text_files.lines(text), start=1):
         if not line.strip():
             continue
         try:
-            item = textfiles.from_json(line)
+            item = text_files.from_json(line)
         except ValueError as error:
             what = error if "{" in line else "it is neither a JSON object nor a header row"
             raise ScenarioError(f"line {number}", f"{what}; {_wanted(FORMATS[0])}", str(path)) from None

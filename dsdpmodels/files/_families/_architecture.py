@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from dsdpmodels.files._gguf.blocks import Matrix
 from dsdpmodels.files._tensors import DryRun, Tensors
-from dsdpmodels.files.gguf_blocks import Matrix
 
 from ._blocks import Attention, Block, DeltaNet, LayerInput, Mlp, Rope
 from ._experts import Experts

@@ -19,18 +19,19 @@ from typing import Any
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
-from dsdpmodels.files import _gguf_layers, hub_layers
+from dsdpmodels.files._digest_cache import Seen
 from dsdpmodels.files._generation_config import FILE as GENERATION_CONFIG
+from dsdpmodels.files._gguf import layer_offsets as _gguf_layers
+from dsdpmodels.files._gguf.conversion_cache import FORMAT, KNOWN, mark_of, place, set_mark
+from dsdpmodels.files._hub import partial_download as hub_layers
+from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._store import COPY_OF, PART_OF, TEXT_OF, encoder_path, find_part, part_path, peer_copy
-from dsdpmodels.files.converted import FORMAT, KNOWN, mark_of, place, set_mark
 from dsdpmodels.files.gguf_files import Progress
 from dsdpmodels.files.hf_weights import INDEX, weight_files
-from dsdpmodels.files.hub_cache import parse_name
-from dsdpmodels.files.known import Seen
 from dsdpmodels.files.ollama_models import PREFIX
 from dsdpmodels.files.scratch import Say, check_space
 from dsdproto._weights import is_weight_file, model_digest
-from dsdproto.policy.splitting import gaps
+from dsdproto.policy._layer_split import gaps
 from dsdproto.roles.stage import said
 from dsdproto.wire.messages import Manifest
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from dsdpmodels.base import ModelError
 from dsdpmodels.disk import home
+from dsdpmodels.files._digest_cache import Seen
+from dsdpmodels.files._gguf.conversion_cache import BLOB, mark_of
+from dsdpmodels.files._gguf.reader import parts_of
+from dsdpmodels.files._hub.cache import etag_of, name_at
 from dsdpmodels.files._store import PART_OF, Manifest, Origin, weights_in
-from dsdpmodels.files.converted import BLOB, mark_of
-from dsdpmodels.files.gguf_reader import parts_of
-from dsdpmodels.files.hub_cache import etag_of, name_at
-from dsdpmodels.files.known import Seen
 from dsdproto._weights import is_weight_file
 from dsdproto.registry import CHUNK_BYTES, DIGEST_BYTES
 from dsdproto.wire.messages import ManifestEntry

@@ -13,14 +13,14 @@ from time import monotonic, sleep
 from typing import BinaryIO
 
 from dsdpmodels.files._encoder_names import ENCODER_SUFFIX, PROCESSOR_FILES
-from dsdpmodels.files._hub_requests import OffsetCallback
+from dsdpmodels.files._hub.cache import fitting, parse_name
+from dsdpmodels.files._hub.client import OffsetCallback
+from dsdpmodels.files._hub.listing import TEXT
 from dsdpmodels.files._names import spellings
 from dsdpmodels.files._store import PULLABLE
+from dsdpmodels.files._tokenizer.loader import TEMPLATES
 from dsdpmodels.files.gguf_files import Progress
 from dsdpmodels.files.hf_weights import INDEX
-from dsdpmodels.files.hub_cache import fitting, parse_name
-from dsdpmodels.files.hub_listing import TEXT
-from dsdpmodels.files.tokenizer_files import TEMPLATES
 from dsdproto._weights import has_valid_names, is_weight_file
 from dsdproto.registry import CHUNK_BYTES, DIGEST_BYTES
 from dsdproto.wire.messages import Manifest, ManifestEntry, ManifestRequest, RangeRequest

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import ModelError
-from dsdpmodels.files.hub_cache import (
+from dsdpmodels.files._digest_cache import noted
+from dsdpmodels.files._hub.cache import (
     BLOB_NOTES,
     HubName,
     blob_lock,
@@ -24,7 +25,6 @@ from dsdpmodels.files.hub_cache import (
     snapshot,
     snapshots,
 )
-from dsdpmodels.files.known import noted
 from dsdpsystem._files import try_lock
 
 

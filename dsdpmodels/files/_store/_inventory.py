@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dsdpmodels.base import ModelError, UnsupportedModel
-from dsdpmodels.files import hub_cache
 from dsdpmodels.files._embedding import is_embedding
 from dsdpmodels.files._encoder_names import projectors_for
+from dsdpmodels.files._gguf.conversion_cache import mark_of
+from dsdpmodels.files._hub import cache as hub_cache
+from dsdpmodels.files._hub.cache import Q4, HubName, cache_folder, parse_name
 from dsdpmodels.files._names import spellings
-from dsdpmodels.files.converted import mark_of
-from dsdpmodels.files.hub_cache import Q4, HubName, cache_folder, parse_name
 from dsdpmodels.files.ollama_models import PREFIX
 
 from . import _hub_files

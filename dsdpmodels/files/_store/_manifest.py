@@ -10,13 +10,13 @@ from pathlib import Path
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
 from dsdpmodels.files._encoder_names import projectors_for
-from dsdpmodels.files.converted import known_sha256
-from dsdpmodels.files.gguf_reader import parts_of
+from dsdpmodels.files._gguf.conversion_cache import known_sha256
+from dsdpmodels.files._gguf.reader import parts_of
+from dsdpmodels.files._hub.cache import Q4, etag_of, is_intact, name_at, snapshots, snapshots_with
+from dsdpmodels.files._hub.listing import TEXT
+from dsdpmodels.files._tokenizer.loader import TEMPLATES
 from dsdpmodels.files.hf_weights import INDEX, weight_files
-from dsdpmodels.files.hub_cache import Q4, etag_of, is_intact, name_at, snapshots, snapshots_with
-from dsdpmodels.files.hub_listing import TEXT
 from dsdpmodels.files.ollama_models import MEDIA_TYPE, PREFIX, ollama_layers
-from dsdpmodels.files.tokenizer_files import TEMPLATES
 
 
 class Origin(Enum):

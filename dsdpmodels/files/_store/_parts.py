@@ -13,9 +13,9 @@ from pathlib import Path
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import home
 from dsdpmodels.files._encoder_names import ENCODER_SUFFIX
+from dsdpmodels.files._gguf.conversion_cache import mark_of
+from dsdpmodels.files._hub.cache import as_requested, parse_name, pick_gguf
 from dsdpmodels.files._names import name_key
-from dsdpmodels.files.converted import mark_of
-from dsdpmodels.files.hub_cache import as_requested, parse_name, pick_gguf
 from dsdpmodels.files.ollama_models import PREFIX
 
 from ._manifest import Manifest, Origin

@@ -14,12 +14,12 @@ from typing import NamedTuple
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
+from dsdpmodels.files._builtin_models import Pullable
+from dsdpmodels.files._digest_cache import noted
+from dsdpmodels.files._gguf.conversion_cache import MARK, mark_of, place
+from dsdpmodels.files._hub.cache import Q4, HubName, name_at
 from dsdpmodels.files._names import spellings
-from dsdpmodels.files.converted import MARK, mark_of, place
-from dsdpmodels.files.hub_cache import Q4, HubName, name_at
-from dsdpmodels.files.known import noted
 from dsdpmodels.files.ollama_models import PREFIX, ollama_file
-from dsdpmodels.files.rounded import Pullable
 
 from ._manifest import Manifest, local_name, served_name
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from dsdpmodels.base import ModelError
 from dsdpmodels.disk import home
-from dsdpmodels.files.converted import is_pulled
-from dsdpmodels.files.hub_cache import Q4, HubName, as_requested, cached_model, name_at, parse_name
+from dsdpmodels.files._gguf.conversion_cache import is_pulled
+from dsdpmodels.files._hub.cache import Q4, HubName, as_requested, cached_model, name_at, parse_name
 from dsdpmodels.files.ollama_models import PREFIX, ollama_file
 
 from ._manifest import Manifest, Origin, local_name

@@ -10,9 +10,9 @@ import numpy as np
 from llvmlite import ir
 
 from dsdpmodels.files._families import ShortConv
+from dsdpmodels.own._thread_pool import Part
 from dsdpmodels.own.jit import LANES, f32p, i32p, i64
 from dsdpmodels.own.panels import MANY, padded
-from dsdpmodels.own.team import Part
 
 from ._kind import Kernel, Kind, Memory, Rows, Size, Words
 

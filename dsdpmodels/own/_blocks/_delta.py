@@ -18,10 +18,10 @@ from llvmlite import ir
 
 from dsdpmodels.files._families import DeltaNet
 from dsdpmodels.own._steps import sigmoid, silu
+from dsdpmodels.own._thread_pool import Part, share
 from dsdpmodels.own.jit import LANES, Emitter, f32, f32p, i64, i64p
 from dsdpmodels.own.norms import rmsnorm
 from dsdpmodels.own.panels import GROUP, MANY, padded
-from dsdpmodels.own.team import Part, share
 
 from ._kind import Kernel, Kind, Memory, Size
 from ._states import AFTER, BEFORE, ROW, TAPED, Sizes, States

@@ -13,9 +13,9 @@ import numpy as np
 
 from dsdpmodels.base import MAX_GUESSES, UnsupportedModel
 from dsdpmodels.files._families import DRAFT_HEAD, Attention
+from dsdpmodels.files._gguf.blocks import Matrix
 from dsdpmodels.files._tensors import Tensors
-from dsdpmodels.files.gguf_blocks import Matrix
-from dsdpmodels.own._trail import Route
+from dsdpmodels.own._recurrent_cache import Route
 from dsdpmodels.own.llama import Head, Llama
 from dsdpmodels.own.packing import InMemory
 

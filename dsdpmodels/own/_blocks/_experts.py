@@ -15,9 +15,9 @@ from llvmlite import ir
 
 from dsdpmodels.files._families import Experts
 from dsdpmodels.own._steps import sigmoid
+from dsdpmodels.own._thread_pool import THREADS, Part, share
 from dsdpmodels.own.jit import LANES, Emitter, f32, f32p, i32, i64, i64p
 from dsdpmodels.own.panels import GROUP, MANY, padded
-from dsdpmodels.own.team import THREADS, Part, share
 
 from ._kind import Kernel, Kind, Product
 from ._mlp import emit_hidden_layer, gated, intermediate_stride

@@ -16,13 +16,13 @@ import numpy as np
 from llvmlite import ir
 
 from dsdpmodels.files import _families
+from dsdpmodels.own._thread_pool import Team
 from dsdpmodels.own.jit import Emitter, Library, aligned, i64, i64p
 from dsdpmodels.own.kernels import compile_product
 from dsdpmodels.own.matrix16 import scratch_bytes
 from dsdpmodels.own.packing import Place
 from dsdpmodels.own.panels import GROUP, padded
 from dsdpmodels.own.pool import Pool
-from dsdpmodels.own.team import Team
 
 from ._attention import AttentionKind, KvCache
 from ._conv import ConvKind

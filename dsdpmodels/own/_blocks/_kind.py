@@ -20,13 +20,13 @@ import numpy as np
 from llvmlite import ir
 
 from dsdpmodels.files._families import Block
+from dsdpmodels.own._recurrent_cache import Route
 from dsdpmodels.own._steps import norm_rows
-from dsdpmodels.own._trail import Route
+from dsdpmodels.own._thread_pool import Part, share
 from dsdpmodels.own._windows import Windows
 from dsdpmodels.own.jit import LANES, Emitter, Library, f32p, i32p, i64, i64p
 from dsdpmodels.own.norms import rmsnorm
 from dsdpmodels.own.panels import GROUP, MANY, PRODUCT, padded
-from dsdpmodels.own.team import Part, share
 
 Words = Mapping[str, int | np.ndarray]
 """Named values for a record. An array is stored as its address."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from dsdpmodels.files._families import LayerInput
-from dsdpmodels.files.gguf_blocks import Matrix, floats
+from dsdpmodels.files._gguf.blocks import Matrix, floats
 from dsdpmodels.own._steps import gelu
 from dsdpmodels.own.jit import f32p, i64
 from dsdpmodels.own.llama import Head, Llama

@@ -8,9 +8,9 @@ from llvmlite import ir
 
 from dsdpmodels.files._families import Experts, Mlp
 from dsdpmodels.own._steps import gelu, sigmoid, silu
+from dsdpmodels.own._thread_pool import Part, share
 from dsdpmodels.own.jit import LANES, Emitter, f32p, i64
 from dsdpmodels.own.panels import GROUP, padded
-from dsdpmodels.own.team import Part, share
 
 from ._kind import Array, Kernel, Kind, Product, Projection
 

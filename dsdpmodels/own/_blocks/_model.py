@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 
 from dsdpmodels.files._families import Architecture, Attention
+from dsdpmodels.files._gguf.blocks import Matrix
 from dsdpmodels.files._tensors import Tensors
-from dsdpmodels.files.gguf_blocks import Matrix
 from dsdpmodels.files.hf_files import LlamaConfig
 from dsdpmodels.memory import MOST_CONTEXTS
 from dsdpmodels.own._image_tokens import detach_rows, text_ids
-from dsdpmodels.own._trail import Advice, Route, Trail
+from dsdpmodels.own._recurrent_cache import Advice, Route, Trail
 from dsdpmodels.own._windows import Windows
 from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.llama import Llama

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from dsdpmodels.files._families import Architecture, Block, DeltaNet
+from dsdpmodels.files._gguf.blocks import Blocks, Matrix
+from dsdpmodels.files._gguf.weight_types import MXFP4
 from dsdpmodels.files._tensors import Parts, Tensors
-from dsdpmodels.files._weight_types import MXFP4
-from dsdpmodels.files.gguf_blocks import Blocks, Matrix
+from dsdpmodels.own._recurrent_cache import session_bytes
 from dsdpmodels.own._scale_search import row_norms
-from dsdpmodels.own._trail import session_bytes
 from dsdpmodels.own._windows import rows_per_session
 from dsdpmodels.own.layers import LAYER
 from dsdpmodels.own.packing import FOUR, MICROSCALED, Packing, check_widths, closest_packing, fitted

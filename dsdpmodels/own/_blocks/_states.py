@@ -1,4 +1,4 @@
-"""Assign memory to recurrent states for a forward pass: convert a `_trail.Route` to the kernel's table of steps.
+"""Assign memory to recurrent states for a forward pass: convert a `Route` to the kernel's table of steps.
 
 A *step* advances the state by one token, from its parent's cache slot to its own; with a draft tree, steps branch. The
 route lists the steps, the checkpoints (*marks*) to start from, and those to fill in. All other states are temporary.

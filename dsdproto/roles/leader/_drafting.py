@@ -17,9 +17,9 @@ from dsdproto._scheduler.forward_time import Contender
 from dsdproto._scheduler.planner import BASELINE, DraftPlanner, Mode, Option
 from dsdproto.effects import LOCAL_NEAR, Key
 from dsdproto.policy._draft_context import tokens_to_prefill
+from dsdproto.policy._drafter_backoff import Worth
 from dsdproto.policy.lag import GIVE_UP
 from dsdproto.policy.windows import Adaptive
-from dsdproto.policy.worth import Worth
 from dsdproto.registry import Role
 from dsdproto.roles.leader._scheduling import may_assist, uncached
 from dsdproto.roles.leader.session import DrafterSeat, Session, VerifierSeat

@@ -9,7 +9,7 @@ from dsdproto._scheduler import tuning
 from dsdproto._scheduler.drafter import Pairing
 from dsdproto._scheduler.estimates import Finding
 from dsdproto._scheduler.planner import DraftPlanner, Mode, Option
-from dsdproto.policy.pace import Mean, Pace
+from dsdproto.policy._draft_speedup import Mean, Pace
 from dsdproto.registry import Role
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import Session, VerifierSeat

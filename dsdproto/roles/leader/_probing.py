@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from hashlib import sha256
 from math import inf
 
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.estimates import Duration
 from dsdproto._scheduler.planner import DraftPlanner
@@ -82,7 +82,9 @@ def _is_needed(session: Session, drafter: Key) -> bool:
 def _start(leader: LeaderState, link: int, offer: ModelOffer, now: float) -> None:
     planner = leader.planner_at(link, offer.name)
     rows = tuning.LATER_ROWS if planner.knows_prefill else tuning.FIRST_ROWS
-    contract = madeup.contract((0,), sum(rows) + 1, (offer.vocabulary_size, offer.vocabulary_digest), model=offer.name)
+    contract = _testing.contract(
+        (0,), sum(rows) + 1, (offer.vocabulary_size, offer.vocabulary_digest), model=offer.name
+    )
     key = link, leader.open_channel(link)
     seed = leader.config.secret + leader.links[LOCAL_NEAR].node_id + repr((key, now)).encode()
     leader.probes[link] = Probe(key, contract, chain_of(contract), planner, rows, now)

@@ -17,8 +17,8 @@ from hashlib import sha256
 from dsdproto.effects import Key, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Feature, Method, Role, Scope
-from dsdproto.roles.leader.audit_book import Contradiction, Part, Running
-from dsdproto.roles.leader.choosing import answers_of, same_target, speaks_of
+from dsdproto.roles.leader._audit_queue import Contradiction, Part, Running
+from dsdproto.roles.leader._worker_selection import answers_of, same_target, speaks_of
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import Answers, Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState, unexpected

@@ -12,10 +12,10 @@ from heapq import nsmallest
 
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.migration import Move, compare, plan_move
-from dsdproto.policy.placement import Stay
+from dsdproto.policy._migration import Stay
 from dsdproto.policy.transfer import Transferring
 from dsdproto.registry import Feature
-from dsdproto.roles.leader import _scheduling, changing_over, following
+from dsdproto.roles.leader import _failover, _followers, _scheduling
 from dsdproto.roles.leader.session import Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
 
@@ -23,7 +23,7 @@ from dsdproto.roles.leader.state import LeaderState
 LOOK_EVERY = tuning.MIGRATION_INTERVAL_S
 LONGEST = tuning.MIGRATION_TIMEOUT_S
 LEAST_LEFT = tuning.EXPECTED_TOKENS // 2
-WHOLE = following.WHOLE
+WHOLE = _followers.WHOLE
 
 
 def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
@@ -41,7 +41,7 @@ def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
     by_link: dict[int, list[Session]] = {}
     for session in leader.sessions.values():
         if session.moves_to is not None:
-            must = session.verifier is not None and changing_over.leaves(leader, session.verifier.key[0])
+            must = session.verifier is not None and _failover.leaves(leader, session.verifier.key[0])
             if now > balance.began + max(LONGEST, 2.0 * balance.prefill_s) and not must:
                 _stay(leader, session, now)
             elif _is_overdue(session):
@@ -69,7 +69,7 @@ def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
         balance.prefill_s = move.prefill_s
         if not any(key[0] == move.link for key in session.followers):
             # Without PROGRESS, a verifier cannot report the end of its prefill. It follows, which is slower (V-16).
-            following.begin(leader, session, move.link, now, moving=leader.links[move.link].has(Feature.PROGRESS))
+            _followers.begin(leader, session, move.link, now, moving=leader.links[move.link].has(Feature.PROGRESS))
         return
 
 
@@ -92,7 +92,7 @@ def arrive(leader: LeaderState, session: Session, now: float) -> None:
     _time_migration(leader, to, now)
     session.moves_to = None
     session.moved_at = leader.balance.looked = now  # Let the measurements reflect this migration before the next.
-    changing_over.leave(leader, session, seat, now, follower)
+    _failover.leave(leader, session, seat, now, follower)
 
 
 def _is_overdue(session: Session) -> bool:
@@ -109,7 +109,7 @@ def _is_ready(session: Session, follower: VerifierSeat) -> bool:
     """Return whether the destination verifier has prefilled the session."""
     if follower.reads:  # the last position belongs to its first VERIFY
         return follower.ready and follower.computed >= follower.told - 1
-    return changing_over.is_close(session, follower)
+    return _failover.is_close(session, follower)
 
 
 def _still_better(leader: LeaderState, session: Session, here: int, to: int) -> bool:
@@ -118,7 +118,7 @@ def _still_better(leader: LeaderState, session: Session, here: int, to: int) -> 
     assert placement is not None
     if there is not None and (not there.room or there.leaving_ms is not None):
         return False
-    if changing_over.leaves(leader, here):
+    if _failover.leaves(leader, here):
         return True
     if leader.balance.confirm is not None:
         return leader.balance.confirm(leader, session, to)
@@ -134,7 +134,7 @@ def _stay(leader: LeaderState, session: Session, now: float) -> None:
     for seat in [seat for key, seat in session.followers.items() if key[0] == to]:
         seat.reads = False
         if len(session.followers) > session.max_followers:
-            changing_over.dismiss(leader, session, seat)
+            _failover.dismiss(leader, session, seat)
 
 
 def _propose(leader: LeaderState, sessions: list[Session]) -> list[tuple[Session, Move]]:
@@ -143,7 +143,7 @@ def _propose(leader: LeaderState, sessions: list[Session]) -> list[tuple[Session
     movable = [each for each in movable if not _scheduling.is_private(leader, each)]
     found = []
     for session in nsmallest(tuning.MAX_COMPARED, movable, key=lambda each: each.chain.position):
-        links = following.destinations(leader, session, leader.now)
+        links = _followers.destinations(leader, session, leader.now)
         if moves := [move for link in links if (move := _move(leader, session, link))]:
             found.append((session, max(moves, key=lambda move: move.stay.saves - move.stay.reading)))
     return found

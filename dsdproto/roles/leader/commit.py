@@ -16,7 +16,7 @@ from dsdproto.effects import LOCAL_NEAR, CancelTimer, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role, Scope
 from dsdproto.roles.leader import ending, workers
-from dsdproto.roles.leader.choosing import speaks_of
+from dsdproto.roles.leader._worker_selection import speaks_of
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import Key, Session
 from dsdproto.roles.leader.state import LeaderState, Seat, unexpected

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from dsdproto.policy.following import Following
-from dsdproto.policy.placement import Placement
+from dsdproto.policy._followers import Following
+from dsdproto.policy._migration import Placement
 from dsdproto.policy.routing import Router, ShortestQueue
 from dsdproto.policy.windows import Adaptive, WindowPolicy
 

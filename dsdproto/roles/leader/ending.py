@@ -9,7 +9,7 @@ from __future__ import annotations
 from dsdproto.effects import CancelTimer, Key, Persist, Send
 from dsdproto.policy._bounds import MAX_DEPARTED, forget_departed
 from dsdproto.registry import DetachReason, DismissReason, Finish
-from dsdproto.roles.leader import _drafting, audits, changing_over, shared_prefixes
+from dsdproto.roles.leader import _drafting, _failover, audits, shared_prefixes
 from dsdproto.roles.leader.receipts import receipt_of
 from dsdproto.roles.leader.session import EndRecord, Session
 from dsdproto.roles.leader.state import LeaderState
@@ -64,13 +64,13 @@ def let_go(leader: LeaderState, session: Session) -> None:
     _drafting.keep_lags(session)
     session.trie.close()
     session.in_flight = None
-    changing_over.release_all(leader, session)
+    _failover.release_all(leader, session)
     if session.verifier is not None:
         if session.rounds:
             shared_prefixes.read(leader, session, session.verified_at)
         if session.verifier.key[0] in leader.links:
             leader.out.append(Send(*session.verifier.key, Release()))
-        changing_over.unseat_verifier(leader, session)
+        _failover.unseat_verifier(leader, session)
     for key in list(session.drafters):
         if key[0] in leader.links:
             leader.out.append(Send(*key, Detach(reason=int(DetachReason.SESSION_ENDED))))

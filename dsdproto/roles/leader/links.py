@@ -9,9 +9,9 @@ from math import inf
 from dsdproto._scheduler.draft_head import DraftHeadStats
 from dsdproto._scheduler.estimates import Ratio
 from dsdproto.effects import LinkUp
+from dsdproto.policy._draft_speedup import Pace
+from dsdproto.policy._drafter_backoff import Worth
 from dsdproto.policy.cost import CostModel
-from dsdproto.policy.pace import Pace
-from dsdproto.policy.worth import Worth
 from dsdproto.registry import Role
 from dsdproto.roles.leader.session import Session
 from dsdproto.wire.messages import Capacity, ModelOffer

@@ -51,6 +51,8 @@ from dsdproto.roles.leader import (
     _autoscaling,
     _draft_head,
     _drafting,
+    _failover,
+    _followers,
     _gains,
     _idle_scoring,
     _local_drafts,
@@ -58,10 +60,8 @@ from dsdproto.roles.leader import (
     _scheduling,
     audits,
     balance,
-    changing_over,
     commit,
     ending,
-    following,
     opening,
     waiting,
     workers,
@@ -237,7 +237,7 @@ class Leader(OldNames):
         key = (event.link, event.channel)
         message = event.message
         if isinstance(message, Capacity):
-            following.load_told(self, event.link, message, now)
+            _followers.load_told(self, event.link, message, now)
         elif isinstance(message, Open):
             _idle_scoring.cancel(self)
             if not self.sessions:
@@ -261,7 +261,7 @@ class Leader(OldNames):
             case Role.VOTER:
                 commit.from_voter(self, session, key, message, now)
             case Role.VERIFIER if key in session.followers:
-                following.from_follower(self, session, session.followers[key], message, now)
+                _followers.from_follower(self, session, session.followers[key], message, now)
             case Role.VERIFIER:
                 self._from_verifier(session, message, now)
             case Role.DRAFTER:
@@ -294,7 +294,7 @@ class Leader(OldNames):
             case Error(code=ErrorCode.GRAMMAR_INVALID) if session.opened:
                 self._stuck(session, message.text, now)
             case Error():
-                following.failed(session, seat, message.code, now)
+                _followers.failed(session, seat, message.code, now)
                 workers.verifier_lost(self, session, message.text, now, message)
             case _:
                 raise unexpected(message, "V-1", "a verifier")
@@ -339,7 +339,7 @@ class Leader(OldNames):
             case Role.VOTER:
                 commit.member_gone(self, session, key, now)
             case Role.VERIFIER if key in session.followers:
-                following.gone(self, session, session.followers[key], None if error is None else int(error.code), now)
+                _followers.gone(self, session, session.followers[key], None if error is None else int(error.code), now)
             case Role.VERIFIER:
                 if error is not None:
                     session.failed_verifiers.add(key[0])
@@ -375,7 +375,7 @@ class Leader(OldNames):
         if session.ballot is not None and len(session.ballot.pending) >= self.config.pipeline:
             return
         if session.followers:
-            changing_over.move(self, session, now)
+            _failover.move(self, session, now)
             balance.arrive(self, session, now)
             seat = session.verifier
             assert seat is not None
@@ -394,7 +394,7 @@ class Leader(OldNames):
             self.out.append(SetTimer(("drafts", session.id), plan.wait_until))
             return
         self.out.append(CancelTimer(("drafts", session.id)))
-        changing_over.catch_up(self, session, seat)
+        _failover.catch_up(self, session, seat)
         guesses = _draft_head.wanted(verifier, session, seat, planner)
         self.out.append(Send(*seat.key, ask(session, seat, plan.subtree, now, guesses)))
 
@@ -429,7 +429,7 @@ class Leader(OldNames):
                 steps = advance_for(drafter, session, outcome, limits, now)
                 self.out += [Send(*drafter.key, advance) for advance in steps]
         self._next_round(session, now)
-        following.look_after(self, session, now)
+        _followers.look_after(self, session, now)
         balance.look(self, now)
         self._commit(session, outcome, now)
 
@@ -449,7 +449,7 @@ class Leader(OldNames):
 
     def _stuck(self, session: Session, text: str, now: float) -> None:
         """Fail a session whose grammar cannot continue. Any other verifier or leader would fail too (S-PAR-8)."""
-        changing_over.unseat_verifier(self, session)
+        _failover.unseat_verifier(self, session)
         client = session.client
         ending.client_gone(self, session)
         if client is not None:

@@ -14,14 +14,14 @@ from dsdproto.effects import Effect, Key, LinkUp
 from dsdproto.errors import LocalError
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.routing import Router
-from dsdproto.roles.leader import balance, changing_over, choosing, commit, ending, following, state, workers
+from dsdproto.roles.leader import _failover, _followers, _worker_selection, balance, commit, ending, state, workers
 from dsdproto.roles.leader.config import LeaderConfig
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import Answers, Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Capacity, Contract, Hello
 
-LEFT = {balance: state, commit: ending, following: changing_over, workers: ending}
+LEFT = {balance: state, commit: ending, _followers: _failover, workers: ending}
 """For each module, the module to which some of its names have moved."""
 
 
@@ -67,19 +67,19 @@ def choose_verifier(
     any_profile: bool = False,
     capacities: Mapping[int, Capacity] | None = None,
 ) -> tuple[int, Answers]:
-    """See :func:`dsdproto.roles.leader.choosing.choose_verifier`."""
+    """See :func:`dsdproto.roles.leader._worker_selection.choose_verifier`."""
     leader = _leader(peers, LeaderConfig(router=router))
     for each in sessions:
         if each.verifier is not None and each.verifier.key[0] in peers:
             leader.links[each.verifier.key[0]].served[each.id] = each
     for link, neighbour in leader.links.items():
         neighbour.cost, neighbour.load = costs.get(link), (capacities or {}).get(link)
-    return choosing.choose_verifier(leader, session, any_profile)
+    return _worker_selection.choose_verifier(leader, session, any_profile)
 
 
 def sources_of(session: Session, peers: Mapping[int, LinkUp], link: int) -> bytes | None:
-    """See :func:`dsdproto.roles.leader.choosing.sources_of`."""
-    return choosing.sources_of(session, _leader(peers).links, link)
+    """See :func:`dsdproto.roles.leader._worker_selection.sources_of`."""
+    return _worker_selection.sources_of(session, _leader(peers).links, link)
 
 
 def form_group(
@@ -92,7 +92,7 @@ def form_group(
 def lost_link(leader: LeaderState, session: Session, link: int, now: float) -> None:
     """Remove the session's followers on a lost link."""
     for key in [key for key in session.followers if key[0] == link]:
-        following.gone(leader, session, session.followers[key], None, now)
+        _followers.gone(leader, session, session.followers[key], None, now)
 
 
 def seat_of(leader: LeaderState, key: Key) -> tuple[Session, VerifierSeat] | None:
@@ -102,9 +102,9 @@ def seat_of(leader: LeaderState, key: Key) -> tuple[Session, VerifierSeat] | Non
 
 
 CHANGED: dict[ModuleType, tuple[Callable[..., Any], ...]] = {
-    choosing: (choose_verifier, sources_of),
+    _worker_selection: (choose_verifier, sources_of),
     commit: (form_group,),
-    following: (lost_link, seat_of),
+    _followers: (lost_link, seat_of),
 }
 """For each module, the functions whose parameters changed in other ways too, and so have their own wrapper here."""
 

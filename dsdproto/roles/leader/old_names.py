@@ -10,13 +10,13 @@ from collections.abc import Iterator, MutableMapping
 from typing import Any
 
 from dsdproto.effects import Effect, Key, LinkUp
+from dsdproto.policy._draft_speedup import Pace
+from dsdproto.policy._drafter_backoff import Worth
 from dsdproto.policy.cost import CostModel
-from dsdproto.policy.pace import Pace
 from dsdproto.policy.shared_prefixes import SharedPrefixes
-from dsdproto.policy.worth import Worth
 from dsdproto.registry import DismissReason, Role
 from dsdproto.roles.leader import ending
-from dsdproto.roles.leader.choosing import choose_verifier
+from dsdproto.roles.leader._worker_selection import choose_verifier
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import Answers, Session
 from dsdproto.roles.leader.state import LeaderState

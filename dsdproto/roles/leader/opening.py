@@ -13,7 +13,7 @@ from dsdproto.errors import PeerError
 from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import CommitProfile, ErrorCode, Feature, Role
-from dsdproto.roles.leader import choosing, commit, shared_prefixes, workers
+from dsdproto.roles.leader import _worker_selection, commit, shared_prefixes, workers
 from dsdproto.roles.leader.session import Session, TakeOver
 from dsdproto.roles.leader.state import LeaderState, Seat
 from dsdproto.session import chain_of, check_method
@@ -58,7 +58,7 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
         session.remembered = sha256(b"DSDP remember v1\0" + session.domain).digest()
     shared_prefixes.find(leader, session, now)
     # Raises before the session is registered if no verifier can serve it.
-    link, answers = choosing.choose_verifier(leader, session)
+    link, answers = _worker_selection.choose_verifier(leader, session)
     if contract.commit_profile == CommitProfile.QUORUM:
         group = commit.form_group(leader.links, leader.met, leader.config.group_size, contract)
         session.answers = answers
@@ -106,7 +106,7 @@ def take_over(leader: LeaderState, event: TakeOver, now: float) -> None:
     session.answers, session.opened = event.answers if event.answers.model else None, True
     if not event.finished:
         try:
-            _, session.answers = choosing.choose_verifier(leader, session, any_profile=True)
+            _, session.answers = _worker_selection.choose_verifier(leader, session, any_profile=True)
         except PeerError as nobody:
             leader.note(f"not taking over: {nobody.text}", event.session)
             return

@@ -17,7 +17,7 @@ from dsdproto.policy.admission import Turnover
 from dsdproto.policy.shared_prefixes import SharedPrefixes
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import ErrorCode, Role, Scope
-from dsdproto.roles.leader.audit_book import AuditBook
+from dsdproto.roles.leader._audit_queue import AuditBook
 from dsdproto.roles.leader.config import LeaderConfig
 from dsdproto.roles.leader.links import Neighbour
 from dsdproto.roles.leader.session import Note, Session

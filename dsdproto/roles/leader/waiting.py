@@ -9,9 +9,9 @@ from __future__ import annotations
 from dsdproto.effects import Send
 from dsdproto.errors import PeerError
 from dsdproto.registry import Feature
-from dsdproto.roles.leader import _autoscaling, changing_over, workers
-from dsdproto.roles.leader.choosing import choose_verifier
-from dsdproto.roles.leader.following import ASK_AGAIN
+from dsdproto.roles.leader import _autoscaling, _failover, workers
+from dsdproto.roles.leader._followers import ASK_AGAIN
+from dsdproto.roles.leader._worker_selection import choose_verifier
 from dsdproto.roles.leader.session import Session, VerifierSeat
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Progress, Wait
@@ -27,8 +27,8 @@ def progress(leader: LeaderState, session: Session, seat: VerifierSeat, message:
         _autoscaling.waits(leader, session, seat.key[0])
         session.full_verifiers[seat.key[0]] = now
         # A follower (hot standby) that has caught up can take over at once, so switch to it instead of waiting.
-        if changing_over.abreast(session) is not None:
-            changing_over.leave(leader, session, seat, now)
+        if _failover.abreast(session) is not None:
+            _failover.leave(leader, session, seat, now)
             leader.mark_due(session)
             return
         link = _free_verifier(leader, session, now)

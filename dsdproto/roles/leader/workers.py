@@ -1,7 +1,7 @@
 """Attach, time out, replace and release a session's workers: its verifier and drafters (SPEC.md, "Leader").
 
 A *seat* is the state of one worker in one session. A *guest* is a user's device that drafts only for its own sessions.
-A *follower* is a hot standby verifier; ``changing_over`` switches a session to one when its verifier is lost.
+A *follower* is a hot standby verifier; ``_failover`` switches a session to one when its verifier is lost.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from dsdproto._scheduler.tuning import SESSIONS_PER_DRAFTER
 from dsdproto.effects import LOCAL_NEAR, CancelTimer, Key, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Feature, Role, Scope
-from dsdproto.roles.leader import _local_drafts, changing_over, ending, shared_prefixes
+from dsdproto.roles.leader import _failover, _local_drafts, ending, shared_prefixes
 from dsdproto.roles.leader._context_limits import is_outgrowing
 from dsdproto.roles.leader._drafting import give_way, limits, plan, recall_lag
 from dsdproto.roles.leader._drafting import resting as resting
 from dsdproto.roles.leader._drafting import weigh as weigh
 from dsdproto.roles.leader._gains import compare as compare  # Version 0.3.0 had all "as" names here.
 from dsdproto.roles.leader._gains import planner_for
-from dsdproto.roles.leader.choosing import (
+from dsdproto.roles.leader._worker_selection import (
     assign_of,
     check_assigned,
     choose_verifier,
@@ -65,7 +65,7 @@ def assign(
             # The last verifier's error is more useful to the client than "no verifier".
             leader.out.append(Refuse(*session.client, nobody) if last is None else _forward_error(session.client, last))
         return
-    changing_over.make_way(leader, session, link)
+    _failover.make_way(leader, session, link)
     key, sources = (link, leader.open_channel(link)), sources_of(session, leader.links, link)
     session.verifier = VerifierSeat(key, now)
     leader.seats[key] = Seat(Role.VERIFIER, session)
@@ -113,11 +113,11 @@ def open_up(leader: LeaderState, session: Session) -> None:
 
 def verifier_lost(leader: LeaderState, session: Session, text: str, now: float, error: Error | None = None) -> None:
     """Fail over to another verifier (clause L-4)."""
-    changing_over.unseat_verifier(leader, session)
+    _failover.unseat_verifier(leader, session)
     session.lost = text
     leader.out.append(CancelTimer(("drafts", session.id)))
     leader.note(f"verifier lost: {text}", session.id)
-    if changing_over.change_over(leader, session, now):
+    if _failover.change_over(leader, session, now):
         leader.mark_due(session)
         return
     if session.opened:
@@ -146,13 +146,13 @@ def move_to_longer_context(leader: LeaderState, session: Session, seat: Verifier
 def reassign(leader: LeaderState, session: Session, seat: VerifierSeat, link: int, now: float) -> None:
     """Release the session's verifier, and assign the session to the one on ``link``."""
     leader.out.append(Send(*seat.key, Release()))
-    changing_over.unseat_verifier(leader, session)
+    _failover.unseat_verifier(leader, session)
     assign(leader, session, now, link=link)
 
 
 def patience(leader: LeaderState, session: Session, link: int) -> float:
     """Return the seconds that a verifier may stay silent while a request is pending (clause L-8)."""
-    if (quick := changing_over.patience(leader, session, link)) is not None:
+    if (quick := _failover.patience(leader, session, link)) is not None:
         return min(quick, leader.config.answer_patience)
     if leader.links[link].has(Feature.PROGRESS):
         return max(leader.config.answer_patience, NEWS_EVERY)
@@ -188,7 +188,7 @@ def answer_due(leader: LeaderState, session: Session, now: float) -> None:
         return
     text = f"the verifier gave no answer within {limit:g} s"
     leader.out.append(Refuse(*seat.key, PeerError(ErrorCode.COMPUTE_FAILED, "L-8", text)))
-    if changing_over.abreast(session) is None:
+    if _failover.abreast(session) is None:
         session.failed_verifiers.add(seat.key[0])
     else:  # The timeout was the short one, so allow a retry later.
         session.full_verifiers[seat.key[0]] = now

@@ -4,24 +4,24 @@
 ``state``. They append effects to ``verifier.out``, in order, instead of returning them. Those in the second group do
 not depend on the verifier, and can be read on their own.
 
-============= ===============================================================================================
-``state``     the verifier's mutable state; ``config`` holds its settings
-``requests``  handling ASSIGN, VERIFY and FOLLOW from leaders
-``jobs``      scheduling and submitting the model's next job
-``results``   handling a finished job and sending verdicts
-``leaving``   removing sessions
-------------- -----------------------------------------------------------------------------------------------
-``session``   the state of each session
-``checks``    validating requests from leaders
-``turns``     choosing the model's next task, without side effects
-``reading``   extra tokens to include in the last prefill chunk
-``room``      the admission queue for sessions that wait for KV cache capacity
-``memory``    prefix reuse between sessions; ``cache`` holds the prefixes of ended sessions
-``followers`` sessions for which this verifier is a hot standby
-``exchange``  KV cache transfers to and from other verifiers
-``grammars``  compiling a session's grammar
-``capacity``  reporting the load to leaders
-============= ===============================================================================================
+=================== ===============================================================================================
+``state``           the verifier's mutable state; ``config`` holds its settings
+``requests``        handling ASSIGN, VERIFY and FOLLOW from leaders
+``jobs``            scheduling and submitting the model's next job
+``results``         handling a finished job and sending verdicts
+``leaving``         removing sessions
+------------------- -----------------------------------------------------------------------------------------------
+``session``         the state of each session
+``checks``          validating requests from leaders
+``_task_selection`` choosing the model's next task, without side effects
+``_prefill_tail``   extra tokens to include in the last prefill chunk
+``_admission``      the admission queue for sessions that wait for KV cache capacity
+``_prefix_reuse``   prefix reuse between sessions; ``cache`` holds the prefixes of ended sessions
+``followers``       sessions for which this verifier is a hot standby
+``_kv_transfer``    KV cache transfers to and from other verifiers
+``grammars``        compiling a session's grammar
+``capacity``        reporting the load to leaders
+=================== ===============================================================================================
 """
 
 from dsdproto.roles.verifier.config import VerifierConfig, VerifierCounters

@@ -24,8 +24,8 @@ from dsdproto._scheduler.tuning import CHUNK_SIZES
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Key, LinkUp, Received, Refuse, Send, SetTimer, Speaker
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Feature, Role, Scope
+from dsdproto.roles._stage_client import Piece, StageSeat
 from dsdproto.roles.layout import fits
-from dsdproto.roles.stage_seat import Piece, StageSeat
 from dsdproto.roles.verifier._pipeline_run import PIPELINE, Run
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.work import Arrived, PipelineItem, VerifyDone

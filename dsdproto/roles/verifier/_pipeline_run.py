@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from dsdproto._scheduler.tuning import CHUNK_SIZES, TAIL_ROWS
 from dsdproto.effects import Key
 from dsdproto.registry import MAX_ROWS, UNANSWERED_ROWS
-from dsdproto.roles.stage_seat import Piece, StageSeat
+from dsdproto.roles._stage_client import Piece, StageSeat
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.work import Arrived, LayersWork, PipelineItem
 

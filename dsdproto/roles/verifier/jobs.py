@@ -14,13 +14,13 @@ from dsdproto.effects import Compute, Key, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode
 from dsdproto.roles.verifier._pipeline_run import PIPELINE
+from dsdproto.roles.verifier._prefill_tail import OPENS, next_piece, wait_for_grammars
+from dsdproto.roles.verifier._task_selection import Task, next_task
 from dsdproto.roles.verifier.followers import FOLLOW, PIECE, QUIET
 from dsdproto.roles.verifier.leaving import give_up_room, refuse
-from dsdproto.roles.verifier.reading import OPENS, next_piece, wait_for_grammars
 from dsdproto.roles.verifier.requests import welcome
 from dsdproto.roles.verifier.session import Job, score_item
 from dsdproto.roles.verifier.state import BEGIN, FORGET, VerifierState
-from dsdproto.roles.verifier.turns import Task, next_task
 from dsdproto.roles.work import PrefillItem, VerifyWork
 
 

@@ -11,19 +11,20 @@ A session lives in one channel::
                              +---- RELEASE, ERROR, link lost: removed <--------------+ stream ended: ENDED
 
 At most one job is in flight, except for a split model, whose machines would otherwise wait for each other
-(:mod:`dsdproto.policy.abreast`). When a job ends, the next is formed from all waiting sessions (continuous batching).
+(:mod:`dsdproto.policy._micro_batching`). When a job ends, the next is formed from all waiting sessions (continuous
+batching).
 With several sessions, the verdicts are sent first, and the next job is briefly delayed for their next requests
-(:mod:`dsdproto.policy.gathering`). They would otherwise miss every other pass. Prompts are prefilled in chunks
+(:mod:`dsdproto.policy._batch_delay`). They would otherwise miss every other pass. Prompts are prefilled in chunks
 alongside verification, so a long prompt causes little delay.
 
 A session that this verifier only *follows*, as a hot standby, is computed when there is no other work
 (:mod:`dsdproto.roles.verifier.followers`).
 
 Sessions that do not fit into the KV cache are queued, before ASSIGNED or mid-stream
-(:mod:`dsdproto.roles.verifier.room`). Only admitted sessions are computed.
+(:mod:`dsdproto.roles.verifier._admission`). Only admitted sessions are computed.
 
-A session's KV state can be downloaded from another verifier (:mod:`dsdproto.roles.verifier.exchange`). Stages and idle
-verifiers help to prefill prompts (:mod:`dsdproto.roles.verifier._pipeline`), and this verifier does the same for
+A session's KV state can be downloaded from another verifier (:mod:`dsdproto.roles.verifier._kv_transfer`). Stages and
+idle verifiers help to prefill prompts (:mod:`dsdproto.roles.verifier._pipeline`), and this verifier does the same for
 others (:mod:`dsdproto.roles.verifier._assistant`).
 
 Those features are components of :class:`VerifierState`: ``followers``, ``queue``, ``exchange``, ``pipeline`` and
@@ -51,11 +52,11 @@ from dsdproto.effects import (
 from dsdproto.errors import PeerError
 from dsdproto.registry import STATE_BLOCK, ErrorCode, Scope
 from dsdproto.roles.verifier import jobs, leaving, requests, results
+from dsdproto.roles.verifier._admission import READ, AdmissionQueue
+from dsdproto.roles.verifier._kv_transfer import LATE, SENT, Prefix
 from dsdproto.roles.verifier._pipeline_run import PIPELINE
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
-from dsdproto.roles.verifier.exchange import LATE, SENT, Prefix
 from dsdproto.roles.verifier.grammars import GRAMMAR
-from dsdproto.roles.verifier.room import READ, AdmissionQueue
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.verifier.state import BEGIN, VerifierState
 from dsdproto.wire.messages import Assign, Error, Follow, Followed, Release, Verify

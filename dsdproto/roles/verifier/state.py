@@ -6,19 +6,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from dsdproto.effects import Key, Speaker
+from dsdproto.policy._batch_delay import Gathering
+from dsdproto.policy._prefill_chunking import Pieces
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.batching import Batching
-from dsdproto.policy.gathering import Gathering
-from dsdproto.policy.pieces import Pieces
+from dsdproto.roles.verifier._admission import AdmissionQueue
 from dsdproto.roles.verifier._assistant import Assistant
+from dsdproto.roles.verifier._kv_transfer import Exchange
 from dsdproto.roles.verifier._pipeline import Pipeline
+from dsdproto.roles.verifier._prefix_reuse import Memory
 from dsdproto.roles.verifier._probes import Probe
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.config import VerifierConfig, VerifierCounters
-from dsdproto.roles.verifier.exchange import Exchange
 from dsdproto.roles.verifier.followers import Followers
-from dsdproto.roles.verifier.memory import Memory
-from dsdproto.roles.verifier.room import AdmissionQueue
 from dsdproto.roles.verifier.session import Job, Session
 
 FORGET = "forget"

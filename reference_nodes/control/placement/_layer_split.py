@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from functools import lru_cache
 
-from dsdproto.policy.splitting import gaps
+from dsdproto.policy._layer_split import gaps
 from reference_nodes.control.placement._machines import Room, Span
 
 Gaps = tuple[Span, ...]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from dsdproto.policy.splitting import gaps
+from dsdproto.policy._layer_split import gaps
 
 Span = tuple[int, int]
 """A half-open range of layers. A model that cannot be split counts as one layer."""

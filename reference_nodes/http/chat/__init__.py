@@ -4,7 +4,7 @@
 that renders stored chats.
 """
 
+from reference_nodes.http.chat._response_buffer import Heard
 from reference_nodes.http.chat.api import chat_routes, markdown, tell
-from reference_nodes.http.chat.heard import Heard
 
 __all__ = ["Heard", "chat_routes", "markdown", "tell"]

@@ -8,9 +8,9 @@ import re
 from starlette.requests import Request as Http
 from starlette.responses import Response
 
-from reference_nodes.http.exchange import ClientGone, compact, read_body
-from reference_nodes.http.refusals import ApiError
-from reference_nodes.textfiles import TextError, decode
+from reference_nodes._local.text_files import TextError, decode
+from reference_nodes.http._asgi import ClientGone, compact, read_body
+from reference_nodes.http._errors import ApiError
 
 BINARY = re.compile(r"\A%PDF-|[\x00-\x06\x0e-\x19]")
 """Signs of a binary file. Other control characters occur in terminal logs and DOS files. A PDF may contain none."""

@@ -3,8 +3,8 @@
 Events: ``answer`` is the id for resuming the stream. ``context`` has the context ``size``, the tokens ``used`` by the
 prompt and the number of messages ``left_out``. ``thought`` is more reasoning. ``pieces`` is more text, each piece with
 its drafter's short id (null: the target). Both carry the running counts ``tokens`` and ``accepted``, and ``pieces``
-also carries the changed ``units`` from a given index on (see :mod:`~reference_nodes.http.chat.growing`). The others are
-``waiting``, ``interrupted``, ``resumed``, and finally ``done`` or ``error``.
+also carries the changed ``units`` from a given index on (see :mod:`~reference_nodes.http.chat._incremental_markdown`).
+The others are ``waiting``, ``interrupted``, ``resumed``, and finally ``done`` or ``error``.
 
 A unit is a fragment of rendered Markdown, such as a paragraph or a table row. Each response is generated into a buffer
 (``Heard``) that ``Answers`` stores by id, so a browser can disconnect and replay it later.
@@ -23,25 +23,25 @@ from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from dsdproto.registry import MAX_RETENTION_S
+from reference_nodes.http._asgi import ClientGone, Sender, read_body, while_connected
+from reference_nodes.http._errors import ApiError, invalid
+from reference_nodes.http._generation import QUIET_SECONDS, Answering
 from reference_nodes.http._listing import describe_model
-from reference_nodes.http.answering import QUIET_SECONDS, Answering
+from reference_nodes.http._openai_responses import WAITING, event
 from reference_nodes.http.api import Api
 from reference_nodes.http.chat._attachments import read_file
-from reference_nodes.http.chat._fitting import fit
+from reference_nodes.http.chat._context_usage import fit
+from reference_nodes.http.chat._incremental_markdown import as_json
 from reference_nodes.http.chat._parser_process import STORED, STORED_BY_GUESTS
-from reference_nodes.http.chat.answers import Answers
-from reference_nodes.http.chat.growing import as_json
-from reference_nodes.http.chat.heard import Heard
-from reference_nodes.http.exchange import ClientGone, Sender, read_body, while_connected
+from reference_nodes.http.chat._response_buffer import Heard
+from reference_nodes.http.chat._response_store import Answers
 from reference_nodes.http.fields import Fields, checked, read_json
-from reference_nodes.http.forms import WAITING, event
-from reference_nodes.http.refusals import ApiError, invalid
 from reference_nodes.http.requests import read_chat
 from reference_nodes.http.service import Service
 from reference_nodes.text._callers import OWNER, current_caller
 from reference_nodes.text._chat_sampling import ui_sampling
 from reference_nodes.text._image_encoding import encode_images
-from reference_nodes.text.answer import Answer
+from reference_nodes.text._response import Answer
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Request

@@ -14,8 +14,8 @@ from typing import Any
 
 from markdown_it.token import Token
 
+from reference_nodes.http.chat._highlighting import coloured
 from reference_nodes.http.chat._reader import reader as reader
-from reference_nodes.http.chat.colours import coloured
 from reference_nodes.http.chat.formulas import BLOCK, INLINE, formula
 
 Tree = str | list[Any]

@@ -17,16 +17,16 @@ from starlette.routing import Route
 
 from dsdpmodels.browser import KINDS
 from dsdpmodels.files.models_store import meant
+from reference_nodes.http._asgi import Sender, read_body
+from reference_nodes.http._errors import ApiError
+from reference_nodes.http._status_stream import Watching
 from reference_nodes.http.access import Access
 from reference_nodes.http.api import Api
-from reference_nodes.http.chat.answers import Answers
+from reference_nodes.http.chat._response_store import Answers
 from reference_nodes.http.chat.api import Chatting, routes_of
-from reference_nodes.http.exchange import Sender, read_body
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.guests._models import GuestModels
 from reference_nodes.http.guests._registry import MAX_FORM_BYTES, GuestRegistry
-from reference_nodes.http.live import Watching
-from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.service import Service
 from reference_nodes.text._chat_sampling import ui_sampling
 from reference_nodes.text._prompt import TOO_LONG

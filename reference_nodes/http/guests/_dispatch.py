@@ -19,9 +19,9 @@ from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from dsdproto.identity import guest_id
+from reference_nodes.http._asgi import ClientGone, Sender, answer_to
+from reference_nodes.http._errors import ApiError
 from reference_nodes.http.access import key_of
-from reference_nodes.http.exchange import ClientGone, Sender, answer_to
-from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.service import Service
 from reference_nodes.text._callers import Caller
 

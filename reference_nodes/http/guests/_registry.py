@@ -14,11 +14,11 @@ from pathlib import Path
 import trio
 
 from dsdproto.identity import guest_id
+from reference_nodes._local.text_files import from_json
 from reference_nodes.config import ConfigError
-from reference_nodes.http.refusals import ApiError, invalid
+from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.network._guests import MAX_GUESTS
 from reference_nodes.paths import replace_file
-from reference_nodes.textfiles import from_json
 
 FILE = "guests.json"
 MAX_TICKETS = 64

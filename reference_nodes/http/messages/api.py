@@ -6,16 +6,16 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from reference_nodes.http._asgi import Sender
+from reference_nodes.http._errors import ApiError
+from reference_nodes.http._generation import tell
+from reference_nodes.http._openai_responses import event
 from reference_nodes.http._retention import with_retention
-from reference_nodes.http.answering import tell
 from reference_nodes.http.api import Translated
-from reference_nodes.http.exchange import Sender
-from reference_nodes.http.forms import event
-from reference_nodes.http.messages.reading import NO_THREADS, translate
-from reference_nodes.http.messages.writing import MessageWriter, SilentWriter
-from reference_nodes.http.refusals import ApiError
+from reference_nodes.http.messages._request import NO_THREADS, translate
+from reference_nodes.http.messages._response import MessageWriter, SilentWriter
 from reference_nodes.http.translation import Translation
-from reference_nodes.text.answer import Answer
+from reference_nodes.text._response import Answer
 from reference_nodes.text.request import Request
 
 KINDS = {

@@ -5,18 +5,18 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from reference_nodes.http._asgi import Sender
+from reference_nodes.http._errors import ApiError
+from reference_nodes.http._generation import Answering, tell
 from reference_nodes.http._listing import describe_model
 from reference_nodes.http._retention import parse_duration
-from reference_nodes.http.answering import Answering, tell
 from reference_nodes.http.api import Api, Translated
-from reference_nodes.http.exchange import Sender
+from reference_nodes.http.ollama._request import translate_chat, translate_prompt
+from reference_nodes.http.ollama._response import LineWriter, line, piece
 from reference_nodes.http.ollama.models import listed_name
-from reference_nodes.http.ollama.reading import translate_chat, translate_prompt
-from reference_nodes.http.ollama.writing import LineWriter, line, piece
-from reference_nodes.http.refusals import ApiError
 from reference_nodes.http.translation import Translation
 from reference_nodes.text._on_demand import cluster_model, expiries, unload
-from reference_nodes.text.answer import Answer
+from reference_nodes.text._response import Answer
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.request import Request
 

@@ -13,10 +13,10 @@ from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from reference_nodes.http._asgi import ClientGone, read_body
 from reference_nodes.http._listing import ListedModel, all_models, describe_model, weight_bytes
-from reference_nodes.http.exchange import ClientGone, read_body
 from reference_nodes.http.fields import Fields, read_json
-from reference_nodes.http.ollama.reading import LATEST
+from reference_nodes.http.ollama._request import LATEST
 from reference_nodes.http.service import Service
 from reference_nodes.text._image_encoding import reads_images
 from reference_nodes.text._infill import fim_tokens_of

@@ -1,5 +1,5 @@
 // Builds a response's DOM from the Markdown trees that the server sends. While streaming, only the last trees change.
-// A tree is "text", [offset in the response, "text"], or [tag, {attributes}, ...trees]. See chat/growing.py for units.
+// A tree is "text", [offset in the response, "text"], or [tag, {attributes}, ...trees]. See chat/_incremental_markdown.py for units.
 
 import { copyButton } from "./copying.js";
 import { element, symbol } from "./element.js";

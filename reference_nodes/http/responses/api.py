@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from reference_nodes.http.answering import tell
+from reference_nodes.http._asgi import Sender
+from reference_nodes.http._errors import ApiError
+from reference_nodes.http._generation import tell
 from reference_nodes.http.api import Translated
-from reference_nodes.http.exchange import Sender
-from reference_nodes.http.refusals import ApiError
-from reference_nodes.http.responses.reading import translate
-from reference_nodes.http.responses.writing import ResponseWriter
+from reference_nodes.http.responses._request import translate
+from reference_nodes.http.responses._response import ResponseWriter
 from reference_nodes.http.translation import Translation
-from reference_nodes.text.answer import Answer
+from reference_nodes.text._response import Answer
 from reference_nodes.text.request import Request
 
 

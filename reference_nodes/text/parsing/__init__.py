@@ -1,13 +1,13 @@
 """Parse model output into reasoning, text and tool calls, in each model family's own format. No I/O.
 
 In names here, a *thought* is a reasoning block, a *form* is an output format, and a *mark* is a fixed delimiter such as
-``<tool_call>``. Each format is an entry in ``_forms``, which drives both :class:`Reader` and the grammars.
+``<tool_call>``. Each format is an entry in ``_formats``, which drives both :class:`Reader` and the grammars.
 :func:`dialect_of` detects a model's formats by rendering a sample tool call with its chat template.
 """
 
 from ._cursor import overlap
 from ._dialect import Dialect, dialect_of
-from ._forms import BARE, CALLS, HERMES, THINK, THOUGHTS, CallForm, ThoughtForm, bare_json, hermes
+from ._formats import BARE, CALLS, HERMES, THINK, THOUGHTS, CallForm, ThoughtForm, bare_json, hermes
 from ._grammar import calls_grammar, thought_grammar
 from ._reader import TOOL_NAME, Call, Calls, Kind, Reader, Span
 from ._rules import regex

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ._cursor import words_of
-from ._forms import BARE, CALLS, HERMES, THOUGHTS, CallForm, ThoughtForm
+from ._formats import BARE, CALLS, HERMES, THOUGHTS, CallForm, ThoughtForm
 from ._reader import Calls, Reader
 
 Write = Callable[[Sequence[Mapping[str, Any]], Sequence[Mapping[str, Any]]], str]

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ._dialect import Dialect
-from ._forms import ARGUMENTS, ID, NAME, CallForm, Slot
+from ._formats import ARGUMENTS, ID, NAME, CallForm, Slot
 from ._rules import ANY, Rules, either
 from ._schemas import Arguments
 from ._values import quoted

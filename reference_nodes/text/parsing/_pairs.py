@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ._cursor import SPACE, Cursor, Sink, Waits, words_of
-from ._forms import NAME, CallForm
+from ._formats import NAME, CallForm
 from ._values import copy_unquoted, copy_value, property_names, quoted, types_of
 
 KEY_LETTERS, IDENTIFIER = re.compile(r'[^\n<>"]*'), re.compile(r"[\w.$@-]*")

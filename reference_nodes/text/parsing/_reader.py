@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ._cursor import SPACE, TAG, Cursor, Sink, Waits, words_of
-from ._forms import ARGUMENTS, ID, NAME, CallForm, Envelope, ThoughtForm, choices_of
+from ._formats import ARGUMENTS, ID, NAME, CallForm, Envelope, ThoughtForm, choices_of
 from ._pairs import PairReader
 from ._values import copy_value
 

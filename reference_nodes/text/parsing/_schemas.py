@@ -17,7 +17,7 @@ from reference_nodes.text._patterns import Unenforceable, whole_text
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.keywords import resolve, schemas_in
 
-from ._forms import GEMMA, PYTHON, CallForm
+from ._formats import GEMMA, PYTHON, CallForm
 from ._rules import ANY, Rules, either, regex
 from ._values import PYTHON_LITERALS, VALUE_STARTS, quoted, type_of
 

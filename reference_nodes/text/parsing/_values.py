@@ -18,7 +18,7 @@ from typing import Any
 from reference_nodes.text.keywords import resolve
 
 from ._cursor import SPACE, Cursor, Sink, Waits
-from ._forms import GEMMA, JSON, PYTHON, Notation
+from ._formats import GEMMA, JSON, PYTHON, Notation
 
 Ends = Callable[[], Waits[bool]]
 """Returns whether the text after the cursor can follow an argument, without moving the cursor."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from conformance.examples.python.models import vocabulary_digest
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto.connection import Connection, Side
 from dsdproto.effects import LinkDown, Received
 from dsdproto.registry import Feature, Role
@@ -19,7 +19,7 @@ from dsdproto.wire.messages import Attach, Contract
 
 DRAFT = TestModel.parse("tm-1:v=4096,s=7,a=52429,d=1")
 FEATURES = tuple(map(int, (Feature.TREES, Feature.SCORES, Feature.PARAMETERS)))
-ID = madeup.node_id("tab")
+ID = _testing.node_id("tab")
 
 
 def command(script: str) -> list[str]:
@@ -35,7 +35,7 @@ def puppet() -> Iterator[subprocess.Popen[str]]:
 
 
 def contract(prompt: tuple[int, ...], max_tokens: int = 1000, **changes: Any) -> Contract:
-    return madeup.contract(prompt, max_tokens, (DRAFT.vocabulary, vocabulary_digest(DRAFT.vocabulary)), **changes)
+    return _testing.contract(prompt, max_tokens, (DRAFT.vocabulary, vocabulary_digest(DRAFT.vocabulary)), **changes)
 
 
 def attach(contract: Contract, credit: int = 1, window: int = 4, width: int = 3) -> Attach:
@@ -74,7 +74,7 @@ class Tab:
 
     def accept(self) -> None:
         """Accept the tab's connection."""
-        hello = madeup.hello("leader", [Role.LEADER], features=FEATURES, cluster=b"c" * 16)
+        hello = _testing.hello("leader", [Role.LEADER], features=FEATURES, cluster=b"c" * 16)
         self.link, self.ended = Connection(Side.ACCEPTOR, hello, ID, bytes(16), self.now / 1000), None
         self._write()
         assert self.link.open, self.ended

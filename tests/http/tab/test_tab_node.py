@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from conformance.examples.python import models
-from dsdproto import madeup
+from dsdproto import _testing
 from dsdproto.effects import Compute, Computed, LinkUp, Received, Send, SetTimer, TimerFired
 from dsdproto.policy import acceptance
 from dsdproto.registry import DetachReason, ErrorCode, Role
@@ -236,7 +236,7 @@ class Twin:
         self.drafter = Drafter(DrafterConfig(models.offer(DRAFT, Role.DRAFTER, 2048), expansions=1))
         self.now, self.step, self.alarm = 0.0, step / 1000, inf
         self.said: list[Any] = []
-        self.take(LinkUp(0, madeup.hello("leader", [Role.LEADER]), frozenset(FEATURES), True))
+        self.take(LinkUp(0, _testing.hello("leader", [Role.LEADER]), frozenset(FEATURES), True))
 
     def take(self, event: Any) -> None:
         with pytest.MonkeyPatch.context() as patch:

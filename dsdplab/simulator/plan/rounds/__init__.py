@@ -11,10 +11,10 @@ Either :func:`why_not` reports that in advance, or :class:`Interferes` is raised
 
 ============== =====================================================================
 ``cluster``    builds a scenario's nodes, and detects unsupported scenarios
-``asking``     clients and their requests
-``leading``    a session's rounds: choosing drafts and applying verdicts
-``verifying``  a verifier's batches and forward passes
-``drafting``   a drafter's chains, and when it sends them
+``_clients``   clients and their requests
+``_leaders``   a session's rounds: choosing drafts and applying verdicts
+``_verifiers`` a verifier's batches and forward passes
+``_drafters``  a drafter's chains, and when it sends them
 ``traffic``    links
 ============== =====================================================================
 """

@@ -20,11 +20,11 @@ from dsdplab.simulator.plan.forwards import Drafting, Verifying
 from dsdplab.simulator.plan.luck import stream
 from dsdplab.simulator.plan.measure import Meter
 from dsdplab.simulator.plan.policies import batcher, drafting_floor, leader_config, router
-from dsdplab.simulator.plan.rounds.asking import Clients
-from dsdplab.simulator.plan.rounds.drafting import Drafter
-from dsdplab.simulator.plan.rounds.leading import Leader
+from dsdplab.simulator.plan.rounds._clients import Clients
+from dsdplab.simulator.plan.rounds._drafters import Drafter
+from dsdplab.simulator.plan.rounds._leaders import Leader
+from dsdplab.simulator.plan.rounds._verifiers import Verifier
 from dsdplab.simulator.plan.rounds.traffic import Interferes, Links
-from dsdplab.simulator.plan.rounds.verifying import Verifier
 from dsdplab.simulator.plan.scenario import Group, Iid, Markov, Scenario
 from dsdplab.simulator.plan.workload import Workload
 from dsdplab.simulator.plan.world import PlanNode, PlanWorld

@@ -11,9 +11,9 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from dsdplab.simulator.plan._transit import Lane
 from dsdplab.simulator.plan.driver import Ask
-from dsdplab.simulator.plan.lanes import Lane
-from dsdplab.simulator.plan.rounds.drafting import NEVER, Draft, Drafter
+from dsdplab.simulator.plan.rounds._drafters import NEVER, Draft, Drafter
 from dsdplab.simulator.plan.world import PlanWorld
 from dsdproto.policy.acceptance import AcceptanceEstimator
 from dsdproto.policy.lag import LagEstimator

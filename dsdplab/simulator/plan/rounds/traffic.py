@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from dsdplab.simulator.plan.lanes import Lane, transit
+from dsdplab.simulator.plan._transit import Lane, transit
 from dsdplab.simulator.plan.luck import stream
 from dsdplab.simulator.plan.scenario import Link
 from dsdplab.simulator.plan.world import PlanWorld

@@ -1,0 +1,81 @@
+"""Adds extra randomized scenarios (`lives/*`) to a run, and shrinks failing ones to a minimal list of actions."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+from conformance.case import Case
+from conformance.live._random_scenario import once_more
+from conformance.runner import Result
+from conformance.verdict import Verdict
+
+FAMILY = "lives"
+SECONDS = 90.0
+"""Total time budget in seconds for shrinking the failing scenarios of a run."""
+Ask = Callable[[Case], Result]
+
+
+def more(cases: Sequence[Case], count: int) -> list[Case]:
+    """Return ``count`` additional cases for each kind of randomized scenario among ``cases``."""
+    first = [case for case in cases if case.family == FAMILY and case.id.endswith("-1")]
+    taken = sum(case.family == FAMILY for case in cases)
+    return [once_more(case, 1 + taken + number) for case in first for number in range(count)]
+
+
+def named(cases: Iterable[Case], ids: Iterable[str]) -> list[Case]:
+    """Return the additional scenarios that ``ids`` names, such as `lives/voter-25` from a failure report."""
+    lives = {case.id: case for case in cases if case.family == FAMILY}
+    parts = [name.rpartition("-") for name in dict.fromkeys(ids) if name not in lives]
+    return [
+        once_more(lives[f"{life}-1"], int(number))
+        for life, _, number in parts
+        if number.isdecimal() and f"{life}-1" in lives
+    ]
+
+
+def shrunk(result: Result, ask: Ask, until: float) -> list[int] | None:
+    """Return the numbers of the fewest actions found to still violate the same clause, or None if the whole scenario
+    does not fail again.
+
+    :param ask: runs a case.
+    :param until: the deadline, in monotonic seconds.
+    """
+    length = result.case.check.keywords["life"].length  # type: ignore[attr-defined]
+    clauses = {finding.clause for finding in result.outcome.findings}
+
+    def fails(only: Sequence[int]) -> bool:
+        again = ask(replace(result.case, check=partial(cast(Any, result.case.check), only=tuple(only))))
+        return again.outcome.verdict is Verdict.FAIL and any(f.clause in clauses for f in again.outcome.findings)
+
+    kept = list(range(1, length + 1))
+    if not fails(kept):
+        return None
+    size = length // 2
+    while size and time.monotonic() < until:
+        for start in range(0, len(kept), size):
+            fewer = kept[:start] + kept[start + size :]
+            if time.monotonic() < until and fails(fewer):
+                kept = fewer
+                break
+        else:
+            size //= 2
+    return kept
+
+
+def explain(results: Iterable[Result], ask: Ask) -> None:
+    """Shrink each failed scenario, and add the remaining actions to its notes."""
+    until = time.monotonic() + SECONDS
+    for result in results:
+        if result.case.family != FAMILY or result.outcome.verdict is not Verdict.FAIL or time.monotonic() > until:
+            continue
+        kept = shrunk(result, ask, until)
+        told = next((note for note in result.outcome.notes if note.startswith("story of")), "")
+        if kept is None:
+            result.outcome.notes.append("the same scenario did not fail a second time")
+            continue
+        acts = [act for act in told.partition(": ")[2].split("; ") if act.partition(" ")[0] in map(str, kept)]
+        result.outcome.notes.append(f"it also fails with only these actions: {'; '.join(acts) or 'none'}")

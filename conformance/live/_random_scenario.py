@@ -1,0 +1,145 @@
+"""Randomized scenarios: run a random sequence of events, then check that the node ends in a correct state.
+
+An ordinary case tests one thing with fresh peers, but many bugs come from state that earlier events left behind. So a
+*life* (scenario class) defines *acts* (events), and a *story* is a sequence of acts drawn from the run's seed. Each act
+has its own seed, so a story with some acts removed is still valid. That is how a failing story is shrunk
+(:mod:`conformance._extra_scenarios`).
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, ClassVar, TypeVar
+
+import trio
+
+from conformance.case import Case, Rung, case
+from conformance.live._final_checks import watched
+from conformance.trial import Trial
+from conformance.verdict import Failed
+from dsdproto.registry import Role
+
+L = TypeVar("L", bound="Life")
+T = TypeVar("T")
+AGAIN = 0.1
+FEATURES = ((), (1, 3, 5), (1, 3, 5, 7), (1, 3, 5, 7), (1, 7))
+"""Feature sets from which each mock peer picks one to announce."""
+Act = Callable[[L], Awaitable[str | None]]
+"""Performs one event and returns a short description, or None if the event cannot happen now."""
+
+
+async def with_room(trial: Trial, begin: Callable[[], Awaitable[T]]) -> T:
+    """Call ``begin`` to start a session, retrying on OVERLOADED: the node may not have seen other sessions end yet."""
+    until = trial.elapsed + trial.seconds()
+    while True:
+        try:
+            return await begin()
+        except Failed as failed:
+            if "OVERLOADED" not in failed.finding.got or trial.elapsed > until:
+                raise
+        await trio.sleep(AGAIN)
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    act: str
+    seed: int
+
+
+class Life:
+    """A randomized scenario: the events that can happen to a node and its peers, marked with :func:`act`."""
+
+    length: ClassVar[int] = 12
+    acts: ClassVar[dict[str, int]] = {}
+    """The relative weight of each act, by name."""
+
+    def __init_subclass__(cls) -> None:
+        found = [pair for kind in reversed(cls.__mro__) for pair in vars(kind).items()]
+        marked = {name: getattr(value, "weight", 0) for name, value in found}
+        cls.acts = {name: weight for name, weight in marked.items() if weight}
+
+    def __init__(self, trial: Trial) -> None:
+        self.trial = trial
+        self.rng = trial.dice(0)
+        """The random generator of the current act."""
+
+    async def begin(self) -> None:
+        """Set up what the acts need."""
+
+    async def end(self) -> None:
+        """Stop injecting faults, and check that everything not abandoned finishes correctly."""
+
+
+def act(weight: int) -> Callable[[Act[L]], Act[L]]:
+    """Mark a method of a :class:`Life` as an act with this relative weight."""
+
+    def mark(method: Act[L]) -> Act[L]:
+        method.weight = weight  # type: ignore[attr-defined]
+        return method
+
+    return mark
+
+
+def drawn(kind: type[Life], rng: random.Random) -> tuple[Step, ...]:
+    """Draw a story: a random sequence of acts."""
+    names, weights = list(kind.acts), list(kind.acts.values())
+    return tuple(Step(name, rng.randrange(1 << 32)) for name in rng.choices(names, weights, k=kind.length))
+
+
+async def tell(t: Any, *, kind: Callable[[Any], Life], life: type[Life], only: Collection[int] | None = None) -> None:
+    """Run the story that the seed and the case id determine.
+
+    :param kind: builds the :class:`Life` from the case's argument.
+    :param only: numbers of the acts to run, or None for all.
+    """
+    trial: Trial = t.trial
+    steps = drawn(life, random.Random(f"{trial.source}/story"))
+    told = kind(t)
+    happened: list[str] = []
+    trial.referee.lawful = True
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watched, trial)
+            await told.begin()
+            for number, step in enumerate(steps, 1):
+                if only is not None and number not in only:
+                    continue
+                told.rng = trial.dice(step.seed)
+                words = await getattr(told, step.act)()
+                if words:
+                    happened.append(f"{number} {words}")
+                    trial.wire.event("story", happened[-1])
+            await told.end()
+            nursery.cancel_scope.cancel()
+    finally:
+        trial.note(f"story of seed {trial.seed}: {'; '.join(happened) or 'nothing happens'}")
+
+
+def life_cases(
+    life: type[Life],
+    title: str,
+    *clauses: str,
+    role: Role,
+    rung: Rung = Rung.LIVE,
+    count: int = 1,
+    name: str = "",
+    since: str = "",
+) -> None:
+    """Register the stories of every run as `lives/ROLE-1` and so on. ``--stories`` adds more.
+
+    :param name: replaces the role's name in the case id.
+    :param since: as in :class:`conformance.case.Case`.
+    """
+    name = name or role.name.lower()
+    for number in range(1, count + 1):
+        check = partial(tell, kind=life, life=life)
+        how = {"rung": rung, "role": role, "timeout": 180.0, "waits": 6.0, "serial": "lives"}
+        case(f"lives/{name}-{number}", title, clauses=clauses, since=since, **how)(check)  # type: ignore[arg-type]
+
+
+def once_more(like: Case, number: int) -> Case:
+    """Return a copy of the case with another number, which draws another story."""
+    return replace(like, id=f"{like.id.rpartition('-')[0]}-{number}")

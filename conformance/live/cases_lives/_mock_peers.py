@@ -1,0 +1,201 @@
+"""A leader's mock peers in randomized scenarios: verifiers and drafters that join, leave, fail, hang and return."""
+
+from __future__ import annotations
+
+import trio
+
+from conformance.live import hands
+from conformance.live._random_scenario import FEATURES, Life, act
+from conformance.live.peer import Peer
+from conformance.live.sessions import Session
+from conformance.live.testee import LiveTestee
+from conformance.reach.pki import Identity
+from dsdproto.registry import DetachReason, ErrorCode
+from dsdproto.wire.messages import Detach, Error, Verdict, Verify
+
+HELPS = 0.15
+"""Seconds for a drafter's tokens to enter a stream."""
+QUICK_MS = 400
+"""Heartbeat interval in milliseconds of a peer that will hang. The leader detects that after four intervals."""
+
+
+class Surrounded(Life):
+    """Base scenario for a leader. A run draws `@act` methods at random, by weight; a "hand" is a mock peer.
+
+    Verifiers are slow until the last action, so that events happen mid-stream.
+    """
+
+    def __init__(self, t: LiveTestee) -> None:
+        super().__init__(t.trial)
+        self.t = t
+        self.model = t.own_model()
+        self.verifiers: list[hands.VerifierHand] = []
+        self.drafters: list[hands.DrafterHand] = []
+        self.away: list[Identity] = []
+        """Drafters that may reconnect."""
+        self.told = False
+        """Whether all actions have run. Verifiers then answer without delay."""
+        self.verdicts = trio.Lock()
+        """While an action holds this lock, no verdict is sent."""
+
+    async def begin(self) -> None:
+        await self.t.bystander()
+        await self.verifier()
+
+    async def end(self) -> None:
+        self.told = True
+
+    # ------------------------------------------------------------ verifiers
+
+    async def verifier(self, profile: bytes | None = None, **hello: object) -> hands.VerifierHand:
+        pace = self.rng.choice((0.01, 0.02, 0.04))
+
+        async def slowly(
+            hand: hands.VerifierHand, channel: int, _: Session, __: Verify, right: Verdict
+        ) -> Verdict | None:
+            if hand.peer.manual:
+                await trio.sleep_forever()
+            await trio.sleep(0 if self.told else pace)
+            if self.verdicts.locked():
+                async with self.verdicts:
+                    pass
+            return right if channel in hand.peer.channels.open else None
+
+        connect = {"features": self.rng.choice(FEATURES), **hello}
+        hand = await hands.verifier(self.t, self.model, connect=connect, twist=slowly, profile=profile)
+        self.verifiers.append(hand)
+        return hand
+
+    @act(3)
+    async def verifier_changes(self) -> str:
+        """Replace a verifier, either before it disconnects or soon after."""
+        old = self.verifiers.pop(self.rng.randrange(len(self.verifiers)))
+        late = self.rng.random() < 0.4
+        if not late:
+            await self.verifier()
+        how = await self.gone(old.peer)
+        if late:
+            if self.rng.random() < 0.5:  # Meanwhile, only a verifier with another profile is available.
+                await self.verifier(self.rng.randbytes(32))
+                self.verifiers.pop()  # It stays connected for the sessions that start on it.
+            await trio.sleep(self.rng.uniform(0.05, 0.5))
+            await self.verifier()
+        return f"a verifier {how}, another one comes{' later' if late else ' before'}"
+
+    async def gone(self, peer: Peer) -> str:
+        if self.rng.random() < 0.5:
+            await peer.hang_up()
+            return "dies"
+        await peer.leave()
+        return "leaves"
+
+    @act(2)
+    async def verifier_fails(self) -> str | None:
+        """Send COMPUTE_FAILED for one session, and keep the link."""
+        hand = self.rng.choice(self.verifiers)
+        there = [number for number in hand.peer.channels.open if number]
+        if not there:
+            return None
+        if len(self.verifiers) < 2:
+            await self.verifier()
+        failed = Error(code=ErrorCode.COMPUTE_FAILED, clause="V-8", text="the model fails, says the suite")
+        await hand.peer.send(failed, self.rng.choice(there))
+        return "a verifier's model fails for one session"
+
+    @act(1)
+    async def verifier_hangs(self) -> str:
+        """Make the only verifier hang with its link up, so that only heartbeats can reveal it."""
+        hanging = await self.verifier(heartbeat_ms=QUICK_MS)
+        for other in [hand for hand in self.verifiers if hand is not hanging]:
+            self.verifiers.remove(other)
+            await other.peer.leave()
+        await trio.sleep(0.1)
+        self.verifiers.remove(hanging)
+        hanging.peer.manual = True
+        await self.verifier()
+        return "the verifier falls silent, and another one comes"
+
+    @act(2)
+    async def neighbour_restarts(self) -> str:
+        """Restart a peer: its old link is still up when the new instance connects (clause C-14)."""
+        there: list[hands.VerifierHand | hands.DrafterHand] = [*self.verifiers, *self.drafters]
+        old = self.rng.choice(there)
+        identity = old.peer.identity
+        old.peer.manual = True
+        if isinstance(old, hands.VerifierHand):
+            self.verifiers.remove(old)
+            await self.verifier(identity=identity)
+        else:
+            self.drafters.remove(old)
+            connect = {"identity": identity, "features": self.rng.choice(FEATURES)}
+            self.drafters.append(await hands.drafter(self.t, old.model, connect=connect))
+        await trio.sleep(0.2)
+        await old.peer.hang_up()
+        return f"a {'verifier' if isinstance(old, hands.VerifierHand) else 'drafter'} is started again"
+
+    # ------------------------------------------------------------ drafters
+
+    @act(5)
+    async def drafter_comes(self) -> str | None:
+        if len(self.drafters) >= 4:
+            return None
+        style = self.rng.choice(
+            (hands.honest, hands.honest, hands.lying, hands.silent, self._falls_silent(), self._leaves())
+        )
+        back = self.away.pop() if self.away and self.rng.random() < 0.6 else None
+        connect = {"features": self.rng.choice(FEATURES), **({"identity": back} if back is not None else {})}
+        model = self.model.drafter(52429, self.rng.randrange(1, 9))
+        self.drafters.append(await hands.drafter(self.t, model, style, connect=connect))
+        return f"a drafter comes{' back' if back else ''} ({style.__name__.strip('_')})"
+
+    def _falls_silent(self) -> hands.Style:
+        last = self.rng.randint(1, 4)
+
+        async def falls_silent(hand: hands.DrafterHand, seat: hands.DraftSession) -> None:
+            if len(seat.nodes) < 4 * last:
+                await hands.honest(hand, seat)
+
+        return falls_silent
+
+    def _leaves(self) -> hands.Style:
+        last = self.rng.randint(1, 4)
+
+        async def leaves(hand: hands.DrafterHand, seat: hands.DraftSession) -> None:
+            if seat.channel not in seat.peer.channels.open:
+                return
+            if len(seat.nodes) < 4 * last:
+                await hands.honest(hand, seat)
+            else:
+                await seat.peer.send(Detach(reason=DetachReason.LEAVING), seat.channel)
+
+        return leaves
+
+    @act(3)
+    async def drafter_goes(self) -> str | None:
+        if not self.drafters:
+            return None
+        hand = self.drafters.pop(self.rng.randrange(len(self.drafters)))
+        how = await self.gone(hand.peer)
+        self.away.append(hand.peer.identity)
+        return f"a drafter {how}"
+
+    @act(3)
+    async def drafters_follow_each_other(self) -> str:
+        """Replace one useful drafter with another in mid-stream."""
+        for hand in self.drafters:
+            await self.gone(hand.peer)
+        self.drafters = []
+        for number in (1, 2):
+            helps = await hands.drafter(self.t, self.model.drafter(60_000, number))
+            await trio.sleep(HELPS)
+            if number == 1:
+                await self.gone(helps.peer)
+            else:
+                self.drafters.append(helps)
+        return "a drafter helps and goes, and the next one helps"
+
+    @act(2)
+    async def time_passes(self) -> str:
+        seconds = self.rng.uniform(0.02, 0.4)
+        await trio.sleep(seconds)
+        return f"{1000 * seconds:.0f} ms pass"

@@ -1,0 +1,85 @@
+"""Capacity leak cases: more sessions than a node can hold at once start and end in every possible way."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from conformance.case import Rung, case
+from conformance.live import hands
+from conformance.live._random_scenario import with_room
+from conformance.live.drafting import attach
+from conformance.live.peer import Peer
+from conformance.live.sessions import Model, make_session
+from conformance.live.testee import LiveTestee
+from conformance.live.verifying import assign
+from dsdproto.registry import ErrorCode, Role
+from dsdproto.wire.messages import Close, Detach, Error, Open, Opened, Release
+
+CROWDS, CROWD = 60, 5
+"""Number of consecutive links, and of sessions on each."""
+ENOUGH = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="E-7", text="stopped by the suite")
+
+
+async def _come_and_go(t: LiveTestee, begin: Callable[[Peer], Awaitable[int]], closing: object) -> None:
+    """Start and end many sessions. ``begin`` opens one on a link and returns its channel."""
+    for number in range(CROWDS):
+        peer = await t.connect(name="crowd")
+        channels = [await with_room(t.trial, partial(begin, peer)) for _ in range(CROWD)]
+        for channel in channels if number % 2 else ():
+            await peer.send(closing if channel % 4 == 1 else ENOUGH, channel)
+        if number % 4 > 1:
+            await peer.alive("E-3")
+            await peer.leave()
+        else:
+            await peer.hang_up()
+
+
+@case(
+    "verifier/room-comes-back", "Hundreds of sessions are assigned, then released, failed or lost: capacity is freed",
+    clauses=("V-9", "V-12", "CH-8"), rung=Rung.LIVE, role=Role.VERIFIER, serial="lives",
+)  # fmt: skip
+async def verifier_room(t: LiveTestee) -> None:
+    session = await t.session(max_tokens=4)
+
+    async def begin(peer: Peer) -> int:
+        return (await assign(peer, session)).channel
+
+    await _come_and_go(t, begin, Release())
+    await t.happy_path()
+
+
+@case(
+    "drafter/room-comes-back", "Hundreds of sessions are attached, then detached, failed or lost: capacity is freed",
+    clauses=("D-2", "D-13", "CH-8"), rung=Rung.LIVE, role=Role.DRAFTER, serial="lives",
+)  # fmt: skip
+async def drafter_room(t: LiveTestee) -> None:
+    session, model = await t.session(max_tokens=4), await t.model()
+
+    async def begin(peer: Peer) -> int:
+        return (await attach(peer, session, model, credit=0)).channel
+
+    await _come_and_go(t, begin, Detach(reason=0))
+    await t.happy_path()
+
+
+@case(
+    "leader/room-comes-back", "Hundreds of sessions are opened, then closed, aborted or lost: capacity is freed",
+    clauses=("L-2", "L-13", "S-15"), rung=Rung.LIVE, role=Role.LEADER, serial="lives",
+)  # fmt: skip
+async def leader_room(t: LiveTestee) -> None:
+    model = Model(t.site.vocabulary())
+
+    async def silent(*_: object) -> None:
+        """Never answer, so that no session gets beyond its first round."""
+
+    await hands.verifier(t, model, twist=silent)
+
+    async def begin(peer: Peer) -> int:
+        session = make_session(t.rng, model, max_tokens=200, temperature=0)
+        channel = await peer.open(Open(session=session.id, contract=session.contract, max_drafters=0, origins=0))
+        await peer.expect(Opened, channel, "L-2")
+        return channel
+
+    await _come_and_go(t, begin, Close())
+    await t.happy_path()

@@ -1,0 +1,188 @@
+"""The referee's per-session state, to check that a leader's traffic is consistent. `Told` is an observed message."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import lru_cache
+
+from conformance.referee._vote_tally import Count, members_of
+from conformance.referee.history import SLACK, Broken, Party, SeatView, Told
+from dsdproto.prefix import PrefixChain, contract_digest
+from dsdproto.registry import Finish, Role
+from dsdproto.wire.codec import encode_payload
+from dsdproto.wire.messages import Contract, Open, Opened
+
+Tokens = tuple[int, ...]
+NO_PROFILE = bytes(32)
+
+
+@lru_cache(maxsize=512)
+def first_digest(contract: Contract) -> bytes:
+    """Return the contract's digest d(0) (clause S-2)."""
+    return contract_digest(encode_payload(contract))
+
+
+def prompt_of(contract: Contract) -> PrefixChain:
+    return PrefixChain(first_digest(contract), contract.prompt)
+
+
+def finish_of(contract: Contract, position: int, last: int, max_context: int | None = None) -> int | None:
+    """Return the finish reason if the token before ``position`` ends the stream, or None (clause S-9)."""
+    length = position - len(contract.prompt)
+    if length > 0 and last in contract.stop_tokens:
+        return Finish.STOP_TOKEN
+    if length >= contract.max_tokens:
+        return Finish.LENGTH
+    return Finish.CONTEXT_FULL if max_context is not None and position >= max_context else None
+
+
+@dataclass(eq=False)
+class Stream:
+    """The state of a session across all its leaders: what clients requested and what they were sent."""
+
+    contract: Contract
+    sent: PrefixChain
+    """The longest prefix sent to any client."""
+    asked: Open | None = None
+    """The session's OPEN, or None if it was not observed."""
+    max_drafters: int | None = None
+    """The client's limit on drafters, or None if unknown."""
+    followers: int = 0
+    group: bytes | None = None
+    model: str | None = None
+    """The model in the first ENLIST."""
+    finish: int | None = None
+    """The committed finish reason, as reported by a leader or voter."""
+
+    def deliver(self, base: int, tokens: Tokens, told: Told, clause: str) -> None:
+        """Record a BLOCK. Raise Broken if it contradicts tokens that any client received (clauses K-4, Q-51)."""
+        there = self.sent.tokens_from(base)[: len(tokens)] if base <= self.sent.position else ()
+        if there != tokens[: len(there)]:
+            said = f"a BLOCK at position {base} contradicts tokens that a client was sent earlier"
+            raise Broken(clause, told.by, said, there, tokens)
+        if base + len(there) == self.sent.position:
+            self.sent.extend(tokens[len(there) :])
+
+
+@dataclass(eq=False)
+class Lead:
+    """The state of one session at one leader process, in one view."""
+
+    leader: Party
+    stream: Stream
+    slowness: Callable[[], float]
+    view: int = 0
+    verified: PrefixChain = field(init=False)
+    """The prompt plus all tokens that verifiers returned to this leader."""
+    told: int = field(init=False)
+    """The position up to which the leader has shown that it knows the verified prefix."""
+    finish: int | None = None
+    """The finish reason of the last verdict."""
+    target: tuple[str, bytes] | None = None
+    """The model and profile that produce the tokens, from OPENED or ENLIST (clause L-5)."""
+    opened: Opened | None = None
+    opened_at: float = 0.0
+    count: Count = field(default_factory=Count)
+    """The vote tally, under `quorum`."""
+    promises: set[bytes] = field(default_factory=set)
+    """Node ids of the voters that have answered ENLIST."""
+    seats: list[SeatView] = field(default_factory=list)
+    """All of the leader's channels for the session, open or closed."""
+    over: str = ""
+    """The reason that the leader must release all of the session's peers, or "" while it is active."""
+    over_by: str = "L-13"
+    """The clause that requires the release."""
+    over_at: float = 0.0
+    over_told: Told | None = None
+    """The message that informed the leader, if it had no other way to know."""
+    void: bool = False
+    """Set after a violation, deliberate or not. Nothing that follows in this session is reported."""
+
+    def __post_init__(self) -> None:
+        # A new leader continues from the committed prefix, and clients were sent no more than that (clause Q-31).
+        self.verified = self.stream.sent.copy() if self.view else prompt_of(self.stream.contract)
+        self.told = len(self.stream.contract.prompt)
+
+    @property
+    def contract(self) -> Contract:
+        return self.stream.contract
+
+    @property
+    def watched(self) -> bool:
+        """Whether all of the leader's verifier traffic is observed. Roles on one node communicate without frames."""
+        return self.leader.whole and not self.leader.has(Role.VERIFIER)
+
+    @property
+    def founded(self) -> bool:
+        """Whether a majority has answered ENLIST, counting the leader's own voter (clause Q-30)."""
+        return len(self.promises) >= len(members_of(self.stream.group or b"")) // 2
+
+    @property
+    def voted(self) -> bool:
+        """Whether every proposed block has a majority, so that progress depends only on the leader."""
+        members = len(members_of(self.stream.group or b""))
+        return members > 1 and self.founded and self.count.committed(members) >= max(self.count.blocks, default=0)
+
+    def goes_to(self, told: Told) -> None:
+        """Check an ASSIGN or ATTACH. Raise :class:`Broken` if the leader may not send it."""
+        if self.is_over(told.at):
+            raise Broken(self.over_by, told.by, f"{self.over}, but ASSIGN or ATTACH is still sent", timed=True)
+        if told.by.judged and self.stream.asked and not self.over and told.message.contract != self.contract:
+            raise Broken("S-12", told.by, "`contract` differs from that in OPEN", self.contract, told.message.contract)
+        if self.view and self.leader.whole and not self.founded:  # In view 0 the prefix is known: it is the prompt.
+            raise Broken("Q-30", told.by, "ASSIGN or ATTACH before a majority has answered ENLIST")
+
+    def suits(self, party: Party) -> bool:
+        """Return whether ``party`` offers the session's target model (clauses L-1, L-5)."""
+        contract = self.contract
+        vocabulary = Role.VERIFIER, contract.vocabulary_size, contract.vocabulary_digest
+        for offer in party.hello.models if party.hello is not None else ():
+            named = self.target is None or offer.name == self.target[0]
+            same = self.target is None or self.target[1] in (NO_PROFILE, offer.profile)
+            if (offer.role, offer.vocabulary_size, offer.vocabulary_digest) == vocabulary and named and same:
+                return contract.model in ("", offer.name) and contract.profile in (None, offer.profile)
+        return False
+
+    def end(self, at: float, why: str, clause: str = "L-13", told: Told | None = None) -> None:
+        if not self.over:
+            self.over, self.over_by, self.over_at, self.over_told = why, clause, at, told
+
+    @property
+    def stood_in_vain(self) -> bool:
+        """Whether the leader abandoned a takeover before proposing a block. The view may still be free (Q-30)."""
+        return self.view > 0 and bool(self.over) and not self.count.blocks
+
+    def is_over(self, now: float) -> bool:
+        """Return whether the leader must know by ``now`` that it has to release the session's peers."""
+        told = self.over_told
+        read = told is not None and told.link.has_read(told.to, told.at, now)
+        return bool(self.over) and (read or now > self.over_at + SLACK * self.slowness())
+
+    def verdict(self, base: int, tokens: Tokens, finish: int | None) -> None:
+        """Record a verifier's tokens. If a verdict was lost in transit, the next verifier repeats its tokens."""
+        if base < self.verified.position:
+            there = self.verified.tokens_from(base)
+            if there[: len(tokens)] == tokens[: len(there)]:
+                tokens = tokens[len(there) :]
+            else:
+                self.verified.truncate(base)
+        self.verified.extend(tokens)
+        self.finish = finish
+
+    def say(self, base: int, tokens: Iterable[int], told: Told, clause: str, what: str) -> None:
+        """Check the leader's claim that ``tokens`` follow the first ``base`` tokens of the verified prefix."""
+        tokens = tuple(tokens)
+        if base > self.verified.position:
+            return  # Observation began in the middle of the stream.
+        there = self.verified.tokens_from(base)[: len(tokens)]
+        if there != tokens[: len(there)]:
+            at = next(i for i, pair in enumerate(zip(there, tokens)) if pair[0] != pair[1])
+            said = f"the token at position {base + at} in {what} differs from the verified one"
+            raise Broken(clause, self.leader, said, there[at], tokens[at])
+        if len(tokens) > len(there):
+            if self.watched and self.view == 0:
+                said = f"{what} extends to position {base + len(tokens)}, but only {base + len(there)} are verified"
+                raise Broken(clause, self.leader, said, there, tokens)
+            self.verified.extend(tokens[len(there) :])
+        self.told = max(self.told, base + len(tokens))

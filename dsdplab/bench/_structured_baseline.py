@@ -1,0 +1,84 @@
+"""llama.cpp's server as the baseline for ``dsdp bench structured``, with the same weights, prompts and schemas."""
+
+from __future__ import annotations
+
+import json
+import time
+import urllib.request
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import trio
+
+from dsdplab.bench._structured_requests import Question
+from dsdplab.bench.llama_server import open_llama_server
+from dsdplab.bench.spread import spread
+from dsdpmodels.base import BackendError
+from dsdpmodels.files.models_store import ModelFiles
+from reference_nodes.text._session_stats import ratio
+
+CONTEXT = 2048
+
+
+class Beside:
+    """Queries llama.cpp's server and collects results. If it is not running, ``address`` is None; see ``reason``."""
+
+    def __init__(self, address: str | None, reason: str = "--no-llamacpp") -> None:
+        self.reason = reason
+        self._address = address
+        self._seconds: list[float] = []
+        self._tokens = self._right = 0
+
+    async def ask(self, question: Question, temperature: float, max_tokens: int, counts: bool = True) -> None:
+        """Send one request, and record the result unless ``counts`` is false (warm-up)."""
+        if self._address is None:
+            return
+        sampling = question.contract.sampling
+        body = {
+            "prompt": list(question.contract.prompt), "json_schema": question.whole_schema, "n_predict": max_tokens,
+            "temperature": temperature, "seed": sampling.seed, "top_k": 0, "top_p": 1.0, "min_p": 0.0,
+        }  # fmt: skip
+        begin = time.perf_counter()
+        answer = await trio.to_thread.run_sync(_post, f"{self._address}/completion", body)
+        if counts:
+            self.add(time.perf_counter() - begin, answer["tokens_predicted"], question.is_right(answer["content"]))
+
+    def add(self, seconds: float, tokens: int, right: bool) -> None:
+        """Record one response."""
+        self._seconds.append(seconds)
+        self._tokens += tokens
+        self._right += right
+
+    @property
+    def rate(self) -> float:
+        """Tokens per second including prefill, or 0 if the server did not run."""
+        return self._tokens / sum(self._seconds) if self._seconds else 0.0
+
+    def document(self) -> dict[str, Any]:
+        if not self._seconds:
+            return {"not_run": self.reason}
+        return {
+            "valid_fraction": ratio(self._right, len(self._seconds)),
+            "tokens_per_second": round(self.rate, 1),
+            "tokens": self._tokens,
+            "answer_s": spread(self._seconds),
+        }
+
+
+@contextmanager
+def open_beside(files: ModelFiles, threads: int) -> Iterator[Beside]:
+    """Start the server with `threads` compute threads, or skip it if that is 0."""
+    with ExitStack() as stack:
+        try:
+            found = Beside(stack.enter_context(open_llama_server(files, 1, CONTEXT, threads)) if threads else None)
+        except (BackendError, ImportError, OSError) as error:
+            found = Beside(None, str(error))
+        yield found
+
+
+def _post(url: str, body: dict[str, Any]) -> dict[str, Any]:
+    request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+    with urllib.request.urlopen(request) as answer:
+        found: dict[str, Any] = json.load(answer)
+    return found

@@ -1,0 +1,468 @@
+"""Run one randomized scenario: bursts of events, each followed by a quiet period, checking how the cluster reacts.
+
+This tests the automatic layer placement of ``dsdp up``. Machines join, die, return, change speed and are partitioned.
+Afterwards the cluster must settle (be *at rest*) without flapping, and serve requests if the model still fits.
+
+A `Computer` is one simulated machine, whose Reconciler chooses its layers. Its `said` is the `Machine` record that it
+reports to peers, and its `room` says how many layers fit in its memory.
+"""
+
+from __future__ import annotations
+
+import random
+import traceback
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
+from itertools import permutations
+from math import inf
+from typing import Any
+
+from dsdplab.simulator._placement._model_changes import ModelChangeScenario
+from dsdplab.simulator._placement.client import Answer, ask
+from dsdplab.simulator._placement.computer import NOISE, OBSERVE_S, Computer, Site
+from dsdplab.simulator._placement.limited import arbitrary_peer
+from dsdplab.simulator._placement.nodes import PEER_TIMEOUT_S, REDIAL, STEP, WHOLE, Lan
+from dsdplab.simulator.checks import Checker
+from dsdplab.simulator.cluster import contract_of, name_of
+from dsdplab.simulator.host import SimNode
+from dsdplab.simulator.scenario import CLIENT, MEMBERS, Scenario
+from dsdplab.simulator.violation import Violation
+from dsdproto.policy._layer_split import gaps
+from dsdproto.roles._pipeline_stages import SHUNNED
+from dsdproto.testmodel import LAYERS
+from reference_nodes.control.placement import AGREE, GRACE, Machine, Room, Span, copies, survival
+
+PROPAGATION_S, RETRY_INTERVAL_S = 4 * OBSERVE_S, 1.0
+"""Seconds for a report and its replies to propagate, and seconds between client retries."""
+# GRACE is the wait before replacing a lost machine, AGREE the time for which a plan must be stable before it is
+# applied, and SHUNNED the cooldown for a stage that failed.
+RECOVERY_TIMEOUT_S = PEER_TIMEOUT_S + PROPAGATION_S + GRACE + AGREE + GRACE + SHUNNED + 2 * (RETRY_INTERVAL_S + REDIAL)
+"""Maximum seconds from the last event until the model responds again, excluding load time."""
+SETTLE_TIMEOUT_S = 900.0
+"""Seconds after which a cluster that has not settled counts as a violation."""
+MAX_MACHINES = 6
+"""Maximum number of machines in a run."""
+SPEEDS = tuple([0.1 * 1.5**step for step in range(10)])
+"""Forward pass times in seconds. The slowest machines would get no sessions next to the fastest."""
+IDLE_S = 3600.0
+CONTEXTS = (1024, 4096, 8192)
+"""Context lengths of machines that hold the whole model. A split model has the middle one."""
+SIZES = ((20,), (20, 20, 10, 0), (20, 10, 10, 6), (12, 10, 8, 6), (9, 7, 5, 3))
+"""Memory sizes in layers; each run draws from one tuple. A head needs the memory of two extra layers."""
+
+
+def can_hold(machines: Sequence[Machine], layers: int) -> bool:
+    """Return whether these machines can hold a model together. Tries every order, independently of the planner."""
+    if any(each.holds == (0, layers) or (not each.fixed and each.room and each.room.whole) for each in machines):
+        return True
+    for order in permutations(machines):
+        reach = 0
+        for each in order:
+            if not each.fixed and each.room is not None:
+                reach = reach + each.room.stage if reach else min(each.room.head, layers - 1)
+            elif each.holds is not None and (0 < each.holds[0] <= reach or not each.holds[0] + reach):
+                reach = max(reach, each.holds[1])
+        if reach >= layers:
+            return True
+    return False
+
+
+@dataclass(slots=True)
+class PlacementOutcome:
+    """The result of one run."""
+
+    violation: Violation | None = None
+    lines: list[tuple[float, str]] = field(default_factory=list)
+    """Log of events, placement changes and responses, timed by the Reconcilers' clocks."""
+    counts: Counter[str] = field(default_factory=Counter)
+    longest: dict[str, float] = field(default_factory=dict)
+    """Longest recovery times in seconds, by cause."""
+    trace: list[tuple[float, str, str, str, Any]] = field(default_factory=list, repr=False)
+    events: int = 0
+    """Number of simulator events."""
+    seconds: float = 0.0
+    """Simulated duration."""
+
+    def digest(self) -> str:
+        """Return a SHA-256 of the whole run, which is equal for equal runs in any process."""
+        return sha256(repr((self.lines, self.trace, self.events, str(self.violation))).encode()).hexdigest()
+
+
+def play(seed: int) -> PlacementOutcome:
+    """Run a seed to its end or to the first violation. Exceptions are reported as violations."""
+    story = PlacementScenario(seed)
+    healed = story.healed
+
+    def note(seconds: float, kind: str, text: str) -> None:
+        healed.counts[kind] += 1
+        healed.lines.append((story.site.now + seconds, text))
+
+    try:
+        story.tell()
+        healed.lines.append((story.site.now, "a second cluster starts, whose users change the model"))
+        ModelChangeScenario(seed, note).run()
+    except Violation as found:
+        healed.violation = found
+    except Exception as error:
+        healed.violation = Violation("exception", f"{type(error).__name__}: {error}\n{traceback.format_exc(limit=-3)}")
+    healed.trace, healed.events, healed.seconds = story.lan.trace, story.lan.events, story.site.now
+    return healed
+
+
+class PlacementScenario:
+    """A randomized scenario: generates events, sends requests, and raises :class:`Violation` if a check fails."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = random.Random(f"dsdp machines {seed}")
+        self.lan = Lan(self.rng)
+        self.site = Site(self.lan, self.rng, self)
+        self.healed = PlacementOutcome()
+        self._checker = Checker(self.lan, contract_of(Scenario(0)), ())
+        self.lan.observe, self.lan.on_sent = self._observed, self._checker.sent
+        self._sizes = self.rng.choice(SIZES)
+        self._events = 0
+        """Events since the cluster last settled. The next two fields cover the same period."""
+        self._changes = Counter[str]()
+        self._loading = 0.0
+        """Longest load time."""
+        self._struck = self._switched = self._measured = -inf
+        """Times of the last event, the last role change, and the last detected change of speed."""
+        self._changed: dict[str, float] = {}
+        """Time of each machine's last placement change."""
+        self._owed: tuple[float, str] | None = None
+        """If a response is due: since when, and after what."""
+        self._answer: Answer | None = None
+        self._judged = True
+        """Whether the latest request has ended and been checked."""
+        self._calm = False
+        """Whether the cluster had been quiet for a while when the current request began."""
+        self._sessions = 0
+        self._context_rng = random.Random(f"dsdp contexts {seed}")
+        self._served: int | None = 0
+        """The longest context before any join since the cluster settled; None once anything else has happened."""
+
+    # ------------------------------------------------------------ events
+
+    def tell(self) -> None:
+        """Run the scenario: machines join, one or two bursts of events follow, and then an idle hour."""
+        rng = self.rng
+        for _ in range(rng.choice((2, 2, 3, 3, 3, 3, 4, 4, 5))):
+            self._pass(rng.choice((0.1, 3.0, 30.0)) * rng.random())
+            self._join()
+        self._rest()
+        for _ in range(rng.choice((1, 1, 1, 2))):
+            self._skip(IDLE_S * rng.random())
+            for number in range(rng.choice((1, 1, 2, 3, 5))):
+                if number:
+                    self._pass(rng.choice((1.0, 10.0, 25.0, 60.0)) * rng.random())
+                self._run(lambda: self._answer is None or self._answer.done or not self._answer.quorum)
+                self._strike(at_rest=not number)
+            self._rest()
+        self._intrude()
+        self._skip(IDLE_S)
+        self._rest()
+
+    def _strike(self, at_rest: bool) -> None:
+        """Inject one random event. `at_rest` is true for the first event of a burst."""
+        rng, all_of = self.rng, list(self.site.computers.values())
+        living, dead = [each for each in all_of if each.alive], [each for each in all_of if not each.alive]
+        measured, holders = [each for each in living if each.room.whole], [each for each in living if each.runs]
+        choices: list[tuple[Callable[[], None], float]] = [
+            (self._join, 1.0 * (len(all_of) < MAX_MACHINES)),
+            (lambda: self._die(rng.choice(living + holders), at_rest), 4.0 * bool(living)),
+            (lambda: self._come_back(rng.choice(dead)), 6.0 * bool(dead)),
+            (lambda: self._change_speed(rng.choice(measured)), 2.0 * bool(measured)),
+            (self._partition, 4.0 if self.lan.away else 1.0),
+        ]
+        rng.choices([action for action, _ in choices], [weight for _, weight in choices])[0]()
+        if rng.random() < 0.2:
+            rng.choice([each for each in all_of if each.runs is None] or all_of).fails = True
+        self.site.later(GRACE * rng.random(), self._intrude)
+
+    def _intrude(self) -> None:
+        """Send a report from a limited node. It does not count as an event, since it must have no effect."""
+        self.site.limited = (arbitrary_peer(self.rng),)
+        self._note("reports of limited nodes", "a limited node sends an arbitrary report")
+        self._wake_all()
+
+    def _wake_all(self) -> None:
+        for computer in self.site.computers.values():
+            computer.wake()
+
+    def _event(self, kind: str, text: str) -> None:
+        self._note(kind, text)
+        self._events += 1
+        joins_only = kind in ("joins", "returns") and self._served is not None
+        self._served = max(self._served or 0, self.lan.longest_context()) if joins_only else None
+        self._struck, self._owed = self.lan.now, None
+
+    def _join(self) -> None:
+        rng, site = self.rng, self.site
+        size, name = rng.choice(self._sizes), MEMBERS[len(site.computers)]
+        room = Room(size >= LAYERS + 2, min(max(size - 2, 0), LAYERS - 1), min(size, LAYERS - 1))
+        said = Machine(name, drafts=rng.random() < 0.7, stored=rng.random() < 0.4)
+        held = [each.holds for each in self._living() if each.holds is not None]
+        if not site.computers or (not copies(held, LAYERS) and rng.random() < 0.6):
+            behind = max((last for first, last in held if not first), default=0)
+            first, last = gaps(behind, LAYERS, [span for span in held if span[0]])[0]
+            last = min(last, first + (room.stage if first else room.head))
+            holds = WHOLE if room.whole else (first, last) if first < last else None
+            said = replace(said, holds=holds)
+        elif rng.random() < 0.1:
+            first = rng.randrange(LAYERS)
+            span = (first, rng.randint(first + 1, LAYERS)) if rng.random() < 0.7 else WHOLE
+            said = replace(said, holds=span if room.takes(span, LAYERS) else None, fixed=True)
+        elif room.whole and rng.random() < 0.25:
+            said = replace(said, holds=WHOLE)
+        computer = Computer(site, said, room, rng.choice(SPEEDS), rng.choice((1.0, 5.0, 20.0)), not site.computers)
+        traits = [trait for trait in ("fixed", "drafts", "stored") if getattr(said, trait)]
+        facts = [f"memory for {size} layers", f"{computer.seconds:.2f} s a forward", *traits]
+        self._event("joins", f"{name} joins with {_describe_layers(said.holds)}: {', '.join(facts)}")
+        self.lan.contexts[name] = self._context_rng.choice(CONTEXTS)
+        self.lan.plug_in(name, self._checker.durable)
+        site.computers[name] = computer
+        computer.start()
+
+    def _die(self, computer: Computer, at_rest: bool) -> None:
+        """Kill a machine, usually mid-response unless :func:`survival` lists it as a single point of failure."""
+        living, silent = self._living(), self.rng.random() < 0.5
+        safe = len(living) >= 3 and computer.said in living and computer.name not in survival(living, LAYERS)
+        if at_rest and safe and self.rng.random() < 0.7 and (answer := self._ask(6, True, 0.02)) is not None:
+            self._run(lambda: answer.tokens > 0 or answer.done)
+            self.healed.counts["deaths in mid-answer"] += not answer.done
+        self._event("deaths", f"{computer.name} {'loses power' if silent else 'is killed'}")
+        computer.die(silent)
+
+    def _come_back(self, computer: Computer) -> None:
+        self._event("returns", f"{computer.name} comes back")
+        computer.start()
+
+    def _change_speed(self, computer: Computer) -> None:
+        computer.seconds = self.rng.choice([each for each in SPEEDS if each != computer.seconds])
+        self._event("changes of speed", f"{computer.name} takes {computer.seconds:.2f} s a forward")
+
+    def _partition(self) -> None:
+        names = list(self.site.computers)
+        away = [] if self.lan.away else sorted(self.rng.sample(names, self.rng.randint(1, len(names) // 2)))
+        self._event("partitions and their ends", f"cut off: {', '.join(away) or 'nobody'}")
+        self.lan.part(away)
+        self.site.rewired()
+
+    # ------------------------------------------------------------ time
+
+    def _pass(self, seconds: float) -> None:
+        end = self.lan.now + seconds
+        self.lan.at(end, lambda: None)
+        self._run(lambda: self.lan.now >= end)
+
+    def _run(self, until: Callable[[], bool]) -> None:
+        lan, began = self.lan, self.lan.now
+        while not until():
+            lan.step()
+            if not self._judged:
+                self._judge()
+            if lan.now > max(began, self._struck) + SETTLE_TIMEOUT_S:
+                raise Violation("rest", f"model placement did not stabilize within {SETTLE_TIMEOUT_S:g} s")
+
+    def _at_rest(self) -> bool:
+        site = self.site
+        if site.pending or not self._judged:
+            return False
+        return all(each.reconciler.settled for each in site.computers.values() if each.alive)
+
+    def _skip(self, seconds: float) -> None:
+        """Skip idle time on the Reconcilers' clocks."""
+        self.site.skipped += seconds
+        self._wake_all()
+
+    def _rest(self) -> None:
+        """After a burst, wait for a response, and until every machine has settled."""
+        site = self.site
+        if self._events:
+            self._owe(self._struck, "an event")
+        while True:
+            self._run(self._at_rest)
+            if self._answer is None or self._switched < self._answer.began or not self._owe(self.lan.now, "rest"):
+                break
+        living = self._living()
+        able = sum(each.holds == WHOLE or (not each.fixed and (each.room or Room()).whole) for each in living)
+        if len(living) >= 3 and able >= 2 and (needed := survival(living, LAYERS)):
+            raise Violation(
+                "second-copy",
+                f"{able} machines can hold the model, yet losing {needed[0]} alone would make it unavailable",
+            )
+        best = min([each.seconds for each in living if each.keeps and each.holds == WHOLE and each.seconds], default=0)
+        for each in living:
+            free = each.holds is None and not each.fixed and each.room and each.room.whole
+            if free and (each.seconds or inf) <= best:
+                raise Violation("second-copy", f"{each.id} is fast enough and has the memory, but lacks the model")
+        if (context := self.lan.longest_context()) < (self._served or 0):
+            raise Violation("takes-away", f"a machine joined, and the context fell from {self._served} to {context}")
+        self._served = 0
+        self._events, self._loading = 0, 0.0
+        self._changes.clear()
+        self.healed.lines.append((site.now, "at rest"))
+
+    # ------------------------------------------------------------ callbacks from the machines
+
+    def changes(self, computer: Computer) -> None:
+        """Check a Reconciler's decision to hold different layers."""
+        name, holds = computer.name, computer.said.holds
+        self._note(
+            "changes", f"{name} is to hold {_describe_layers(holds)}{' (urgent)' if computer.state.urgent else ''}"
+        )
+        if computer.said.fixed or (holds is not None and not computer.room.takes(holds, LAYERS)):
+            raise Violation(
+                "room",
+                f"{name} was assigned model layers although they exceed its memory or its user pinned its roles",
+            )
+        if computer.runs == WHOLE:
+            raise Violation("flap", f"{name} unloads the model, so sessions cannot return when it speeds up")
+        self._changes[name] += 1
+        if self._changes[name] > self._events:
+            raise Violation(
+                "flap",
+                "placement is unstable: "
+                f"the model layers assigned to {name} changed {self._changes[name]} times "
+                f"after only {self._events} cluster events",
+            )
+        before, self._changed[name] = self._changed.get(name, -inf), self.lan.now
+        if max(self._struck, self._measured) < before - PEER_TIMEOUT_S - PROPAGATION_S:
+            raise Violation(
+                "flap",
+                f"placement is unstable: the model layers assigned to {name} changed again, "
+                "though nothing happened in the cluster since the last change",
+            )
+
+    def measured(self, computer: Computer, before: float | None) -> None:
+        """Check and record that a machine reports a new speed."""
+        if before and abs((computer.said.seconds or 0.0) / before - 1) < 2 * NOISE:
+            raise Violation("flap", f"{computer.name} reported noise as a change of speed")
+        self._measured = self.lan.now
+
+    def cooldown(self, computer: Computer) -> None:
+        """Record that a load has failed, or that the machine is ready to retry."""
+        failed = bool(computer.state.failures)
+        self._event("failed loads" if failed else "retries", f"{computer.name} {'cannot' if failed else 'may'} load")
+        self._owe(self.lan.now, "an event")
+
+    def loads(self, seconds: float) -> None:
+        """Record that a machine has started to download and load layers."""
+        self._loading = max(self._loading, seconds)
+
+    def before_roles(self, computer: Computer) -> float:
+        """Randomly start a request just before a node changes roles, usually if the node holds layers.
+
+        Returns the seconds by which to delay the role change.
+        """
+        if self._owed is not None or not self._judged or self.rng.random() > (0.8 if computer.runs else 0.1):
+            return 0.0
+        quorum = self.rng.random() < 0.3 and self.lan.now > self._struck + GRACE and len(self._living()) >= 3
+        if self._ask(3, quorum, 0.7, computer.name) is None:
+            return 0.0
+        self.healed.counts["answers across a change"] += 1
+        return 1.0
+
+    def took_roles(self, computer: Computer, before: Span | None) -> None:
+        """Record that a node runs with different layers, or that a head has restarted."""
+        self._switched, anew = self.lan.now, before == computer.runs and self.lan.head(computer.name) is not None
+        self.healed.counts["heads started anew"] += anew
+        text = "starts anew" if anew else f"runs with {_describe_layers(computer.runs)}"
+        self.healed.lines.append((self.site.now, f"{computer.name} {text}"))
+        answered = self._owed is None and self._answer is not None and self._answer.began >= self._struck
+        if before is not None and answered:
+            self._owe(self.lan.now, "a change")
+
+    def asked(self, at: float) -> bool:
+        """Return whether the latest request was in progress at time `at`."""
+        return self._answer is not None and self._answer.began <= at < self._answer.ended
+
+    def _observed(self, node: SimNode, event: Any) -> None:
+        self._checker.observed(node, event)
+        if self.lan.head(node.name) is not None and self._lacks_news(self.site.computers[node.name]):
+            self.site.computers[node.name].wake()
+
+    def _lacks_news(self, head: Computer) -> bool:
+        """Return whether the head's group of stages may have changed since its Reconciler last observed it."""
+        seen = head.reconciler.observed.head if head.reconciler.observed else None
+        return seen is None or not seen.complete or not self.lan.serves(head.name)
+
+    # ------------------------------------------------------------ requests
+
+    def _living(self) -> list[Machine]:
+        """Return the machines that the client can reach."""
+        return [each.said for each in self.site.computers.values() if self.lan.reaches(CLIENT, each.name)]
+
+    def _owe(self, since: float, after: str) -> bool:
+        """If the machines can hold the model, keep sending requests until one succeeds, and return True."""
+        rooms = {name: Room() if each.state.failures else each.room for name, each in self.site.computers.items()}
+        if not can_hold([replace(each, room=rooms[each.id]) for each in self._living()], LAYERS):
+            return False
+        self._owed = since, after
+        self.site.later(0.0, self._insist, self._owed)
+        return True
+
+    def _insist(self, owed: tuple[float, str]) -> None:
+        """Retry until the response that is due arrives. Raises Violation once the recovery timeout has passed."""
+        if owed is not self._owed:
+            return
+        if self.lan.now > owed[0] + RECOVERY_TIMEOUT_S + self._loading:
+            raise Violation(
+                "answers",
+                f"the cluster did not recover: it served no request within {RECOVERY_TIMEOUT_S:g} s "
+                f"(plus {self._loading:.0f} s to load the model) after {owed[1]}",
+            )
+        if self._judged:
+            self._ask(2, False, STEP)
+        self.site.later(RETRY_INTERVAL_S, self._insist, owed)
+
+    def _ask(self, tokens: int, quorum: bool, forward: float, at: str = "") -> Answer | None:
+        """Send a request to a machine that serves the model, preferably ``at``. Return None if there is none."""
+        lan = self.lan
+        linked = [name_of(up.peer.node_id) for up in lan.nodes[CLIENT].machine.links.values()]
+        leaders = [name for name in linked if lan.reaches(CLIENT, name) and lan.serves(name)]
+        if not leaders or lan.now < self._switched + 4 * STEP:
+            return None
+        lan.forward, self._judged, self._sessions = forward, False, self._sessions + 1
+        self._calm = lan.now > max(self._struck + PEER_TIMEOUT_S + PROPAGATION_S, self._switched + REDIAL)
+        leader = at if at in leaders else self.rng.choice(leaders)
+        self._answer = ask(lan, self._checker, self._sessions, leader, tokens, quorum)
+        self._wake_all()
+        return self._answer
+
+    def _judge(self) -> None:
+        """Check the current request for interruptions and stalls, and record the recovery time once it completes."""
+        answer, now = self._answer, self.lan.now
+        assert answer is not None
+        if answer.broken and answer.started and self._calm and self._struck < answer.began:
+            raise Violation("mid-answer", f"a response was interrupted though no machine had failed: {answer.broken}")
+        if answer.quorum and now > max(answer.began, self._struck) + RECOVERY_TIMEOUT_S:
+            raise Violation(
+                "survives",
+                "a replicated (`quorum`) response must survive failures, "
+                f"but stalled at {answer.tokens} tokens for {RECOVERY_TIMEOUT_S:g} s",
+            )
+        if not answer.done:
+            return
+        self._judged = True
+        self._wake_all()
+        if not answer.complete:
+            self.healed.lines.append((self.site.now, f"no answer: {answer.broken}"))
+            return
+        for computer in self.site.computers.values():
+            computer.measure()
+        self._note("answers", f"an answer of {answer.tokens} tokens{' under quorum' if answer.quorum else ''}")
+        if self._owed is not None and (answer.began >= self._owed[0] or answer.quorum):
+            (since, after), self._owed, longest = self._owed, None, self.healed.longest
+            longest[f"after {after}"] = max(longest.get(f"after {after}", 0.0), now - since)
+            longest["without loading"] = max(longest.get("without loading", 0.0), now - since - self._loading)
+
+    def _note(self, kind: str, text: str) -> None:
+        self.healed.counts[kind] += 1
+        self.healed.lines.append((self.site.now, text))
+
+
+def _describe_layers(layers: Span | None) -> str:
+    return "nothing" if layers is None else "the model" if layers == WHOLE else f"layers {layers[0]} to {layers[1] - 1}"

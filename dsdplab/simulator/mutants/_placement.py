@@ -1,0 +1,72 @@
+"""Injectable bugs in layer placement: the planner, and the controller (`Steward`) that applies its plan.
+
+Each `@mutant` names the rule that the bug breaks and the attribute to patch. The function receives the original and
+returns its faulty replacement. The fault simulator must detect each bug in its ``--machines`` scenarios.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from dsdplab.simulator.mutants._injection import mutant
+from reference_nodes.control.placement import Change, Machine, Room, Speed, Steward, _plan
+
+RULE = "healing"
+"""Used in place of a clause id, since the protocol does not specify placement."""
+
+
+@mutant(RULE, (_plan, "fill"), machines=True)
+def lost_layers_are_not_taken(original: Callable[..., Any]) -> Callable[..., None]:
+    """Lost layers are replaced only by a machine with memory for the whole model."""
+    return lambda *_: None
+
+
+@mutant(RULE, (_plan, "_room"), machines=True)
+def everybody_has_room(original: Callable[[Machine], Room]) -> Callable[[Machine], Room]:
+    """Every machine is assumed to have memory for the whole model."""
+    return lambda each: replace(original(each), whole=True)
+
+
+@mutant(RULE, (_plan, "MIN_QUORUM_MACHINES"), machines=True)
+def nobody_stands_by(original: int) -> int:
+    """A cluster of three machines keeps only one copy of the model."""
+    return original + 1
+
+
+@mutant(RULE, (_plan, "answers"), machines=True)
+def any_machine_may_die(original: Callable[..., bool]) -> Callable[..., bool]:
+    """A response is assumed to survive the loss of the only machine that has the model."""
+    return lambda *_: True
+
+
+@mutant(RULE, (_plan, "_assign_for_speed"), machines=True)
+def plan_forgets_who_has_the_model(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Copies are assigned to the highest-ranked machines, ignoring which have already loaded the model."""
+
+    def assign(able: Sequence[Machine], *args: Any) -> Any:
+        return original([replace(each, holds=None) for each in able], *args)
+
+    return assign
+
+
+@mutant(RULE, (Speed, "measured"), machines=True)
+def one_measurement_is_believed(original: Callable[..., None]) -> Callable[..., None]:
+    """A machine's speed is taken from its last measurement alone."""
+
+    def measured(self: Speed, seconds: float) -> None:
+        self.seconds = seconds
+
+    return measured
+
+
+@mutant(RULE, (Steward, "look"), machines=True)
+def every_change_is_urgent(original: Callable[..., Change | None]) -> Callable[..., Change | None]:
+    """A machine changes roles even while sessions are using it."""
+
+    def look(*args: Any) -> Change | None:
+        change = original(*args)
+        return change and replace(change, urgent=True)
+
+    return look

@@ -1,0 +1,122 @@
+"""The input of ``dsdp sim plan``: machines, links, models and a goal, in the syntax of scenario files."""
+
+from __future__ import annotations
+
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+from dsdplab.simulator.plan.parts import Acceptance, Affine, Device, Link, Table, Workload
+from dsdplab.simulator.plan.schema import Amount, Number, Period, ScenarioError, nearest, read
+from reference_nodes._local import text_files
+
+READY = Path(__file__).parent / "machines"
+MOST_TARGETS = 4
+"""Maximum number of machine groups that may hold the target, since every subset is tried."""
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """A group of identical machines."""
+
+    name: str
+    memory: Amount
+    """GB free for models on each machine."""
+    count: Number = 1
+    target: str = ""
+    """The device that models the whole target's speed on this machine. Empty if it cannot run the target."""
+    drafter: str = ""
+    """The device that models the draft model's speed on this machine. Empty if it cannot draft."""
+    asks: bool = False
+    """Whether users send requests from this machine."""
+
+
+@dataclass(frozen=True, slots=True)
+class Model:
+    """The target."""
+
+    name: str
+    """The value for ``dsdp up --model``."""
+    memory: Amount
+    """GB needed, including the KV cache for a few conversations."""
+    layers: Number
+    draft_model: str = ""
+    """The value for ``dsdp up --draft-model``. If empty, ``dsdp up`` chooses one by measuring."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wishes:
+    """The available machines, the workload and the goal."""
+
+    model: Model
+    machine: tuple[Machine, ...]
+    link: tuple[Link, ...]
+    device: dict[str, Device]
+    workload: Workload
+    acceptance: dict[str, Acceptance]
+    goal: Literal["latency", "cost", "energy"] = "latency"
+    about: str = ""
+    duration: Period = 30.0
+    """Simulated seconds per candidate deployment."""
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """A candidate deployment: the assignment of roles to machines."""
+
+    targets: tuple[str, ...]
+    """Groups whose machines each hold the whole target."""
+    cuts: tuple[tuple[str, int, int], ...] = ()
+    """(node, first layer, end layer exclusive) if no machine holds the whole target. The first node is the leader."""
+    drafters: tuple[str, ...] = ()
+    window: int | None = None
+    """Draft tokens that each round waits for, or None for the adaptive policy of live leaders."""
+
+
+def ready() -> dict[str, Path]:
+    """Return the built-in example files, by name."""
+    return {path.stem: path for path in sorted(READY.glob("*.toml"))}
+
+
+def load_wishes(name: str) -> Wishes:
+    """Read a file, or a built-in example from :func:`ready`. Raises ScenarioError."""
+    known = ready()
+    path = Path(name) if Path(name).is_file() else known.get(name)
+    if path is None:
+        text = f"no such file; the built-in examples are {', '.join(known)}{nearest(name, list(known))}"
+        raise ScenarioError("", text, name)
+    try:
+        wishes = read(Wishes, tomllib.loads(text_files.read(path)))
+        _check(wishes)
+    except (tomllib.TOMLDecodeError, text_files.TextError) as error:
+        raise ScenarioError("", f"is not valid TOML: {error}", str(path)) from None
+    except ScenarioError as error:
+        raise ScenarioError(error.path, error.text, str(path)) from None
+    assert isinstance(wishes, Wishes)
+    return wishes
+
+
+def _check(wishes: Wishes) -> None:
+    names = [machine.name for machine in wishes.machine]
+    for machine in wishes.machine:
+        if names.count(machine.name) > 1:
+            raise ScenarioError(f"machine.{machine.name}", "two entries have this name; machine names must be unique")
+        for key in ("target", "drafter"):
+            device = getattr(machine, key)
+            if device and not isinstance(wishes.device.get(device), Affine | Table):
+                known = list(wishes.device)
+                text = (
+                    f"no device {device!r} of kind 'affine' or 'table'; "
+                    f"there are {', '.join(known)}{nearest(device, known)}"
+                )
+                raise ScenarioError(f"machine.{machine.name}.{key}", text)
+    if not any(machine.asks for machine in wishes.machine):
+        raise ScenarioError("machine", "no machine sends requests: one entry needs asks = true")
+    targets = [machine for machine in wishes.machine if machine.target]
+    if not targets:
+        raise ScenarioError("machine", "no machine can run the target: one entry needs a target device")
+    if len(targets) > MOST_TARGETS:
+        raise ScenarioError(
+            "machine", f"{len(targets)} entries have a target device; at most {MOST_TARGETS} are supported"
+        )

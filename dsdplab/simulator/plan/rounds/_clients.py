@@ -1,0 +1,154 @@
+"""Simulated clients: route each request to a leader, record its tokens, and issue the next request.
+
+This is part of round-level simulation, where messages are only sizes in bytes. A `Question` is an open request, and a
+`Desk` is a client node's routing state: its policy and its number of open requests per leader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from dsdplab.simulator.plan.contracts import Planned
+from dsdplab.simulator.plan.driver import Desk, row_of
+from dsdplab.simulator.plan.measure import Meter
+from dsdplab.simulator.plan.oracle import seed_of
+from dsdplab.simulator.plan.rounds._drafters import Drafter
+from dsdplab.simulator.plan.rounds._leaders import Leader
+from dsdplab.simulator.plan.rounds.sessions import Question, Session
+from dsdplab.simulator.plan.rounds.traffic import Links, send
+from dsdplab.simulator.plan.scenario import Scenario
+from dsdplab.simulator.plan.sizes import head_bytes, size_of, string_bytes
+from dsdplab.simulator.plan.workload import Request, Workload
+from dsdplab.simulator.plan.world import PlanWorld
+from dsdproto.policy.routing import Candidate
+from dsdproto.registry import Finish
+from dsdproto.wire.messages import Attach, End, Open, Stats
+from dsdproto.wire.tokens import TOKEN_BYTES
+
+SESSION, DIGEST = bytes(16), bytes(32)
+SHORTEST = Planned().of(Request(0, 0.0, 0, 1, 1), False)
+"""A contract with a one-token prompt and a one-token response."""
+OPEN_BYTES = size_of(Open(session=SESSION, contract=SHORTEST, max_drafters=1, origins=0))
+ATTACH_BYTES = size_of(
+    Attach(session=SESSION, contract=SHORTEST, committed=(), credit=0, window=1, width=1, cache_domain=DIGEST)
+)
+"""Size of an ATTACH message with that contract. ``OPEN_BYTES`` is the same for OPEN."""
+
+
+def longer(request: Request) -> int:
+    """Return how many more bytes a request's contract takes than :data:`SHORTEST`."""
+    prompt = string_bytes(TOKEN_BYTES * request.prompt) - string_bytes(TOKEN_BYTES)
+    return prompt + head_bytes(request.output) + head_bytes(seed_of(request.number, request.prompt)) - 2
+
+
+@dataclass(slots=True, eq=False)
+class Clients:
+    """All client nodes of a run."""
+
+    world: PlanWorld
+    scenario: Scenario
+    workload: Workload
+    meter: Meter
+    links: Links
+    desks: list[tuple[Desk, list[Leader]]]
+    """Each client node's routing state, with the leaders that it is linked to."""
+    drafters: dict[str, Drafter]
+    """Drafters by node name."""
+    live: dict[int, Question] = field(default_factory=dict)
+    """Open requests by number."""
+    coming: int = 0
+    """Number of scheduled requests: the next arrival, plus users in their think time."""
+    _arrivals: Iterator[Request] = field(init=False)
+    _horizon: float = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._horizon = self.scenario.duration + self.scenario.drain
+
+    def begin(self) -> None:
+        """Schedule the first request."""
+        self._arrivals = self.workload.arrivals()
+        self._next_arrival()
+
+    @property
+    def idle(self) -> bool:
+        """Whether no request is open or scheduled."""
+        return not self.coming and not self.live
+
+    # ------------------------------------------------------------ requests
+
+    def _next_arrival(self) -> None:
+        request = next(self._arrivals, None)
+        if request is not None:
+            self.coming += 1
+            self.world.at(request.at, self._arrive, request)
+
+    def _arrive(self, request: Request) -> None:
+        self._next_arrival()
+        self._ask(request)
+
+    def _ask(self, request: Request) -> None:
+        self.coming -= 1
+        desk, leaders = self.desks[request.client % len(self.desks)]
+        question = Question(request, desk, gaps=[] if self.meter.has_rows else None, attempts=1)
+        self.live[request.number] = question
+        self.meter.arrived(self.world.now, request.output)
+        candidates = [self._candidate(desk, leader) for leader in leaders]
+        leader = leaders[desk.router.choose(candidates, desk.draw())]
+        desk.open[leader.name] += 1
+        question.leader = leader.name
+        question.back, there = self.links.of(leader.name, desk.node.name)
+        now, more = self.world.now, longer(request)
+        if desk.node.name in self.drafters:
+            # Simulate this machine's earlier messages first, so that they leave in order.
+            self.drafters[desk.node.name].catch_up(now)
+        self.world.at(send(self.world, there, OPEN_BYTES + more, now), leader.open, question, ATTACH_BYTES + more)
+
+    def _candidate(self, desk: Desk, leader: Leader) -> Candidate:
+        if self.scenario.routing.kind in ("random", "round-robin"):
+            return _NOTHING
+        (lane, _), cost = self.links.of(leader.name, desk.node.name), leader.known_cost
+        return Candidate(desk.open[leader.name], cost.queue, cost.forward, 0.0 if lane is None else lane.link.rtt)
+
+    # ------------------------------------------------------------ responses
+
+    def block(self, question: Question, tokens: int, at: float) -> None:
+        """Record tokens that arrive at time `at`: immediately, unless measurement starts or ends before then."""
+        if question.late or self.world.now < self.scenario.warmup <= at or at > self._horizon:
+            question.late += 1
+            self.world.at(at, self._take, question, tokens)
+        else:
+            self.meter.block(tokens, question.take(tokens, at), at)
+
+    def _take(self, question: Question, tokens: int) -> None:
+        now = self.world.now
+        question.late -= 1
+        self.meter.block(tokens, question.take(tokens, now), now)
+
+    def end(self, session: Session) -> None:
+        """Send END to the client, after the stream's last block."""
+        stats = Stats(
+            rounds=session.rounds,
+            drafted=session.drafted,
+            verified=session.verified,
+            accepted=session.accepted,
+            waste=tuple(session.waste),
+        )
+        size = size_of(End(finish=int(Finish.LENGTH), position=session.position, digest=DIGEST, stats=stats))
+        at = send(self.world, session.question.back, size, self.world.now)
+        self.world.at(at, self._ended, session.question, stats)
+
+    def _ended(self, question: Question, stats: Stats) -> None:
+        now, desk = self.world.now, question.desk
+        del self.live[question.request.number]
+        desk.open[question.leader] -= 1
+        self.meter.ended(row_of(question, "done", "", now, stats), now, stats)
+        after = self.workload.next(question.request, now)
+        if after is not None:
+            self.coming += 1
+            self.world.at(after.at, self._ask, after)
+        elif self.idle:
+            self.world.stopped = True
+
+
+_NOTHING = Candidate()

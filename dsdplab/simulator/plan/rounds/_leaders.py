@@ -1,0 +1,366 @@
+"""Simulated leaders, which choose each session's drafts to verify and apply the verdicts.
+
+This mirrors :mod:`dsdproto.roles.leader.rounds`, with a chain instead of a trie.
+
+There are no real tokens. A chain of drafts (*nodes*) is a list of *scores*, quantized negative log probabilities, and
+the position `wrong` at which it first differs from the target. A round accepts `path` drafts and yields `step` tokens.
+A `Question` is a client's open request, and a `Seat` is the leader's state for a session's drafter. The window policy
+looks at an `Outlook` of the drafts and costs, and chooses how many to verify or how long to wait for more.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from dsdplab.simulator.plan.rounds._drafters import NEVER, Draft, Drafter, reach_of
+from dsdplab.simulator.plan.rounds.sessions import Question, Seat, Session
+from dsdplab.simulator.plan.rounds.traffic import Interferes, Links, send
+from dsdplab.simulator.plan.sizes import advance_bytes, block_bytes, head_bytes, opened_bytes, size_of
+from dsdplab.simulator.plan.world import PlanWorld
+from dsdproto.policy.cost import CostModel
+from dsdproto.policy.lag import GIVE_UP, LagEstimator
+from dsdproto.policy.windows import CROWDED, Adaptive, Arrival, Choice, Outlook, Round
+from dsdproto.registry import DetachReason
+from dsdproto.roles.leader.config import LeaderConfig
+from dsdproto.roles.leader.rounds import HELP_GAIN, OVERHEAD_GAIN
+from dsdproto.roles.leader.session import WASTE_CAUSES
+from dsdproto.trie_types import Waste
+from dsdproto.wire.messages import Detach
+
+NOTHING = Choice(0)
+DETACH_BYTES = size_of(Detach(reason=int(DetachReason.SESSION_ENDED)))
+# Indexes into a session's counters of wasted drafts, by cause.
+STALE, WRONG, LATE, ORPHAN, UNVERIFIED = map(
+    WASTE_CAUSES.index, (Waste.STALE, Waste.WRONG, Waste.LATE, Waste.ORPHAN, Waste.UNVERIFIED)
+)
+
+
+class _Verifier(Protocol):
+    def assign(self, session: Session) -> None: ...
+    def request(self, session: Session) -> None: ...
+
+
+class _Clients(Protocol):
+    def block(self, question: Question, tokens: int, at: float) -> None: ...
+    def end(self, session: Session) -> None: ...
+
+
+@dataclass(slots=True, eq=False)
+class Leader:
+    """The leader role of one node, whose verifier is on the same node."""
+
+    world: PlanWorld
+    name: str
+    config: LeaderConfig
+    most_nodes: int
+    """Maximum draft tokens per verification request."""
+    links: Links
+    verifier: _Verifier = field(init=False)
+    clients: _Clients = field(init=False)
+    drafters: dict[str, Drafter] = field(default_factory=dict)
+    """Linked drafters by node name, in the order in which they were linked."""
+    drafts: Counter[str] = field(default_factory=Counter)
+    """Number of this leader's sessions on each drafter."""
+    lags: dict[str, LagEstimator] = field(default_factory=dict)
+    """Each drafter's lag estimate at the end of its last session."""
+    cost: CostModel = field(default_factory=CostModel)
+    sessions: int = 0
+    _forward: tuple[int, float] = (0, 0.0)
+    """Rows and seconds of the forward pass whose verdicts are being applied."""
+    _said: int = 0
+    """Number of verdicts from that pass that :attr:`cost` has not observed yet."""
+
+    # ------------------------------------------------------------ opening
+
+    def open(self, question: Question, attach_bytes: int) -> None:
+        """Open a session for a client's request."""
+        request, now, config = question.request, self.world.now, self.config
+        if self.sessions >= config.max_sessions:
+            raise Interferes(
+                f"{self.name} has {self.sessions} sessions, which is its limit, "
+                "so the run needs the slower, message-level simulation"
+            )
+        self.sessions += 1
+        end = request.prompt + request.output
+        room = self.most_nodes + 1
+        session = Session(
+            question, request.number, request.prompt, request.prompt, end, now, room, config.window_policy(),
+            verified_at=now,
+        )  # fmt: skip
+        self.verifier.assign(session)
+        if self.drafters and self.config.max_drafters:
+            self._attach(session, attach_bytes)
+        send(self.world, question.back, opened_bytes(session.position), now)
+        if self.next_round(session):
+            self.verifier.request(session)
+
+    def _attach(self, session: Session, attach_bytes: int) -> None:
+        """Attach the drafter on the client's own node, which is the closest, or else the least loaded one."""
+        own, drafts = session.question.node.name, self.drafts
+        name = own if own in self.drafters else min(self.drafters, key=lambda each: drafts[each])
+        drafts[name] += 1
+        to, back = self.links.of(self.name, name)
+        drafter, limits = self.drafters[name], session.window.limits(self.config.credit, self.config.window)
+        seat = session.seat = Seat(self, session, drafter, name, to, limits)
+        seat.lag = self.lags.get(name, seat.lag).for_next_session()
+        seat.draft = Draft(
+            session.question.request.number,
+            session.prompt,
+            session.position,
+            session.end,
+            drafter.process.rank_at,
+            *limits,
+            seat,
+            back,
+        )
+        size = attach_bytes + sum([head_bytes(limit) - 1 for limit in limits])
+        drafter.at(send(self.world, to, size, self.world.now), drafter.attach, seat.draft)
+
+    # ------------------------------------------------------------ proposals
+
+    def _hear(self, session: Session) -> None:
+        """Process the proposals that have arrived by now."""
+        seat, now = session.seat, self.world.now
+        if seat is None:
+            return
+        seat.drafter.catch_up(now)
+        coming = seat.coming
+        while coming and coming[0][1] <= now:
+            self._take(session, seat, *coming.popleft()[1:])
+
+    def heard(self, session: Session) -> None:
+        """Handle the arrival of drafts that a session is waiting for."""
+        self._hear(session)
+        if session.waits and self.next_round(session):
+            self.verifier.request(session)
+
+    def _take(self, session: Session, seat: Seat, at: float, position: int, scores: list[int], wrong: int) -> None:
+        """Process a proposed chain that starts at ``position`` and differs from the target from ``wrong`` on."""
+        count, root, waste = len(scores), session.position, session.waste
+        session.drafted += count
+        seat.sent += count
+        seat.spoke = True
+        seat.lag.proposed(at, position if position <= min(root, wrong) else None)
+        if wrong < root < position:  # the stream has diverged from this chain, and its base was discarded
+            waste[ORPHAN] += count
+            return
+        if root > position:
+            stale = min(max(min(root, wrong) - position, 0), count)
+            waste[STALE] += stale
+            count, scores = count - stale, scores[stale:]
+        if wrong < root:
+            waste[WRONG] += count
+        elif count:
+            session.scores += scores
+            session.wrong = wrong
+            seat.lag.answered(at)
+
+    # ------------------------------------------------------------ verification requests
+
+    def next_round(self, session: Session) -> bool:
+        """Choose what to verify next, and return whether to send the request now."""
+        now, window, seat, cost = self.world.now, session.window, session.seat, self.cost
+        adaptive, arrivals = type(window) is Adaptive, []
+        if seat is not None and seat.lag.since is not None and not (adaptive and cost.crowd > CROWDED):
+            remaining = seat.lag.remaining(now)
+            if remaining is not None:
+                arrivals.append(Arrival(remaining, seat.lag.patience(now), seat.lag.tokens))
+        if adaptive and not session.scores and not arrivals:
+            choice = NOTHING  # there is nothing to choose from, and nothing to wait for
+        else:
+            if seat is not None:
+                _weigh(seat, session)
+            room = session.end - session.position
+            works = seat is not None and seat.lag.missed < GIVE_UP and seat.last_sent[0] > 0
+            costs = session.costs[: min(self.most_nodes, room)]
+            reach = costs if session.counts else list(reach_of(costs))
+            choice = window.choose(
+                Outlook(
+                    reach=reach,
+                    seconds=() if session.counts else self.known_cost.curve(1 + len(reach)),
+                    overhead=session.overhead,
+                    price=cost.price,
+                    crowd=cost.crowd,
+                    arrivals=arrivals,
+                    drafters=int(works),
+                    room=room,
+                    elapsed=now - session.verified_at,
+                    rounds=session.rounds,
+                    waited=session.waited,
+                )
+            )
+        if choice.wait is not None:
+            session.alarm = now + choice.wait
+            self.world.at(session.alarm, self._in_vain, session, session.alarm)
+            self._wait(session)
+            return False
+        session.alarm = None
+        if session.waits:
+            session.waits = False
+            if seat is not None:
+                seat.drafter.watched -= 1
+        session.nodes = choice.count
+        session.verified += choice.count
+        return True
+
+    def _wait(self, session: Session) -> None:
+        """Wait for drafts until they arrive or the timer expires."""
+        if session.waits or session.seat is None:
+            return
+        session.seat.drafter.watch()
+        session.waits = True
+        for turn, at, *_ in session.seat.coming:
+            self.world.at_turn(at, turn, self.heard, session)
+
+    @property
+    def known_cost(self) -> CostModel:
+        """The verifier's up-to-date cost model.
+
+        All verdicts of one forward pass carry the same timing, so they are observed together, on demand.
+        """
+        self._learn()
+        return self.cost
+
+    def _learn(self) -> None:
+        if self._said:
+            self.cost.observe(*self._forward, self._said)
+            self._said = 0
+
+    def _in_vain(self, session: Session, at: float) -> None:
+        """Handle the timeout of a wait for drafts."""
+        if session.alarm != at:
+            return
+        session.alarm = None
+        if session.seat is not None and session.seat.lag.since is not None:
+            session.seat.lag.gave_up()
+        session.waited = True
+        if self.next_round(session):
+            self.verifier.request(session)
+
+    # ------------------------------------------------------------ verdicts
+
+    def computed(self, rows: int, seconds: float) -> None:
+        """Record a forward pass's rows and duration, before its verdicts are applied."""
+        if (rows, seconds) != self._forward:
+            self._learn()
+            self._forward = rows, seconds
+
+    def verdict(self, session: Session, queue: float) -> bool:
+        """Finish a round, and return whether to request the next one now.
+
+        :param queue: seconds that the request waited for the forward pass.
+        """
+        self._hear(session)
+        now, nodes, path, step = self.world.now, session.nodes, session.path, session.step
+        before, (rows, seconds) = session.position, self._forward
+        session.waited = False
+        session.rounds += 1
+        session.accepted += path
+        self._said += 1
+        self.cost.shared(1 + nodes, rows, queue, seconds)
+        if session.rounds > 1:
+            extra = now - session.asked_at - seconds
+            session.overhead += OVERHEAD_GAIN * ((extra if extra > 0.0 else 0.0) - session.overhead)
+        seat = session.seat
+        if type(session.window) is not Adaptive:  # Adaptive does not learn from rounds
+            pace, lag = now - session.verified_at, None if seat is None else seat.lag.last
+            session.window.observe(Round(nodes, path, seconds, queue, pace, lag))
+        session.verified_at = now
+        beyond = len(session.scores)
+        known = min(beyond, step, session.wrong - before)
+        if seat is not None:
+            if known == step:
+                _weigh(seat, session)
+            _learn(seat, session.scores[: min(known + 1, step)], known, nodes, path)
+        self._commit(session, path, step, known)
+        if session.position == session.end:
+            self._end(session, before, step)
+            return False
+        if seat is not None:
+            # Detach a drafter whose average of accepted drafts per round (`help`) is too low.
+            if seat.rounds >= self.config.hopeless_after and seat.help < self.config.hopeless:
+                self.dismiss(session)
+            else:
+                self._advance(session, seat, seat.sent - beyond + known if known else 0, step - known)
+        asks = self.next_round(session)
+        self._deliver(session, before, step)
+        return asks
+
+    def _commit(self, session: Session, path: int, step: int, known: int) -> None:
+        """Extend the prefix by ``step`` tokens, of which ``known`` had been received as drafts."""
+        nodes = len(session.scores)
+        session.position += step
+        session.waste[LATE] += known - path
+        if known == step:
+            del session.scores[:step], session.costs[:step]
+        elif nodes:
+            session.waste[WRONG] += nodes - known
+            session.scores, session.costs = [], []
+        if not session.scores:
+            session.wrong = NEVER
+
+    def _advance(self, session: Session, seat: Seat, ref: int, tokens: int) -> None:
+        """Send ADVANCE: the new prefix is the drafter's node number ``ref``, followed by ``tokens`` more tokens."""
+        now, position, drafter, last = self.world.now, session.position, seat.drafter, seat.last_sent
+        credit, window = limits = session.window.limits(self.config.credit, self.config.window)
+        seat.lag.asked(None if session.scores or not credit else now, position)
+        if not credit:
+            seat.lag.rests()
+        if not credit and not last[0]:
+            return
+        seat.spoke, seat.last_sent = False, limits
+        size = advance_bytes(
+            position, ref, tokens, None if credit == last[0] else credit, None if window == last[1] else window
+        )
+        at = send(self.world, seat.to, size, now)
+        drafter.at(at, drafter.advance, seat.draft, position, limits)
+
+    def _deliver(self, session: Session, before: int, tokens: int) -> None:
+        question = session.question
+        at = send(self.world, question.back, block_bytes(before, tokens), self.world.now)
+        self.clients.block(question, tokens, at)
+
+    def _end(self, session: Session, before: int, tokens: int) -> None:
+        session.waste[UNVERIFIED] += len(session.scores)
+        self.sessions -= 1
+        self._deliver(session, before, tokens)
+        if session.seat is not None:
+            self.lags[session.seat.name] = session.seat.lag
+        self.dismiss(session)
+        self.clients.end(session)
+
+    def dismiss(self, session: Session) -> None:
+        """Detach the session's drafter."""
+        seat, session.seat = session.seat, None
+        if seat is not None:
+            self.drafts[seat.name] -= 1
+            at = send(self.world, seat.to, DETACH_BYTES, self.world.now)
+            seat.drafter.at(at, seat.drafter.detach, seat.draft)
+
+
+def _weigh(seat: Seat, session: Session) -> None:
+    """Convert the scores of new drafts to calibrated costs.
+
+    Call this before the acceptance estimator is updated, unless the drafts will never be considered.
+    """
+    fresh = session.scores[len(session.costs) :]
+    if fresh:
+        cost = seat.acceptance.first.cost
+        session.costs += fresh if session.counts else [cost(score) for score in fresh]
+
+
+def _learn(seat: Seat, scores: list[int], right: int, nodes: int, path: int) -> None:
+    """Record a verdict that accepted ``path`` of a drafter's first ``nodes`` drafts.
+
+    :param scores: scores of the drafts that the new tokens decide, verified or not. The first ``right`` are correct.
+    """
+    if not seat.session.counts:
+        for index, score in enumerate(scores):
+            seat.acceptance.first.observe(score, index < right)
+    if nodes:
+        seat.lag.brought(path)
+    if nodes or seat.spoke:
+        seat.rounds += 1
+        seat.help += HELP_GAIN * (path - seat.help)

@@ -1,0 +1,208 @@
+"""Simulated verifiers, which batch sessions into forward passes and time them.
+
+This mirrors :mod:`dsdproto.roles.verifier`, assuming that the leader is on the same node and all sessions fit in the
+KV cache. If they do not fit, it raises `Interferes`, and the run falls back to message-level simulation.
+
+No model runs. Of a session's `nodes` drafts, the `path` before its first `wrong` position are accepted, and the round
+yields `step` tokens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from typing import cast
+
+from dsdplab.simulator.plan.forwards import Verifying
+from dsdplab.simulator.plan.rounds._leaders import Leader
+from dsdplab.simulator.plan.rounds.sessions import Session
+from dsdplab.simulator.plan.rounds.traffic import Interferes, send
+from dsdplab.simulator.plan.sizes import size_of
+from dsdplab.simulator.plan.world import PlanWorld
+from dsdproto.policy._batch_delay import Gathering
+from dsdproto.policy._prefill_chunking import Pieces
+from dsdproto.policy.admission import Admission
+from dsdproto.policy.batching import Batching, next_prefill
+from dsdproto.roles.verifier._admission import LATEST, SOONEST
+from dsdproto.roles.verifier.session import RETURN_GAIN
+from dsdproto.wire.messages import Wait
+
+
+@dataclass(slots=True, eq=False)
+class Verifier:
+    """The verifier role of one node."""
+
+    world: PlanWorld
+    forwards: Verifying
+    """Computes the duration of each forward pass, and records statistics."""
+    leader: Leader
+    admission: Admission[Session]
+    batching: Batching
+    requests: list[Session] = field(default_factory=list)
+    """Sessions with a pending request, oldest first."""
+    _behind: dict[Hashable, Session] = field(default_factory=dict)
+    """Sessions whose prefill is not finished."""
+    _pieces: Pieces = field(default_factory=Pieces)
+    """Chooses the prefill chunk size."""
+    _last_prefill: Hashable | None = None
+    _gathering: Gathering = field(default_factory=Gathering)
+    """The batching delay. While it is open, the next pass waits for sessions that are expected to return soon."""
+    _busy: bool = False
+    _forward: float = 0.0
+    """Duration of the last forward pass, in seconds."""
+    _told: float = 0.0
+    """Time of the last progress update to waiting sessions."""
+
+    # ------------------------------------------------------------ messages from the leader
+
+    def assign(self, session: Session) -> None:
+        """Admit a new session."""
+        if not self.admission.arrive(session):
+            raise Interferes(
+                f"{self.leader.name} is full with {len(self.admission.inside)} sessions "
+                "and others wait for room, so the run needs the slower, message-level simulation"
+            )
+        if session.missing:
+            self._behind[session.key] = session
+        self._start()
+
+    def request(self, session: Session) -> None:
+        """Queue a session's next round."""
+        now = self.world.now
+        if session.answered is not None:
+            took = now - session.answered
+            usual = session.returns
+            session.returns = took if usual is None else usual + RETURN_GAIN * (took - usual)
+            session.answered = None
+        self._gathering.came(session.key)
+        session.asked_at = now
+        self.requests.append(session)
+        if not (self._busy or self._gathering.open):
+            self._start()
+
+    def release(self, session: Session) -> None:
+        """Release a finished session."""
+        self.admission.forecast.ended(session.grown)
+        self.admission.leave(session)
+        self._gathering.came(session.key)
+        if not self._busy:
+            self._start()
+
+    # ------------------------------------------------------------ computing
+
+    def _start(self) -> None:
+        """Start the next forward pass if there is work, deciding each session's verdict up front."""
+        if self._busy or self._gathering.open:
+            return
+        positions = self.admission.positions
+        if positions is not None and sum([each.size for each in self.admission.inside.values()]) > positions:
+            raise Interferes(
+                f"the sessions of {self.leader.name} outgrow its memory (KV cache), "
+                "so the run needs the slower, message-level simulation"
+            )
+        batch, prefill, piece = self._next()
+        if not batch and prefill is None:
+            return
+        rows = nodes = context = accepted = tokens = drafted = 0
+        for session in batch:
+            position, asked = session.position, session.nodes
+            session.path = path = min(asked, session.wrong - position)
+            session.step = step = path if path == session.end - position else path + 1
+            rows += session.rows
+            nodes += asked
+            context += position
+            accepted += path
+            tokens += step
+            drafted += asked > 0
+        verified = self.forwards.meter.window.verified
+        verified.accepted += accepted
+        verified.tokens += tokens
+        verified.with_drafts += drafted
+        read = until = 0
+        if prefill is not None:
+            self._last_prefill = prefill.key
+            until = min(prefill.position - 1, prefill.cached + piece)
+            read = until - prefill.cached
+        scored, took = self.forwards.seconds(len(batch), rows, nodes, context, until, read)
+        self._busy = True
+        self.world.at(self.world.now + took, self._done, batch, prefill, until, rows, scored, self.world.now)
+
+    def _next(self) -> tuple[list[Session], Session | None, int]:
+        """Return the sessions to score, the session to prefill, and the prefill chunk size."""
+        if not self._behind:
+            batch = cast(list[Session], self.batching.form(self.requests))
+            self._take(batch)
+            return batch, None, 0
+        piece = self._pieces.most(others=len(self.admission.inside) > 1)
+        batch = cast(list[Session], self.batching.form([each for each in self.requests if each.missing < piece]))
+        self._take(batch)
+        behind = [key for key, session in self._behind.items() if session not in batch]
+        key = next_prefill(behind, self._last_prefill)
+        return batch, None if key is None else self._behind[key], piece
+
+    def _take(self, batch: list[Session]) -> None:
+        if len(batch) == len(self.requests):
+            self.requests = []
+        else:
+            self.requests = [each for each in self.requests if each not in batch]
+
+    def _done(
+        self, batch: list[Session], prefill: Session | None, until: int, rows: int, scored: float, started: float
+    ) -> None:
+        """Finish a forward pass that prefilled up to `until` and spent `scored` seconds scoring; apply its verdicts."""
+        now, leader = self.world.now, self.leader
+        self._busy = False
+        late = 0.0
+        if prefill is not None:
+            before, prefill.cached = prefill.cached, until
+            late = now - started - scored
+            self._pieces.observe(until - before, late)
+            if not prefill.missing:
+                self._behind.pop(prefill.key, None)
+        if batch:
+            self._forward = now - started
+        answered: dict[Hashable, float] = {}
+        for session in batch:
+            session.cached = session.position + session.path
+            if self._behind:
+                self._behind.pop(session.key, None)
+            if session.position + session.step < session.end:
+                session.answered = now
+                if session.returns is not None:
+                    answered[session.key] = session.returns
+        if len(self.admission.inside) > 1:
+            wait = self._gathering.begin(answered, len(self.requests), self._forward)
+            self.world.at(now + wait, self._begin)
+        self._start()
+        if not batch:
+            return
+        news = self._news(now)
+        leader.computed(rows, scored)
+        asks = [leader.verdict(session, started - session.asked_at + late) for session in batch]
+        for session in news:
+            send(self.world, session.question.back, size_of(Wait(place=0, computed=session.cached)), now)
+        for session, again in zip(batch, asks):
+            if again:
+                self.request(session)
+            elif session.position == session.end:
+                self.release(session)
+
+    def _news(self, now: float) -> list[Session]:
+        """Return the waiting sessions that are due for a progress update."""
+        if now < self._told + SOONEST:
+            return []
+        self._told = now
+        news = []
+        for session in self.admission.inside.values():
+            if session not in self.requests:
+                continue
+            at, cached = session.told
+            if now >= at + (LATEST if cached == session.cached else SOONEST):
+                session.told = (now, session.cached)
+                news.append(session)
+        return news
+
+    def _begin(self) -> None:
+        """Stop waiting for more requests, and start the batch."""
+        self._gathering.end()
+        self._start()

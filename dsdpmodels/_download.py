@@ -1,0 +1,209 @@
+"""Resolve a model name to local files, downloading the model if necessary.
+
+Two checks run as early as possible: `served_by` raises if the chosen engine does not support the model, and
+`check_room` if it does not fit in memory. The latter takes a size estimate, which `wanted` builds from local headers
+and `listed` from the hub's listing. A `Look` is a callback that runs such checks just before a download.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from ._engine_selection import check_target_engine, served_by
+from ._memory_check import DEFAULT, check_room, listed, wanted
+from ._vision import fetch_from_peers
+from .base import ModelError, UnsupportedModel
+from .compute import Compute
+from .files import _peers
+from .files._gguf.conversion_cache import mark_of
+from .files._hub import partial_download as hub_layers
+from .files._hub.cache import HubName, cache_folder, parse_name
+from .files._hub.download import Look, explained, text_here
+from .files._hub.listing import Listing, chosen
+from .files._hub.preview import previewed
+from .files._store import PART_OF, find_part, part_path
+from .files.gguf_files import Progress
+from .files.models_store import (
+    PULLABLE,
+    Q4,
+    ModelFiles,
+    judged,
+    locate,
+    locate_layers,
+    locate_some,
+    locate_text,
+    pull,
+    quiet,
+)
+from .files.scratch import Say, silent
+
+
+def obtain(
+    name: str,
+    progress: Progress = quiet,
+    say: Say = silent,
+    *,
+    text_only: bool = False,
+    compute: Compute = DEFAULT,
+    option: str = "--model",
+    in_part: bool = False,
+) -> ModelFiles:
+    """Return the files for any name that `locate` accepts, downloading a missing model from peers or the hub.
+
+    A model that its engine does not support is refused before the download. So is one that is too large for this
+    machine's memory, if the hub reports its size.
+
+    :param progress: called with (stage, done, total) during a download.
+    :param say: receives status lines for the user, the first before the download starts.
+    :param text_only: download only the tokenizer, which is enough for clients and drafters.
+    :param compute: the settings that the model will run with.
+    :param option: the command-line option that supplied the name, for use in error messages.
+    :param in_part: only some layers will be loaded, so the caller must do the memory check.
+
+    Raises ModelError and UnsupportedModel, with messages that say what to do.
+    """
+    if text_only:
+        return locate_text(name, progress)
+    if option == "--model":
+        check_target_engine(name, compute)
+    try:
+        files = locate(name)
+    except (ModelError, UnsupportedModel):
+        _peers.fetch_headers(name.removesuffix(Q4), progress)
+        if not can_be_fetched(name):
+            raise
+        if not in_part and (some := locate_layers(name)) is not None:  # local headers give the size without the hub
+            served_by(some, compute)
+            check_room([wanted(some, name, option, compute)])
+
+        def look(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
+            found = listed(hub, wanted_files, listing, name, option, compute)
+            if not in_part:
+                check_room([found], say)
+            else:
+                _check_engine(found.files, listing, name)
+
+            def judge(files: ModelFiles) -> None:
+                served_by(files, compute)
+                if not in_part:  # check again with the recurrent state, and the header's sizes if the hub had none
+                    own = not found.weights and files.kind == "llama"
+                    check_room([wanted(files, name, option, compute) if own else replace(found, files=files)])
+
+            judge_download(name, judge)(hub, wanted_files, listing)
+
+        download(name, progress, say, look)
+        files, say = locate(name), silent
+    served_by(files, compute)
+    if not in_part:
+        check_room([wanted(files, name, option, compute)], say)
+    return files
+
+
+def download(name: str, progress: Progress = quiet, say: Say = silent, look: Look | None = None) -> None:
+    """Download a whole model from peers, or else `pull` it from the hub. Raises as `pull` does."""
+    whole = name.removesuffix(Q4)
+    if _peers.fetch_model(whole, progress, say):
+        with suppress(ModelError, UnsupportedModel, OSError):  # The first image tries again, and reports the error.
+            fetch_from_peers(locate(whole), progress)
+        return
+    if is_from_peers(whole):
+        raise hub_layers.not_shared(whole)
+    pull(name, progress, say, look)
+
+
+def judge_download(name: str, judge: Callable[[ModelFiles], object]) -> Look:
+    """Return a check for `pull` that passes config.json or the GGUF header to `judge`, which may raise to refuse."""
+
+    def look(hub: HubName, files: Sequence[str], listing: Listing) -> None:
+        here = cache_folder(hub) / "snapshots" / listing.commit
+        # The header cannot be downloaded separately if a mirror does not report the file's size.
+        if listing.sizes[files[-1]] and not all((here / file).is_file() for file in files):
+            with previewed(hub, files[-1], listing) as found:
+                judge(_as_named(found, name))
+
+    return look
+
+
+@contextmanager
+def without_weights(name: str, progress: Progress = quiet) -> Iterator[ModelFiles]:
+    """Yield the configuration and tokenizer of a model that :func:`can_be_fetched`, valid only inside the block.
+
+    Raises ModelError and UnsupportedModel.
+    """
+    whole = name.removesuffix(Q4)
+    hub = parse_name(whole)
+    with ExitStack() as stack:
+        files = None
+        if hub is not None and locate_layers(whole) is None and text_here(hub) is None:
+            with explained(hub):
+                listing, wanted_files = chosen(hub, text_only=True)
+                if wanted_files[-1].endswith(".gguf"):
+                    files = stack.enter_context(previewed(hub, wanted_files[-1], listing, progress))
+        if files is None:
+            files = locate_text(whole, progress)
+            files = judged(files) if files.kind == "hf" else files
+        yield _as_named(files, name)
+
+
+def _as_named(files: ModelFiles, name: str) -> ModelFiles:
+    return replace(files, name=files.name + Q4, options="q4") if name.endswith(Q4) else files
+
+
+def obtain_layers(
+    name: str,
+    part: Callable[[ModelFiles], range | None] = lambda files: None,
+    progress: Progress = quiet,
+    say: Say = silent,
+    compute: Compute = DEFAULT,
+) -> ModelFiles:
+    """Return the files for running some layers of a target.
+
+    For a model that is not downloaded yet, only the headers and the tensors of those layers are downloaded.
+
+    :param part: chooses the layers, given files that may have only headers; returns None to download no layers yet.
+
+    The caller must do the memory check. Raises as :func:`obtain` does.
+    """
+    try:
+        files = locate_some(name)
+    except (ModelError, UnsupportedModel):
+        _peers.fetch_headers(name.removesuffix(Q4), progress)
+        hub = parse_name(name.removesuffix(Q4)) if can_be_fetched(name) else None
+
+        def look(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
+            _check_engine(listed(hub, wanted_files, listing, name, compute=compute).files, listing, name)
+
+        if not locate_layers(name) and (hub is None or hub_layers.begin(hub, progress, look) is None):
+            files = obtain(name, progress, say, compute=compute, in_part=True)
+        else:
+            files = locate_some(name)
+    if (layers := part(files)) is not None and files.path is not None:
+        if mark_of(files.path).get("needs_whole"):
+            return obtain(name, progress, say, compute=compute, in_part=True)
+        _peers.fetch_layers(files.path, layers, progress, say)
+        hub_layers.complete(files.path, layers, progress, say)
+    return files
+
+
+def _check_engine(files: ModelFiles, listing: Listing, name: str) -> None:
+    """Raise ModelError if the hub's listing shows that the model needs another engine, which reads whole files."""
+    if listing.architecture and files.refusal:
+        raise ModelError(f"{name} can't be downloaded by layer, because {files.refusal}: run `dsdp pull {name}` first")
+
+
+def is_from_peers(name: str) -> bool:
+    """Return whether `name` is another machine's own model, of which some files were downloaded."""
+    whole = name.removesuffix(Q4)
+    on_hub = whole in PULLABLE or parse_name(whole) is not None
+    return not on_hub and _peers.is_fetchable_name(whole) and part_path(whole).exists()
+
+
+def can_be_fetched(name: str) -> bool:
+    """Return whether `name` is a hub model, or one whose headers came from peers, rather than a local path."""
+    whole = name.removesuffix(Q4)
+    if is_from_peers(whole):
+        return find_part(whole, PART_OF) is not None
+    return whole in PULLABLE or (parse_name(whole) is not None and not Path(whole).expanduser().exists())

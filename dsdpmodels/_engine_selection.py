@@ -1,0 +1,186 @@
+"""Choose the engine and device for a model: the fastest that can run it, unless the user specifies one."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from importlib.util import find_spec
+
+from dsdpsystem._install import install_command
+
+from ._gpu.detection import Card, llama_cpp_finds_gpu, torch_finds_gpu
+from ._gpu.placement import place
+from .base import UnsupportedModel
+from .compute import NO_GPU, OWN_BUILD, PINNED_BUILD, Compute
+from .engines import LLAMA_CPP, OWN, TORCH, Engine, engine_for
+from .files.dense import FAMILIES
+from .files.models_store import Q4, ModelError, ModelFiles
+
+EXTRAS = {LLAMA_CPP: ("gguf", ("xllamacpp",)), TORCH: ("torch", ("torch", "transformers"))}
+"""For each optional engine: the extra that installs it, and the modules that it imports."""
+ON_WINDOWS = (
+    f"unpack the archive win-vulkan of llama.cpp's release b{PINNED_BUILD}, run setx {OWN_BUILD} FOLDER, and open a "
+    "new terminal"
+)
+"""Instructions for llama.cpp on Windows, where the extra does not work. That archive supports CPUs and all GPUs."""
+PROCESSOR = ("auto", "cpu")
+LLAMA = FAMILIES["llama"].architecture
+"""Pipeline stages of this architecture use a GPU only if the user asks for one."""
+FINDS_GPU = {LLAMA_CPP: llama_cpp_finds_gpu, TORCH: torch_finds_gpu}
+_WRONG_FORMAT_MESSAGES = {
+    (LLAMA_CPP, "hf"): "llama.cpp reads .gguf files; use one, or choose --engine torch",
+    (TORCH, "gguf"): "torch reads Hugging Face directories; choose --engine llama.cpp",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """The chosen engine, and the reason as a sentence that begins with "the" or "you"."""
+
+    engine: str
+    why: str
+    on_gpu: float = 0.0
+    """The approximate fraction of the model on a GPU, from 0 to 1."""
+    card: Card | None = None
+    """The GPU in use, if the model's size is known."""
+    gpu_left: bool = False
+    """Whether the engine must stay on the CPU even if it finds a GPU."""
+
+    def compute(self, asked: Compute) -> Compute:
+        """Return the settings to pass to the engine."""
+        return replace(asked, device="cpu") if self.gpu_left else asked
+
+
+def choose(
+    files: ModelFiles, compute: Compute, weights: Mapping[str, int] | None = None, in_part: bool = False
+) -> Choice:
+    """Choose the engine for a model on the device in `compute`.
+
+    With the device "auto", use a GPU that has enough memory and is faster than the CPU. The first measurement takes a
+    few seconds.
+
+    :param weights: the number of weights by type, for a model that is not downloaded yet.
+    :param in_part: choose for some of the model's layers, as a pipeline stage.
+
+    Raises UnsupportedModel if the requested engine cannot run the model, and ModelError if it is not installed.
+    """
+    if files.kind not in ("llama", "gguf", "hf"):
+        return Choice(OWN, "the model is of a kind that only the built-in engine runs")
+    # A `:q4` drafter must work beside a target in any engine. `check_target_engine` refuses such a target.
+    automatic = compute.engine == "auto" or (files.options and compute.engine != OWN)
+    choice = _automatic_choice(files, compute) if automatic else _requested_choice(files, compute)
+    if not is_installed(choice.engine):
+        windows = choice.engine == LLAMA_CPP and sys.platform == "win32"
+        how = ON_WINDOWS if windows else f"run {install_command(EXTRAS[choice.engine][0])}"
+        needs = f"{files.name} needs the engine {choice.engine}, since {choice.why}"
+        raise ModelError(f"{needs}; it is not installed: {how}{_alternative(files, choice.engine)}")
+    if compute.device == "cpu" or compute.engine == OWN:
+        return choice
+    if compute.device == "auto" and os.environ.get(NO_GPU, "0") not in ("", "0"):
+        return replace(choice, gpu_left=True)
+    return _for_stage(choice, files) if in_part else _with_gpu(choice, files, compute, weights or {})
+
+
+def check_target_engine(name: str, compute: Compute) -> None:
+    """Raise UnsupportedModel if the user requested an engine that :func:`choose` would not use for this target."""
+    if name.endswith(Q4) and compute.engine not in ("auto", OWN):
+        raise UnsupportedModel(f"{name}: the engine for a four-bit model is chosen automatically; omit --engine")
+
+
+def gpu_engines(files: ModelFiles) -> tuple[str, ...]:
+    """Return the engines that can run the model on a GPU. For a directory, llama.cpp is last, as it needs an export."""
+    if files.gguf is not None or files.options:
+        return (LLAMA_CPP,)
+    return (TORCH, LLAMA_CPP) if files.kind == "llama" else (TORCH,)
+
+
+def is_installed(engine: str) -> bool:
+    """Return whether an engine's packages are installed, without importing them."""
+    if engine == LLAMA_CPP and os.environ.get(OWN_BUILD):
+        return True
+    return engine not in EXTRAS or all(find_spec(package) for package in EXTRAS[engine][1])
+
+
+def served_by(files: ModelFiles, compute: Compute) -> Engine:
+    """Return the engine that :func:`choose` picks, after checking that it supports the model. No weights are read.
+
+    Raises the errors of :func:`choose`, and UnsupportedModel if the engine refuses the model.
+    """
+    engine = engine_for(files, choose(files, compute).engine)
+    if why := engine.refusal(files):
+        raise UnsupportedModel(f"{files.name}: {why}")
+    return engine
+
+
+def gguf_form(files: ModelFiles) -> str:
+    """Describe where to find a GGUF version of a model. Its publisher is unknown, so this gives the usual name."""
+    name = files.name.rpartition("/")[2]
+    needs = "" if is_installed(LLAMA_CPP) else ", which may need the smaller `gguf` extra"
+    return f"a GGUF version from Hugging Face (usually ORG/{name}-GGUF{needs})"
+
+
+def _alternative(files: ModelFiles, missing: str) -> str:
+    """Return a sentence to append about a way to run the model without the engine `missing`, or ""."""
+    if files.kind == "llama" and not files.refusal:
+        return ". Or omit --engine and --device to use the built-in engine"
+    return f". Or use {gguf_form(files)}" if missing == TORCH else ""
+
+
+def _automatic_choice(files: ModelFiles, compute: Compute) -> Choice:
+    if files.options and files.refusal:
+        raise UnsupportedModel(
+            f"{files.name}: omit :q4; four-bit quantization needs the built-in engine, "
+            f"which cannot run this model: {files.refusal}"
+        )
+    if files.kind == "llama" and compute.device in PROCESSOR:
+        if files.options:
+            return Choice(OWN, "you chose the 4-bit version, which needs the built-in engine")
+        family = "the Llama type, which" if files.dense else "a family that"
+        return Choice(OWN, f"the model is of {family} the built-in engine runs fastest on a CPU")
+    able = gpu_engines(files)
+    if files.refusal:
+        reason = files.refusal.rpartition("config.json: ")[2].partition(". Supported")[0]  # printed at every start
+        return Choice(able[0], f"the built-in engine can't run it: {reason}")
+    finding = next((engine for engine in able if FINDS_GPU[engine]()), able[0])
+    return Choice(finding, f"you chose the device {compute.device}")
+
+
+def _with_gpu(choice: Choice, files: ModelFiles, compute: Compute, weights: Mapping[str, int]) -> Choice:
+    """Return the first engine that is better on a GPU, or else `choice`. The reason explains the GPU decision."""
+    own, reasons = choice.engine == OWN, []
+    for engine in gpu_engines(files) if own else [choice.engine]:
+        if not (engine in FINDS_GPU and is_installed(engine) and FINDS_GPU[engine]()):
+            continue
+        placed = place(files, engine, compute, weights, own)
+        if placed.share or compute.device != "auto":
+            return Choice(engine, placed.why if own else f"{choice.why}; {placed.why}", placed.share, placed.card)
+        reasons.append(placed.why)
+    if own and not reasons and files.options and FINDS_GPU[TORCH]():
+        reasons.append("PyTorch finds a GPU, but only llama.cpp can run :q4 on it")
+    return replace(choice, why="; ".join([choice.why, *reasons]), gpu_left=bool(reasons))
+
+
+def _for_stage(choice: Choice, files: ModelFiles) -> Choice:
+    """Choose a pipeline stage's engine. Stages must agree, so memory and speed are ignored. llama.cpp has no stages."""
+    other = choice.engine == OWN and files.architecture not in ("", LLAMA) and TORCH in gpu_engines(files)
+    if other and FINDS_GPU[TORCH]():
+        return Choice(TORCH, "the model can go to this machine's GPU, which the built-in engine does not use", 1.0)
+    return choice
+
+
+def _requested_choice(files: ModelFiles, compute: Compute) -> Choice:
+    """Return the engine that the user requested. Raises UnsupportedModel if it cannot run the model."""
+    if compute.engine == OWN:
+        if files.refusal:
+            raise UnsupportedModel(f"{files.name}: the built-in engine can't run it: {files.refusal}")
+        _refuse_device(files, compute)
+    elif why := _WRONG_FORMAT_MESSAGES.get((compute.engine, files.kind)):
+        raise UnsupportedModel(f"{files.name}: {why}")
+    return Choice(compute.engine, "you chose it")
+
+
+def _refuse_device(files: ModelFiles, compute: Compute) -> None:
+    if compute.device not in PROCESSOR:
+        raise UnsupportedModel(f"{files.name}: the built-in engine runs on the CPU only, not on {compute.device}")

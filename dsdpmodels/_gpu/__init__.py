@@ -1,0 +1,1 @@
+"""Detect GPUs, benchmark them, and decide which models run on them."""

@@ -1,0 +1,62 @@
+"""Describe this machine's GPUs to the user, with installation advice if no engine can use them."""
+
+from __future__ import annotations
+
+import importlib.metadata
+import os
+import re
+import sys
+from collections.abc import Sequence
+
+from dsdpmodels._engine_selection import FINDS_GPU, ON_WINDOWS, gpu_engines, is_installed
+from dsdpmodels.compute import OWN_BUILD, PINNED, PINNED_BUILD, Compute
+from dsdpmodels.engines import LLAMA_CPP, OWN, TORCH
+from dsdpmodels.files.models_store import ModelFiles
+from dsdpsystem._gpus import Gpu, found_gpus
+from dsdpsystem._install import install_command, pip_command
+
+
+def gpu_text(files: ModelFiles, compute: Compute) -> str:
+    """Return the GPU note that accompanies the engine choice, or "" if there is no GPU or the model cannot use one."""
+    gpus = found_gpus() if files.kind in ("llama", "gguf", "hf") else ()
+    names = ", ".join(map(str, gpus))
+    if not gpus or compute.device == "cpu" or compute.engine == OWN:
+        return names
+    advice = gpu_setup_advice(gpus[0], gpu_engines(files))
+    return f"{names}: idle, because no installed engine can run this model on it; {advice}" if advice else names
+
+
+def gpu_setup_advice(gpu: Gpu, engines: Sequence[str] = (LLAMA_CPP, TORCH)) -> str:
+    """Return instructions that let one of `engines` use the GPU, or "" if one already can."""
+    if any(FINDS_GPU[engine]() for engine in engines):
+        return ""
+    if LLAMA_CPP in engines:
+        return _for_llama_cpp(gpu)
+    if not is_installed(TORCH) and (sys.platform == "darwin" or (sys.platform == "linux" and gpu.cuda)):
+        return f"run {install_command('torch')}"  # on other platforms, the default build has no GPU support
+    more = gpu_setup_advice(gpu, [LLAMA_CPP])
+    return "use its GGUF repository, such as ORG/NAME-GGUF" + (f", and {more}" if more else "")
+
+
+def _for_llama_cpp(gpu: Gpu) -> str:
+    if sys.platform == "win32":
+        return ON_WINDOWS
+    if not os.environ.get(OWN_BUILD):  # that build would take precedence over the package
+        if sys.platform == "darwin":
+            return f"run {install_command('gguf')}"
+        if index := _index_of("cu" if gpu.cuda else "vulkan"):
+            return "run " + pip_command("--force-reinstall", "--no-deps", f"xllamacpp=={PINNED}", "--index-url", index)
+    archive = "macos-arm64" if sys.platform == "darwin" else "ubuntu-vulkan"
+    return f"unpack the archive {archive} of llama.cpp's release b{PINNED_BUILD}, and run export {OWN_BUILD}=FOLDER"
+
+
+def _index_of(kind: str) -> str:
+    """Return the package index of `xllamacpp`'s GPU builds, from its metadata, or "" if it is not installed.
+
+    Among several CUDA indexes, choose the oldest, which works with the most drivers.
+    """
+    try:
+        text = importlib.metadata.distribution("xllamacpp").read_text("METADATA") or ""
+    except importlib.metadata.PackageNotFoundError:
+        return ""
+    return min(re.findall(rf"--index-url (https://[\w./-]+/{kind}\d*)\s", text), default="")

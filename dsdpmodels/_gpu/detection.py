@@ -1,0 +1,85 @@
+"""Find the GPU that PyTorch or llama.cpp would use, without loading the engine if there can be no GPU."""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import dataclass
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+
+from dsdpmodels import memory
+from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.compute import OWN_BUILD, Compute
+
+DRIVERS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
+"""Linux device files, one of which exists whenever PyTorch can find a GPU: NVIDIA, AMD and WSL."""
+VULKAN = "/dev/dri"
+"""The device folder of further GPUs that llama.cpp can use through Vulkan."""
+
+
+@dataclass(frozen=True, slots=True)
+class Card:
+    """A GPU as an engine sees it."""
+
+    name: str
+    free: int
+    """Free GPU memory in bytes."""
+    shared: bool
+    """Whether the GPU uses system memory."""
+    build: str
+    """The engine's version."""
+
+
+@cache
+def torch_finds_gpu() -> bool:
+    """Return whether PyTorch is installed and would use a GPU by default."""
+    if not _may_have(*DRIVERS) or find_spec("torch") is None:
+        return False
+    try:
+        import torch
+    except (ImportError, OSError):  # a broken PyTorch must not stop the other engines
+        return False
+    return bool(torch.cuda.is_available() or torch.backends.mps.is_available())
+
+
+@cache
+def llama_cpp_finds_gpu() -> bool:
+    """Return whether llama.cpp is installed and would use a GPU by default."""
+    if not os.environ.get(OWN_BUILD) and (not _may_have(*DRIVERS, VULKAN) or find_spec("xllamacpp") is None):
+        return False
+    return llama_cpp_card("auto") is not None
+
+
+def torch_card(wanted: str) -> Card | None:
+    """Return the GPU that `wanted` (see `Compute.device`) selects in PyTorch, or None. PyTorch must be installed."""
+    import torch
+
+    from dsdpmodels.pytorch.devices import described, find_device, free_bytes
+
+    try:
+        device = find_device(Compute(device=wanted))
+    except ModelError:
+        return None
+    if device.type == "cpu":
+        return None
+    free = free_bytes(device)
+    shared = free is None
+    return Card(described(device), memory.free_bytes() if free is None else free, shared, torch.__version__)
+
+
+def llama_cpp_card(wanted: str) -> Card | None:
+    """Return the GPU that `wanted` (see `Compute.device`) selects in llama.cpp, or None."""
+    from dsdpmodels.llamacpp.devices import choose_device, free_bytes_of
+    from dsdpmodels.llamacpp.library import about, load_library
+
+    try:
+        device = choose_device(library := load_library(), wanted)
+    except BackendError:
+        return None
+    return None if device.handle is None else Card(device.name, free_bytes_of(library, device), device.shared, about())
+
+
+def _may_have(*places: str) -> bool:
+    return sys.platform != "linux" or any(Path(place).exists() for place in places)

@@ -1,0 +1,230 @@
+"""Check whether models fit in this machine's memory before loading them, from their headers or a hub listing.
+
+The estimate depends on the engine that will run a model: the built-in one (`OWN`), PyTorch or llama.cpp.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from . import memory
+from ._engine_selection import LLAMA_CPP, OWN, TORCH, Choice, choose, gguf_form
+from ._gpu.placement import llama_cpp_bytes
+from .base import ModelError
+from .compute import NO_BATCH_INVARIANCE, Compute
+from .engines import engine_for
+from .files._families import BLOCK_ARCHITECTURES
+from .files._gguf.conversion_cache import mark_of
+from .files._gguf.weight_types import FLOATS, FOUR_BITS, MXFP4, bits_per_weight
+from .files._hub.cache import HubName
+from .files._hub.listing import Listing
+from .files.dense import ARCHITECTURES, MULTIMODAL
+from .files.hf_weights import contents
+from .files.models_store import Q4, ModelFiles
+from .files.safetensors_files import read_json
+from .files.scratch import Say, silent, size_text
+
+FLOAT, SIXTEEN, EIGHT, FOUR = 4, 2, 34 / 32, 20 / 32
+"""Bytes per weight in memory, for 32-, 16-, 8- and 4-bit formats."""
+BESIDE, BESIDE_FOUR = 1.15, 1.3
+"""Peak memory relative to the weights' size. It is higher for four-bit weights, which are made from larger ones."""
+Q4_K_M = 5 / 8
+"""Approximate bytes per weight of a GGUF file in that quantization."""
+KNOWN = {"smollm2-1.7b": 1_711_376_384, "smollm2-360m": 361_821_120, "smollm2": 134_515_008}
+"""Parameter counts of the models that have short names, best first."""
+
+
+DEFAULT = Compute()
+
+
+class NoRoom(ModelError):
+    """The models need more memory than is available. The message suggests what would fit."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """A model that is to be loaded."""
+
+    files: ModelFiles
+    weights: Mapping[str, int]
+    """The number of weights by stored type, such as BF16 or Q4_K. Empty if unknown."""
+    typed: str
+    """The model name as the user typed it."""
+    option: str = "--model"
+    """The command-line option that named the model."""
+    compute: Compute = DEFAULT
+    in_part: bool = False
+    """Whether only some layers will be loaded, which were chosen by the memory they need."""
+
+    def bytes(self) -> int:
+        """Return the bytes of memory needed, excluding the KV cache, other devices and `mapped` bytes.
+
+        Includes the recurrent state of one session, which is the minimum for serving.
+
+        Raises what :func:`~dsdpmodels._engine_selection.choose` raises.
+        """
+        engine = self.engine()
+        if engine == OWN:
+            four_bits = self.files.options == "q4" or self.files.kind == "draft"
+            if self.files.dense or self.files.kind != "llama":
+                return own_bytes(self.weights, four_bits, beside=not self.in_part)
+            whole = self.files.path is not None and not self.in_part
+            state = engine_for(self.files, OWN).state_bytes(self.files)[1] if whole else 0
+            if self.files.gguf is None or four_bits:
+                return state + own_bytes(self.weights, four_bits, beside=not self.in_part)
+            # The embedding stays in the file, which offsets the remaining overhead.
+            return state + int(sum(count * bits_per_weight(kind) for kind, count in self.weights.items())) // 8
+        held = _torch_bytes(self) if engine == TORCH else 0
+        if engine == LLAMA_CPP and not self.compute.batch_invariant:
+            held = self._file_bytes()  # repacking copies the weights out of the mapped file
+        if self.files.path is None or not (held or self.mapped()):  # a hub listing does not give the state size
+            return held
+        return held + engine_for(self.files, engine).state_bytes(self.files)[1]
+
+    def mapped(self) -> int:
+        """Return the bytes that llama.cpp memory-maps, and rereads for every token if they do not fit in memory."""
+        return self._file_bytes() if self.engine() == LLAMA_CPP and self.compute.batch_invariant else 0
+
+    def _file_bytes(self) -> int:
+        return int((1 - self.choice().on_gpu) * llama_cpp_bytes(self.files, self.weights))
+
+    def engine(self) -> str:
+        """Return the name of the engine that will run the model. Raises as `choice` does."""
+        return self.choice().engine if self.weights else OWN
+
+    def choice(self) -> Choice:
+        """Return the engine and device placement. Raises what :func:`~dsdpmodels._engine_selection.choose` raises."""
+        return choose(self.files, self.compute, self.weights, self.in_part)
+
+
+def wanted(
+    files: ModelFiles, typed: str, option: str = "--model", compute: Compute = DEFAULT, share: float = 1.0
+) -> Wanted:
+    """Build a `Wanted` from a model's headers. `share`: the fraction of layers to load. Raises UnsupportedModel."""
+    weights = {} if files.path is None else mark_of(files.path).get("contents") or contents(files.path)
+    counts = {kind: int(share * count) for kind, count in weights.items()}
+    return Wanted(files, counts, typed, option, compute, in_part=share < 1.0)
+
+
+def listed(
+    name: HubName,
+    files: Sequence[str],
+    listing: Listing,
+    typed: str,
+    option: str = "--model",
+    compute: Compute = DEFAULT,
+) -> Wanted:
+    """Build a `Wanted` from the hub listing of a model that is not downloaded yet."""
+    gguf = files[-1].endswith(".gguf")
+    own = listing.architecture in (*ARCHITECTURES, *MULTIMODAL.values(), *BLOCK_ARCHITECTURES)
+    found = ModelFiles(
+        "llama" if own else "gguf" if gguf else "hf",
+        str(name),
+        gguf=Path(files[-1]) if gguf else None,
+        options="q4" if typed.endswith(Q4) else "",
+        refusal="" if own else f"architectures is [{listing.architecture}]",
+        architecture=listing.architecture if own else "",
+    )
+    return Wanted(found, listing.weights(files[-1]) if listing.architecture else {}, typed, option, compute)
+
+
+def own_bytes(weights: Mapping[str, int], four_bits: bool = False, beside: bool = True) -> int:
+    """Return a model's bytes in the built-in engine, excluding the cache. `beside`: include the loading overhead."""
+    total, mixed = 0.0, any(kind in FOUR_BITS for kind in weights)
+    for kind, count in weights.items():
+        if kind == "U8":  # two MXFP4 weights, or the scale of 32
+            each, more = bits_per_weight(MXFP4) / 4.25, 1.0
+        elif four_bits or kind in FOUR_BITS:
+            each, more = FOUR, BESIDE_FOUR
+        elif kind in FLOATS:
+            each, more = SIXTEEN, BESIDE
+        else:
+            each, more = bits_per_weight(kind) / 8 if mixed else EIGHT, BESIDE_FOUR
+        total += count * each * (more if beside else 1.0)
+    return int(total)
+
+
+def _unpacked(weights: Mapping[str, int]) -> int:
+    """Return an upper bound on the number of weights. MXFP4 packs two into each U8 element."""
+    return sum(weights.values()) + weights.get("U8", 0)
+
+
+def _torch_bytes(model: Wanted) -> int:
+    import torch
+
+    from .pytorch import weight_bytes
+    from .pytorch.devices import find_device, precision
+
+    compute = model.choice().compute(model.compute)
+    device, weights = find_device(compute), model.weights
+    if device.type != "cpu":
+        return 0
+    if model.files.path is not None and not model.in_part:  # excludes the vision part, includes dequantization
+        return int(weight_bytes(read_json(model.files.path / "config.json"), compute) * BESIDE)
+    stored = max(weights, key=lambda kind: weights[kind])
+    held = precision({"F32": torch.float32, "F16": torch.float16}.get(stored, torch.bfloat16), device)
+    return int(_unpacked(weights) * held.itemsize * BESIDE)
+
+
+def check_room(models: Sequence[Wanted], say: Say = silent) -> None:
+    """Raise :class:`NoRoom` unless all these models fit in memory together. Warn through `say` if they need swap.
+
+    Raises what :func:`~dsdpmodels._engine_selection.choose` raises.
+    """
+    for model in models:
+        model.engine()
+    if not any(model.weights for model in models):
+        return  # The test model must run without the model packages, one of which measures memory.
+    free = memory.free_bytes()
+    if sum(_unpacked(model.weights) for model in models) * FLOAT * BESIDE <= free:
+        return  # they fit in any engine
+    sizes = [model.bytes() for model in models]
+    total, most = sum(sizes), memory.reachable_bytes()
+    names = " and ".join(dict.fromkeys(model.files.name for model in models if model.weights))
+
+    def needed(count: int) -> str:
+        return f"{names} need{'' if ' and ' in names else 's'} {size_text(count)} of memory"
+
+    if most is not None and total > most:
+        smaller = next((text for text, size in _smaller(models, sizes) if size <= most), "close other programs")
+        raise NoRoom(f"{needed(total)}, and {size_text(most)} are free: {smaller}")
+    sizes = [size + model.mapped() for model, size in zip(models, sizes)]
+    total = sum(sizes)
+    if total > free:
+        forms = (form for model, size in zip(models, sizes) for form in _four_bit_forms(model, total - size))
+        smaller = next((f"; {text}" for text, size in forms if size <= free), "")
+        say(f"note: {needed(total)}, and {size_text(free)} are free: this machine will be slow{smaller}")
+
+
+def _four_bit_forms(model: Wanted, others: int) -> Iterator[tuple[str, int]]:
+    """Yield (suggestion, bytes needed) for four-bit forms of a model. `others`: the bytes that other models need."""
+    files = model.files
+    if files.options or not model.weights:
+        return
+    if files.kind == "llama":
+        compute = replace(model.compute, engine="auto", device="cpu")  # the estimate is for the built-in engine
+        less = others + replace(model, files=replace(files, options="q4"), compute=compute).bytes()
+        omit = "" if model.compute.engine in ("auto", OWN) else " without --engine"
+        yield f"`{model.option} {model.typed}{Q4}`{omit} needs {size_text(less)}", less
+    elif files.kind in ("hf", "gguf") and not model.in_part:  # llama.cpp cannot split a model
+        less = others + int(_unpacked(model.weights) * Q4_K_M)
+        form = gguf_form(files) if files.kind == "hf" else "its GGUF file"
+        yield f"{form} needs about {size_text(less)} in Q4_K_M", less
+
+
+def _smaller(models: Sequence[Wanted], sizes: Sequence[int]) -> Iterator[tuple[str, int]]:
+    """Yield (suggestion, bytes needed) for options that use less memory, smallest change first."""
+    total = sum(sizes)
+    for model, size in sorted(zip(models, sizes), key=lambda each: -each[1]):
+        if model.engine() == LLAMA_CPP and not model.compute.batch_invariant:
+            yield f"without {NO_BATCH_INVARIANCE}, llama.cpp reads from disk what does not fit, slowly", total - size
+        if model.files.gguf and not model.files.dense and model.engine() == OWN:
+            yield "`--engine llama.cpp` reads from disk what does not fit in memory, which is slow", total - size
+        yield from _four_bit_forms(model, total - size)
+        if model.option != "--model" and size:
+            yield f"`{model.option} ngram` needs {size_text(total - size) if total > size else 'none'}", total - size
+    for name, count in KNOWN.items():
+        for typed, less in ((name, own_bytes({"BF16": count})), (name + Q4, own_bytes({"BF16": count}, True))):
+            yield f"`--model {typed}` needs {size_text(less)}", less

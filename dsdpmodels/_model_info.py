@@ -1,0 +1,76 @@
+"""List, describe and remove the models that are stored on this machine. The store itself is `files._store`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+from ._engine_selection import OWN, choose, served_by
+from .base import BackendError, ModelError
+from .compute import Compute
+from .files._context import max_context_of
+from .files._gguf.conversion_cache import mark_of
+from .files._gguf.reader import parts_of
+from .files._hub.partial_download import holes
+from .files._store import Stored, remove, stored
+from .files.hf_files import read_config
+from .files.hf_weights import contents
+from .files.models_store import ModelFiles
+from .files.safetensors_files import read_json
+from .files.tokens import Text, vocabulary_of
+
+__all__ = ["Stored", "about", "remove", "size_of", "stored"]
+
+
+def size_of(path: Path) -> int:
+    """Return the bytes of a file and its other shards, or of all files in a folder.
+
+    Follows links, and excludes the parts of sparse files that were never downloaded.
+    """
+    files = parts_of(path) if path.is_file() else path.rglob("*")
+    return sum(file.stat().st_size for file in files if file.is_file()) - holes(path)
+
+
+def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
+    """Return a summary of a model for users. Raises UnsupportedModel.
+
+    If the model cannot be served, `engine` is None and `why` says what to do.
+    """
+    if files.path is None:
+        return {"model": files.name, "kind": files.kind, "vocabulary": vocabulary_of(files)[0]}
+    config = read_json(files.path / "config.json")
+    weights = Counter(mark_of(files.path).get("contents") or contents(files.path))
+    found: dict[str, Any] = {
+        "model": files.name,
+        "path": str(files.gguf or files.path),
+        "bytes": size_of(files.gguf or files.path),
+        "architecture": next(iter(config.get("architectures") or ()), config.get("model_type")),
+        "parameters": weights.total(),
+        "precision": dict(weights.most_common()),
+        "context": max_context_of(files.path),
+    }
+    if files.kind != "draft":
+        size, digest = vocabulary_of(files)
+        text = Text(files.path)
+        found |= {
+            "vocabulary": size, "vocabulary_digest": digest.hex(), "stop_tokens": list(text.eos_ids),
+            "chat_template": text.chats,
+        }  # fmt: skip
+    try:
+        choice, (position, session) = choose(files, compute), served_by(files, compute).state_bytes(files)
+        state = {"bytes_per_position": position, "bytes_per_session": session}
+        if choice.engine == OWN and files.kind == "llama":
+            found["lacks"] = _missing_features(files)
+        return found | {"engine": choice.engine, "why": choice.why, "on_gpu": choice.on_gpu} | state
+    except (BackendError, ModelError) as error:
+        return found | {"engine": None, "why": str(error)}
+
+
+def _missing_features(files: ModelFiles) -> dict[str, str]:
+    """Return the cluster features that a model lacks in the built-in engine, each with the cause."""
+    stack = read_config(files.directory).stack
+    if stack is None:
+        return {}
+    causes = {"splitting": stack.why_no_split} | dict.fromkeys(("shared prefill", "KV transfer"), stack.why_no_transfer)
+    return {feature: cause for feature, cause in causes.items() if cause}

@@ -1,0 +1,67 @@
+"""The test model TM-1 split into a pipeline head and stages, for testing pipeline parallelism without a real model.
+
+TM-1's hidden state is one 64-bit integer per position. After the last layer it is the *context* that determines the
+logits. `held` describes a machine's layer range to the others, and `slots` is its cache size in positions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from dsdpmodels.base import NumericProfile
+from dsdpmodels.own.scoring import TreeTarget
+from dsdpmodels.parts.split import Ask, SplitModel, before
+from dsdpmodels.tm1 import MAX_CONTEXT, Tm1Target, parse_options
+from dsdproto.testmodel import TestModel
+
+from .layers import ROW, Layers, LayersStage, held_of
+from .layers import SLOTS as SLOTS
+
+
+class _Ends:
+    """The head's local steps before and after the remote stages (`ComputesEnds`). There is nothing to do after."""
+
+    def __init__(self, part: range, slots: int, max_context: int) -> None:
+        self.slots, self.max_context, self._layers = slots, max_context, Layers(part, slots)
+
+    def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
+        parents = before(positions, slots, paths)
+        return np.array(self._layers.through(tokens.tolist(), slots.tolist(), parents.tolist()), ROW)[:, None]
+
+    def end(self, given: np.ndarray) -> np.ndarray:
+        return given
+
+
+class _Logits:
+    def __init__(self, model: TestModel) -> None:
+        self._model = model
+
+    def logits(self, hidden: np.ndarray) -> np.ndarray:
+        """Return the logits for TM-1 contexts, [rows, 1]."""
+        return np.stack([self._model.row(context) for context in hidden[:, 0].tolist()])
+
+
+class Tm1Head:
+    """The first machine of the pipeline, with the first `layers` layers and the output head (`ComputesHead`)."""
+
+    def __init__(self, options: str, layers: int, slots: int | None = None, max_context: int | None = None) -> None:
+        """`options`: the part of the model name after "tm-1:". Raises BadRequest and ModelError."""
+        self._model = parse_options(options).target
+        self.held = held_of(self._model, range(layers), slots, max_context or MAX_CONTEXT)
+
+    def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TreeTarget:
+        """Return the whole target model, whose other layers run on `parts` remote stages that `ask` reaches."""
+        model, ends = self._model, _Ends(self.held.part, slots, max_context)
+        profile: NumericProfile = Tm1Target(model).profile
+        split = SplitModel(ends, parts, ask)
+        return TreeTarget(model.name, split, _Logits(model), model.vocabulary, profile, Tm1Target.max_rows)
+
+
+class Tm1Stage(LayersStage):
+    """A later machine of the pipeline, which runs the layers in `part` for the head (`ComputesPart`)."""
+
+    def __init__(self, options: str, part: range, slots: int | None = None, max_context: int | None = None) -> None:
+        """`options`: the part of the model name after "tm-1:". Raises BadRequest and ModelError."""
+        super().__init__(held_of(parse_options(options).target, part, slots, max_context or MAX_CONTEXT))

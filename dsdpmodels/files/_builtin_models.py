@@ -1,0 +1,55 @@
+"""Models with a built-in name: weights from the Hugging Face hub, quantized to four bits after the download.
+
+Version 0.1.0 served them quantized. Reproducing its bits gives old and new nodes in a cluster the same numeric profile.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from ._hub.cache import HubName
+from .gguf_files import Progress
+from .safetensors_files import bf16_bits, from_bf16, read_tensors, write_safetensors
+
+
+@dataclass(frozen=True)
+class Pullable:
+    """The download source of a built-in model, and where it is stored."""
+
+    hub: HubName  # includes the one file to download
+    commit: str
+    weights: str  # SHA-256 of that file
+    sha256: str  # identifies the finished folder: the digest of the .gguf file that version 0.1.0 built it from
+    directory: str
+    needs: int = 0  # bytes of disk space needed during download and quantization
+
+
+def write_rounded(weights: Path, text: Path, directory: Path, progress: Progress) -> None:
+    """Fill the empty `directory` from the safetensors file `weights` and the JSON files in the folder `text`.
+
+    Raises UnsupportedModel where the file is broken.
+    """
+    for path in text.glob("*.json"):
+        shutil.copyfile(path, directory / path.name)
+    write_safetensors(directory / "model.safetensors", _rounded(read_tensors(weights), progress))
+
+
+def _rounded(tensors: Mapping[str, np.ndarray], progress: Progress) -> dict[str, np.ndarray]:
+    """Round-trip bfloat16 bits through llama.cpp's quantization: Q4_1 for matrices, Q8_0 for the embedding."""
+    from gguf import GGMLQuantizationType, dequantize, quantize
+
+    found = {}
+    for index, (name, bits) in enumerate(tensors.items()):
+        progress("converting", index, len(tensors))
+        value = from_bf16(bits)
+        if value.ndim == 2:
+            kind = GGMLQuantizationType.Q8_0 if "embed_tokens" in name else GGMLQuantizationType.Q4_1
+            value = dequantize(quantize(value, kind), kind)
+        found[name] = bf16_bits(value)
+    progress("converting", len(tensors), len(tensors))
+    return found

@@ -1,0 +1,1 @@
+"""Read and write GGUF files: metadata, tensor types, quantized blocks and tokenizers."""

@@ -1,0 +1,92 @@
+"""Locate each layer's bytes in a remote GGUF file, so that `dsdpmodels.files._hub.partial_download` can download only
+some layers.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.files._families import ROPE_TENSORS, family_of_gguf
+from dsdpmodels.files._hub.client import RemoteFile
+from dsdpmodels.files._hub.download import HEADS, Bytes
+from dsdpmodels.files.gguf_files import GgufFile, Progress, describe
+from dsdpsystem._files import extend
+
+from .blocks import FLOATS
+from .reader import read_gguf
+
+HEADER_SIZES = (1 << 17, *HEADS)
+"""Prefix sizes in bytes to try when downloading a header. Headers of later shards are small: they lack a vocabulary."""
+_LAYER = re.compile(r"blk\.(\d+)\.")
+
+
+class WholeFileRequired(Exception):
+    """The whole file is needed, because the model runs on another engine or its weights must be converted first."""
+
+
+def download_headers(
+    remotes: Mapping[str, RemoteFile], work: Path, progress: Progress, *, allow_whole: bool = False
+) -> dict[str, Any]:
+    """Download the headers of a model's shards into `work`, and write its configuration and tokenizer there.
+
+    The first shard must come last in `remotes`. Returns the entries for the directory's metadata file: "first" names
+    that shard, "contents" counts the weights by type, and "held" gives each file's etag, its downloaded byte ranges
+    and the byte ranges of each layer.
+
+    :param allow_whole: add the entries "needs_whole" and "refusal", instead of raising WholeFileRequired.
+
+    Raises WholeFileRequired, UnsupportedModel, and the errors of `Remote`.
+    """
+    held: dict[str, dict[str, Any]] = {}
+    for file, remote in remotes.items():
+        (work / file).parent.mkdir(parents=True, exist_ok=True)
+        held[file] = {"etag": remote.etag, "ranges": _fetch_header(remote, work / file, progress), "layers": {}}
+    first = list(remotes)[-1]
+    model = GgufFile(work / first)
+    kinds = {tensor.tensor_type.name for name, tensor in model.tensors.items() if _LAYER.match(name)}
+    needs_whole = model.refusal or (kinds <= set(FLOATS) and not family_of_gguf(model.fields))
+    if needs_whole and not allow_whole:
+        raise WholeFileRequired
+    describe(model, work)
+    mark = {"held": held, "first": first, "contents": dict(model.contents.most_common())}
+    if needs_whole:
+        return mark | {"needs_whole": True, "refusal": model.refusal}
+    for file, entry in held.items():
+        for name, tensor in read_gguf(work / file)[1].items():
+            # Tensors outside any layer belong to layer 0. So does a draft head, which is numbered after the last layer.
+            number = int(found[1]) if (found := _LAYER.match(name)) else 0
+            layer = str(number if number < model.config["num_hidden_layers"] else 0)
+            entry["layers"].setdefault(layer, []).append((tensor.offset, tensor.offset + tensor.data.nbytes))
+    return mark
+
+
+def _fetch_header(remote: RemoteFile, path: Path, progress: Progress) -> list[tuple[int, int]]:
+    """Create a sparse file of the remote file's size, and download its header and RoPE frequency tensors into it.
+
+    Returns the byte ranges that were downloaded.
+    """
+    size = remote.known_size()
+    with path.open("w+b") as out:
+        extend(out, size)
+        out.seek(0)
+        for count in HEADER_SIZES:
+            remote.read(out, min(size, count), Bytes(progress, min(size, count)).show)
+            out.flush()
+            with suppress(ValueError, struct.error, OverflowError, MemoryError, RecursionError):
+                _, tensors, begin = read_gguf(path)
+                if begin <= out.tell():
+                    break
+        else:
+            raise UnsupportedModel(f"{path.name}: no GGUF header ends within its first {count} bytes")
+        there = [(0, out.tell())]
+        for tensor in (tensors[name] for name in ROPE_TENSORS if name in tensors):
+            out.seek(tensor.offset)
+            remote.read(out, tensor.offset + tensor.data.nbytes, lambda place: None)
+            there.append((tensor.offset, out.tell()))
+    return there

@@ -1,0 +1,1 @@
+"""The Hugging Face hub: requests, listings, downloads and the local cache."""

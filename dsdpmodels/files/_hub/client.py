@@ -1,0 +1,307 @@
+"""HTTP requests to the Hugging Face hub, with timeouts, retries and validation of every response.
+
+huggingface_hub's downloader writes whatever arrives and only checks the size afterwards, so it is not used here. Its
+session (with proxies and offline mode), access token and exceptions are reused.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import re
+from collections.abc import Callable
+from importlib import import_module
+from time import sleep
+from typing import Any, BinaryIO, Protocol, TypeVar
+from urllib.parse import urlsplit
+from urllib.request import getproxies
+
+from dsdpmodels.base import ModelError
+from dsdpsystem._install import pip_command
+
+from .cache import HubName
+
+MAX_ATTEMPTS = 5
+"""Consecutive failed requests after which a download is abandoned. Retries wait 1, 2, 4 and 8 seconds."""
+MAX_RETRY_WAIT_S = 600
+"""Maximum seconds to wait when the hub asks for a delay. Its rate limits use a five-minute window."""
+EXPIRED_URL_STATUSES = (400, 401, 403, 410)
+"""HTTP statuses that storage servers return for an expired signed URL."""
+PLAIN_NAME = re.compile(r"[^./\\][^/\\]*")
+"""Commits and etags must match this pattern, because they become file names in the cache."""
+NOT_A_HUB_MESSAGE = "the response is not from a Hugging Face hub; it may be a proxy's page"
+log = logging.getLogger("dsdp.models")
+
+T = TypeVar("T")
+OffsetCallback = Callable[[int], None]
+"""Progress callback. Takes the file offset that the download has reached."""
+
+
+class UnexpectedResponse(OSError):
+    """A response that reports success but does not contain what was requested."""
+
+
+class RemoteFile(Protocol):
+    """A file on the hub or on peers. `Remote` documents the members."""
+
+    etag: str
+    size: int | None
+
+    def known_size(self) -> int: ...
+
+    def read(self, out: BinaryIO, end: int, show: OffsetCallback) -> None: ...
+
+    def read_all(self, out: BinaryIO, show: OffsetCallback) -> None: ...
+
+
+class Remote:
+    """A file on the hub. The constructor and reads raise ModelError, and errors that `hub.explained` converts to it."""
+
+    def __init__(self, name: HubName, file: str, commit: str, size: int = 0) -> None:
+        """`size` is the file size in bytes, used if the hub does not report one; 0 means unknown."""
+        self._name, self._file, self._asked = name, file, commit
+        self._found, self._headers = with_retries(name, lambda: place_of(name, file, commit))
+        self._stale = False
+        self.commit: str = self._found.commit_hash
+        """The commit that was served. A mirror that stores only one revision returns it regardless of the request."""
+        self.etag: str = self._found.etag
+        """Identifies the file's content."""
+        self.size: int | None = self._found.size if self._found.size is not None else size or None
+
+    def of_that_commit(self) -> Remote:
+        """Return self, or raise ModelError if the hub served a different revision than the one requested."""
+        if self.commit != self._asked:
+            raise self._changed()
+        return self
+
+    def known_size(self) -> int:
+        """Return the size in bytes, which range requests need. Raise ModelError if it is unknown."""
+        if self.size is None:
+            raise ModelError(f"the hub does not report the size of {self._file}: run `dsdp pull {self._name}`")
+        return self.size
+
+    def read(self, out: BinaryIO, end: int, show: OffsetCallback, *, or_all: bool = False) -> None:
+        """Download the bytes from `out.tell()` up to `end` to the same offsets in `out`.
+
+        Even after an error, the data up to `out.tell()` is valid.
+
+        :param or_all: accept a server without range support, which restarts at the first byte.
+        """
+        with_retries(self._name, lambda: self._get(out, end, show, or_all), out.tell)
+
+    def read_all(self, out: BinaryIO, show: OffsetCallback, digest: str = "") -> None:
+        """Download from `out.tell()` to the end, then verify the whole file against `digest`, or else the etag.
+
+        Invalid data is removed from `out`, which must be readable.
+        """
+        try:
+            if self.size is None or out.tell() > self.size:
+                out.seek(0)
+            with_retries(self._name, lambda: self._get(out, self.size, show, True), out.tell)
+        finally:
+            out.truncate()
+        if not has_digest(out, digest or self.etag):
+            out.truncate(0)
+            raise self.other_bytes()
+
+    def other_bytes(self) -> ModelError:
+        """Return the error for a downloaded file whose digest differs from the hub's."""
+        return ModelError(f"{self._name}: {self._file} failed its checksum; pull it again")
+
+    def _changed(self) -> ModelError:
+        return ModelError(f"{self._name} changed on the hub during the download; try again")
+
+    def _get(self, out: BinaryIO, end: int | None, show: OffsetCallback, or_all: bool) -> None:
+        """Make one GET request. `end` is None for a file of unknown size."""
+        from huggingface_hub import constants, get_session
+        from huggingface_hub.utils import hf_raise_for_status
+
+        if end is not None and out.tell() >= end:
+            return  # complete, even if the connection broke after the last byte
+        if self._stale:  # the signed URL may have expired, or the file may have changed
+            self._found, self._headers = place_of(self._name, self._file, self._asked)
+            if self._found.etag != self.etag:
+                raise self._changed()
+        self._stale = True
+        start = 0 if end is None else out.tell()
+        asked = self._headers | {"Accept-Encoding": "identity"}
+        if end is not None and not (or_all and (start, end) == (0, self.size)):
+            asked["Range"] = f"bytes={start}-{end - 1}"
+        limit = constants.HF_HUB_DOWNLOAD_TIMEOUT
+        with get_session().stream("GET", self._found.location, headers=asked, timeout=limit) as answer:
+            hf_raise_for_status(answer)
+            first, last = self._span(answer, start, end, or_all)
+            came = out.seek(first)
+            for piece in answer.iter_bytes():
+                came += len(piece)
+                out.write(piece if end is None else piece[: end - out.tell()])
+                show(out.tell())
+                if end is not None and came > end:
+                    break
+        if end is not None and (came < end or came > (last or end)):  # a connection that breaks raises instead
+            out.seek(first)
+            raise UnexpectedResponse(f"the response for {self._file} does not have the requested length")
+        self._stale = False
+
+    def _span(self, answer: Any, start: int, end: int | None, or_all: bool) -> tuple[int, int | None]:
+        """Return the byte range that a response contains, according to its headers. Raises UnexpectedResponse."""
+        told = answer.headers
+        packed = told.get("Content-Encoding", "identity") != "identity"
+        length = None if packed else told.get("Content-Length")
+        if not or_all and any(_etag_in(each) not in ("", self.etag) for each in (*answer.history, answer)):
+            raise UnexpectedResponse(f"the server sent a different version of {self._file} than requested")
+        if answer.status_code == 206 and end is not None:
+            wanted, said = f"bytes {start}-{end - 1}/{self.size}", told.get("Content-Range", "")
+            if packed or said.lower() != wanted or length not in (None, str(end - start)):
+                raise UnexpectedResponse(f"the response is not the requested {wanted} of {self._file}")
+            return start, end
+        whole = self.size is None or length == str(self.size) or (length is None and or_all and not start)
+        if answer.status_code != 200 or not whole:
+            raise UnexpectedResponse(NOT_A_HUB_MESSAGE)
+        if not or_all:
+            raise UnexpectedResponse(f"the server sends whole files only; download them with `dsdp pull {self._name}`")
+        return 0, self.size
+
+
+def _etag_in(answer: Any) -> str:
+    """Return the etag of a hub response. Return "" for storage servers, which use different etags."""
+    if "X-Repo-Commit" not in answer.headers:
+        return ""
+    etag = answer.headers.get("X-Linked-Etag") or ("" if answer.is_redirect else answer.headers.get("ETag", ""))
+    return etag.removeprefix("W/").strip('"')
+
+
+def has_digest(file: BinaryIO, etag: str) -> bool:
+    """Return whether a file matches `etag`. Also return True if the etag is not a digest.
+
+    The hub uses SHA-256 for large files and Git's object id for the others (plain SHA-1 on some mirrors).
+    """
+    size = file.seek(0, 2)
+
+    def hashed(kind: str, before: bytes = b"") -> str:
+        file.seek(0)
+        digest = hashlib.new(kind, before, usedforsecurity=False)
+        while piece := file.read(1 << 20):
+            digest.update(piece)
+        return digest.hexdigest()
+
+    if re.fullmatch("[0-9a-f]{40}", etag):
+        return etag in (hashed("sha1", b"blob %d\0" % size), hashed("sha1"))
+    return not re.fullmatch("[0-9a-f]{64}", etag) or etag == hashed("sha256")
+
+
+def place_of(name: HubName, file: str, commit: str) -> tuple[Any, dict[str, str]]:
+    """Return the hub's metadata for a file (location, etag, size) and the headers to request the file with."""
+    from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
+    from huggingface_hub.utils import build_hf_headers
+
+    url = hf_hub_url(name.repository, file, revision=commit)
+    found = get_hf_file_metadata(url, timeout=constants.HF_HUB_ETAG_TIMEOUT)
+    if not all(PLAIN_NAME.fullmatch(each or "") for each in (found.commit_hash, found.etag)):
+        raise UnexpectedResponse(NOT_A_HUB_MESSAGE)
+    headers = build_hf_headers()
+    # A mirror may redirect to the hub itself, which needs the token for a gated model. Storage servers never get it.
+    if urlsplit(found.location)[:2] not in (urlsplit(url)[:2], urlsplit(constants.HUGGINGFACE_CO_URL_HOME)[:2]):
+        headers.pop("authorization", None)
+    return found, headers
+
+
+def with_retries(name: HubName, ask: Callable[[], T], got: Callable[[], int] | None = None) -> T:
+    """Return `ask()`, retrying after transient failures. Raise the last error if the retries run out.
+
+    :param got: returns a download's progress. Any progress resets the failure count.
+    """
+    from huggingface_hub import errors
+
+    _check_session()
+    failures, furthest = 0, got() if got else 0
+    while True:
+        try:
+            return ask()
+        except (UnexpectedResponse, errors.HTTPError) as error:
+            if got and got() > furthest:
+                failures, furthest = 0, got()
+            failures += 1
+            seconds = _retry_delay(error, failures, under_way=got is not None)
+            if seconds is None or failures == MAX_ATTEMPTS:
+                raise
+            if seconds:
+                log.warning("%s: retrying the hub request in %d s: %s", name, seconds, reason(error))
+                sleep(seconds)
+        except Exception as error:
+            if type(error).__module__.startswith("socksio"):  # the HTTP client does not wrap these errors
+                raise OSError(f"the configured proxy does not respond like a SOCKS 5 proxy ({error})") from error
+            raise
+
+
+def _retry_delay(error: Exception, failures: int, under_way: bool) -> int | None:
+    """Return the seconds to wait before retrying, or None if a retry is pointless."""
+    from huggingface_hub import errors
+
+    usual: int = 2 ** (failures - 1)
+    if not isinstance(error, errors.HfHubHTTPError):
+        return None if _is_connect_error(error) and not under_way else usual  # fail fast without a network
+    status = error.response.status_code
+    if status in (408, 429) or status >= 500:
+        asked = _retry_after(error.response)
+        return max(usual, asked) if asked <= MAX_RETRY_WAIT_S else None
+    if under_way and status in EXPIRED_URL_STATUSES and not isinstance(error, errors.RepositoryNotFoundError):
+        return usual // 2
+    return None
+
+
+def _retry_after(answer: Any) -> int:
+    """Return the seconds to wait according to Retry-After or `RateLimit: "api";r=0;t=55`, or 0 if neither is set."""
+    after = re.fullmatch("([0-9]{1,9})", answer.headers.get("Retry-After", ""))
+    found = after or re.search(r"\br=0; *t=([0-9]{1,9})", answer.headers.get("RateLimit", ""))
+    return int(found[1]) if found else 0
+
+
+def _check_session() -> None:
+    """Raise OSError if an environment variable prevents the hub's HTTP client from starting."""
+    from huggingface_hub import get_session
+
+    try:
+        get_session()
+    except ImportError as error:
+        raise OSError(f"a SOCKS proxy is set, which requires the socksio package: {pip_command('socksio')}") from error
+    except (OSError, ValueError, _httpx().InvalidURL) as error:
+        variables = "HTTPS_PROXY, HTTP_PROXY, ALL_PROXY, NO_PROXY or SSL_CERT_FILE"
+        raise OSError(f"{variables} is wrong: {reason(error)}") from error
+
+
+def reason(error: Exception) -> str:
+    """Return a one-line reason for a failed request, with signatures and passwords removed from URLs."""
+    from huggingface_hub import errors
+
+    text = str(error) or type(error).__name__
+    if isinstance(error, errors.HfHubHTTPError):
+        answer = error.response
+        text = f"the server returned {answer.status_code} {answer.reason_phrase}"
+        text += f" ({said})" if (said := answer.headers.get("X-Error-Message")) else ""
+        text += f" and asked to wait {seconds} s" if (seconds := _retry_after(answer)) else ""
+    elif _is_connect_error(error):
+        proxies = sorted(f"{kind.upper()}_PROXY" for kind in getproxies() if kind in ("http", "https", "all"))
+        text = f"there is no connection ({text})" + (f", with {' and '.join(proxies)} set" if proxies else "")
+    elif isinstance(error, _httpx().TimeoutException):
+        text = "the request timed out"
+    elif isinstance(error, _httpx().TransportError):
+        text = f"the connection broke ({text})"
+    return without_secrets(" ".join(text.split()))
+
+
+def without_secrets(text: str) -> str:
+    """Return `text` with the user, password and query string removed from every URL."""
+    return re.sub(r"://(?:[^\s/]*@)?([^\s?]*)(?:\?[^\s'\")]*)?", r"://\1", text)
+
+
+def _is_connect_error(error: Exception) -> bool:
+    httpx = _httpx()
+    return isinstance(error, (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError, httpx.UnsupportedProtocol))
+
+
+def _httpx() -> Any:
+    """Return the HTTP client module that this version of huggingface_hub uses: httpx or httpx2."""
+    from huggingface_hub import errors
+
+    return import_module(errors.HTTPError.__module__.partition(".")[0])

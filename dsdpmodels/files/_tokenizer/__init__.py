@@ -1,0 +1,1 @@
+"""Tokenizer files, pre-tokenizers, control tokens and the bytes of each token."""

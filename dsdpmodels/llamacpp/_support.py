@@ -1,0 +1,89 @@
+"""Decide from a GGUF header whether llama.cpp supports the model, without reading or downloading any weights."""
+
+from __future__ import annotations
+
+import ctypes
+import string
+import struct
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from dsdpmodels.compute import OWN_BUILD
+from dsdpmodels.files._gguf.config import CHAT, other_purpose
+from dsdpmodels.files._gguf.reader import ARRAY, MAGIC, STRING
+from dsdpmodels.files._gguf.tokenizer import tokenizer_refusal
+from dsdpmodels.files._unsupported import unsupported_key
+
+from .library import LibraryError, about, complaint, load_library
+
+NEWER_BUILD_ADVICE = f"Get a newer build of llama.cpp, and set {OWN_BUILD}=/path/to/libllama.so"
+
+
+def refusal(metadata: Mapping[str, Any]) -> str:
+    """Return why the current llama.cpp cannot serve the model with these keys and what to do, or "" if it can.
+
+    Missing keys are not checked, so the architecture alone is enough for a preliminary result.
+    """
+    family = str(metadata.get("general.architecture", ""))
+    if why := other_purpose(metadata) or unsupported_key(metadata):
+        return why
+    try:
+        library = load_library()
+    except LibraryError as error:
+        return str(error)
+    keys: dict[str, str | list[str]] = {"general.architecture": family, "tokenizer.ggml.model": "no_vocab"}
+    writes = _is_autoregressive(library, keys)
+    if writes is None:
+        return f"llama.cpp in {about()} does not know the architecture {family!r}. {NEWER_BUILD_ADVICE}"
+    if not writes:
+        return f"the architecture {family!r} does not generate text token by token. {CHAT}"
+    if "tokenizer.ggml.model" not in metadata:
+        return ""
+    if why := tokenizer_refusal(metadata):
+        return why
+    if metadata["tokenizer.ggml.model"] == "gpt2":
+        name = str(metadata["tokenizer.ggml.pre"])
+        tokens = [*string.ascii_letters, "ab"]  # the library assumes that id 11 exists
+        words: dict[str, str | list[str]] = {"model": "gpt2", "pre": name, "tokens": tokens, "merges": ["a b"]}
+        if _is_autoregressive(library, keys | {f"tokenizer.ggml.{key}": value for key, value in words.items()}) is None:
+            return f"llama.cpp in {about()} does not know the pre-tokenizer {name!r}. {NEWER_BUILD_ADVICE}"
+    return ""
+
+
+def _is_autoregressive(library: ctypes.CDLL, keys: Mapping[str, str | list[str]]) -> bool | None:
+    """Return whether the library treats a file with these keys as autoregressive, or None if it cannot load the file.
+
+    `keys` must be synthetic, never the user's: the library aborts the process on unexpected values.
+    """
+    params = library.llama_model_default_params()
+    none = (ctypes.c_void_p * 1)(None)
+    params.vocab_only, params.devices = True, ctypes.cast(none, ctypes.c_void_p)
+    with tempfile.TemporaryDirectory(prefix="dsdp-") as folder:
+        path = Path(folder) / "keys.gguf"
+        path.write_bytes(_header(keys))
+        handle = library.llama_model_load_from_file(bytes(path), params)
+    # Discard the errors that the library logged, so that a later exception does not report them.
+    complaint()
+    if not handle:
+        return None
+    other = library.llama_model_has_encoder(handle) or library.llama_model_is_diffusion(handle)
+    library.llama_model_free(handle)
+    return not other
+
+
+def _header(keys: Mapping[str, str | list[str]]) -> bytes:
+    """Return the bytes of a GGUF file with these keys and no tensors."""
+
+    def text(value: str) -> bytes:
+        data = value.encode(errors="replace")
+        return struct.pack("<Q", len(data)) + data
+
+    parts = [MAGIC, struct.pack("<IQQ", 3, 0, len(keys))]
+    for key, value in keys.items():
+        if isinstance(value, str):
+            parts += [text(key), struct.pack("<I", STRING), text(value)]
+        else:
+            parts += [text(key), struct.pack("<IIQ", ARRAY, STRING, len(value)), *map(text, value)]
+    return b"".join(parts)

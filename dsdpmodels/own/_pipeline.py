@@ -1,0 +1,58 @@
+"""Pipeline parallelism for the built-in engine: describe a machine's layer range, and build the first stage.
+
+Machines exchange a `Held` record (layer range, weight digests, cache size) to check that they run the same model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dsdpmodels.files.hf_files import function_digest
+from dsdpmodels.files.layer_digests import joined
+from dsdpmodels.parts import Held
+from dsdpmodels.parts.split import Ask, SplitModel
+
+from ._blocks import open_draft_head
+from ._loader import Opened
+from .kernels import KERNEL_CLASSES
+from .llama import Head, Llama
+from .scoring import TreeTarget
+from .target import profile_of
+
+MAX_ROWS = 256
+"""Maximum token positions in one forward pass."""
+
+
+def held(name: str, model: Llama, opened: Opened) -> Held:
+    """Return the description of this machine's layers that it sends to other pipeline stages."""
+    c, bits = model.config, [packing.kernel for packing in model.packings]
+    kernels = " ".join([*(KERNEL_CLASSES[kind] for kind in bits), *model.more_kernels])
+    text = f"config={function_digest(c, {}, 'none')}\nlayers={bits}\nkernels={kernels}\n"
+    digests = tuple(bytes.fromhex(opened.digests[str(layer)]) for layer in model.part)
+    return Held(name, model.part, c.layers, digests, text, model.slots, model.max_context)
+
+
+class LlamaHead:
+    """The first pipeline stage, which also has the output head. Implements `ComputesHead`."""
+
+    def __init__(self, name: str, model: Llama, head: Head, vocab_size: int, opened: Opened) -> None:
+        """`head` covers at least `vocab_size` ids."""
+        self._name, self._model, self._head, self._size, self._opened = name, model, head, vocab_size, opened
+        self.held = held(name, model, opened)
+        self._draft_head = open_draft_head(name, model, opened.draft_head)
+
+    def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TreeTarget:
+        """Return the whole target model, whose other layers run on `parts` remote stages. Raises ModelError.
+
+        `digests` are those layers' weight digests, and `ask` runs hidden states through one stage. `slots` is the KV
+        cache size, in positions, that all machines have.
+        """
+        model, c = self._model, self._model.config
+        others = {str(layer): digest.hex() for layer, digest in enumerate(digests, model.part.stop)}
+        weights = function_digest(c, {}, joined({**self._opened.digests, **others}, range(c.layers)))
+        if (slots, max_context) != (model.slots, model.max_context):
+            model.make_room(slots, max_context)
+            if self._draft_head is not None:
+                self._draft_head.make_room()
+        split, profile = SplitModel(model, parts, ask), profile_of(model, self._head, weights)
+        return TreeTarget(self._name, split, self._head, self._size, profile, MAX_ROWS, self._draft_head)

@@ -1,0 +1,100 @@
+"""Memory budgeting for a machine that holds some of a model's layers.
+
+Weights and KV cache compete for memory: more layers per machine need fewer machines, fewer layers allow more context.
+Here `part` is the machine's range of layers, and a *cell* is everything that it caches for one token position.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dsdpmodels import memory
+from dsdpmodels.files._gguf.blocks import Matrix
+from dsdpmodels.files.hf_files import LlamaConfig
+from dsdproto.policy._layer_split import offered
+
+from ._blocks import position_bytes, state_bytes
+from .packing import Packing
+
+FILLED = 0.8
+"""Fraction of available memory for layers and their cache. A draft model and the program need the rest."""
+PROGRAM = 200 << 20
+"""Bytes reserved for the program itself. On a small machine, this exceeds what `FILLED` leaves."""
+USEFUL = 2048
+"""Default context to reserve memory for, in tokens: enough for a conversation of a few turns."""
+
+Matrices = Sequence[tuple[Packing, Sequence[Matrix]]]
+"""Matrices with their packings, as returned by `plan` in `layers`."""
+
+
+def budget() -> int:
+    """Return the bytes available for layers and their cache."""
+    most = memory.free_bytes() + memory.taken_bytes()
+    return min(int(FILLED * most), most - PROGRAM)
+
+
+def left_beside() -> int:
+    """Return the bytes left for a draft model."""
+    return memory.free_bytes() + memory.taken_bytes() - budget() - PROGRAM
+
+
+def layers_within(room: int, sizes: Sequence[int], positions: int, each: int, beside: int) -> int:
+    """Return how many leading layers fit.
+
+    :param room: bytes available for the layers and their cache of `positions` positions.
+    :param sizes: bytes of each layer's weights.
+    :param each: cache bytes per layer and position.
+    :param beside: cache bytes per position that do not depend on the number of layers.
+    """
+    room -= positions * beside
+    for count, size in enumerate(sizes):
+        room -= size + positions * each
+        if room < 0:
+            return count
+    return len(sizes)
+
+
+def cache_tokens(c: LlamaConfig, part: range, number: int, size: int, context: int) -> int:
+    """Return the cache size in positions for a range of layers: at least one full context, if memory allows.
+
+    :param number: as in :func:`cell_bytes`.
+    :param size: bytes of the weights.
+    :param context: the context length in positions.
+    """
+    states = session_size(c, part)  # Recurrent states: one session's, plus one for each further context.
+    size, each = size + states, cell_bytes(c, part) + -(-states // context)
+    usual = memory.cache_tokens(each, context, max(0, memory.free_bytes() - size))
+    return max(usual, min(places(context + memory.ROOM, part), (budget() - size) // cell_bytes(c, part, number)))
+
+
+def places(positions: int, part: range) -> int:
+    """Return how many positions these layers must allocate so that the first stage can use `positions`.
+
+    Later pipeline stages allocate more, because the first stage leaves some of their cache unused as headroom.
+    """
+    return offered(positions) if part.start else positions
+
+
+def cell_bytes(c: LlamaConfig, part: range, number: int = 4) -> int:
+    """Return the maximum bytes per cached position: keys, values and stored hidden rows.
+
+    `number` is the bytes per key or value element.
+    """
+    rows = 1 if len(part) == c.layers else 2
+    cached = position_bytes(c.stack, part, number) if c.stack else 2 * len(part) * c.kv_heads * c.head_dim * number
+    return cached + 4 * rows * c.hidden
+
+
+def session_size(c: LlamaConfig, part: range, number: int = 4) -> int:
+    """Return the maximum bytes of one session's recurrent states and windows. `number` is as in `cell_bytes`."""
+    return state_bytes(c.stack, part, number) if c.stack else 0
+
+
+def number_bytes(matrices: Matrices) -> int:
+    """Return the bytes per KV cache element for a model with these matrices."""
+    return 2 if any(packing.bits < 8 for packing, _ in matrices[:-1]) else 4
+
+
+def size_of(matrices: Matrices) -> int:
+    """Return the total packed size of these matrices in bytes."""
+    return sum(packing.size_of(parts) for packing, parts in matrices)

@@ -1,0 +1,192 @@
+"""On-disk cache of a model's packed weights: one file in the data directory, written once and mapped by all processes.
+
+The file holds the weights in the layout that the matmul kernels read, layer by layer, followed by the output head. It
+is keyed by the digest of the source weights, not by the model's name. A folder's *mark* is its JSON metadata.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import shutil
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from dsdpmodels.base import ModelError
+from dsdpmodels.files._digest_cache import Seen
+from dsdpmodels.files._gguf.blocks import Matrix
+from dsdpmodels.files._gguf.conversion_cache import mark_of, place, set_mark, sha256_of
+from dsdpmodels.files._mmap import map_file
+from dsdpmodels.files.models_store import Q4
+from dsdpmodels.files.scratch import Say, silent, size_text
+
+from .jit import aligned
+from .packing import Packing
+
+LAYOUT = 1
+"""Version of the file layout. Increase it when a low-bit packing changes."""
+FILE = "packed.bin"
+CHECKED = "packed-files.json"
+"""File that caches the digests of packed files that were already verified."""
+ALL = "all"
+"""Value of the metadata field `layers` for a file that holds all layers."""
+SECONDS = 5.0
+"""Seconds between progress messages."""
+log = logging.getLogger("dsdp.models")
+
+Plan = Sequence[tuple[Packing, Sequence[Matrix]]]
+"""The matrices to pack, as returned by `plan` in `layers`."""
+
+
+@dataclass
+class Kept:
+    """A mapped cache file, which hands out its packed matrices in order as the model loads. Implements `Place`."""
+
+    layers: np.ndarray
+    head: np.ndarray
+    """The packed output head for the whole vocabulary."""
+    taken: int = 0
+    """Offset in `layers` of the next matrix."""
+
+    def matrix(self, packing: Packing, parts: Sequence[Matrix]) -> np.ndarray:
+        begin, self.taken = self.taken, self.taken + packing.size_of(parts)
+        return self.layers[begin : self.taken]
+
+
+def made_earlier(models: Path) -> bool:
+    """Return whether `models` has packed weights from an older version, which keyed them by another digest."""
+    marks = [mark_of(folder) for folder in models.glob("packed-*")]
+    return any("packed_of" in mark and "layers" not in mark for mark in marks)
+
+
+@dataclass(frozen=True)
+class Form:
+    """The cache entry for one packing of a model's weights."""
+
+    models: Path
+    """The parent directory of this entry's folder."""
+    weights: str
+    """Hex digest of the source weights."""
+    name: str
+    """The model's name, as `locate` accepts it."""
+    q4: bool
+    """Whether to quantize to four bits, regardless of the source precision."""
+    part: range | None = None
+    """The layer range, or None for all. The output head is included if the range starts at layer 0."""
+    version: int = 1
+    """The packing version. Each has its own folder, since old receipts and old nodes need the old weights."""
+
+    @property
+    def folder(self) -> Path:
+        version = f"-v{self.version}" if self.version > 1 else ""
+        return self.models / f"packed-{self.weights[:16]}{version}{'-q4' if self.q4 else ''}"
+
+    @property
+    def _layers(self) -> str:
+        return ALL if self.part is None else f"{self.part.start}:{self.part.stop}"
+
+    def open(self, plan: Plan, say: Say = silent) -> Kept | None:
+        """Map the packed weights, packing them first if needed. Logs why and returns None if they cannot be cached.
+
+        Raises UnsupportedModel.
+        """
+        try:
+            if not self._is_whole():
+                with self._alone(say):
+                    if not self._is_whole():
+                        self._make(plan, say)
+            return self._map()
+        except (OSError, ModelError, NotImplementedError) as error:  # NotImplementedError: no file locks
+            log.warning("%s: its packed weights cannot be cached and are rebuilt at each start: %s", self.name, error)
+            return None
+
+    @contextmanager
+    def _alone(self, say: Say) -> Iterator[None]:
+        """Hold a file lock, so that one process packs while the others wait."""
+        from filelock import FileLock, Timeout
+
+        self.models.mkdir(parents=True, exist_ok=True)
+        place = self.folder.with_suffix(".lock")
+        lock = FileLock(place)
+        try:
+            lock.acquire(timeout=0)
+        except Timeout:
+            say(f"another process is packing {self.name}; waiting for it")
+            lock.acquire()
+        try:
+            yield
+        finally:
+            lock.release()
+            with suppress(OSError):
+                place.unlink()
+
+    def _seen(self) -> Seen:
+        """Return the cached digest entry, which saves hashing the file again while it is unchanged."""
+        return Seen(self.models / CHECKED, [self.folder / FILE])
+
+    def _is_whole(self) -> bool:
+        """Return whether the file exists and is intact. Raises OSError, or ModelError if a later version made it."""
+        mark = mark_of(self.folder)
+        if mark.get("layout", 0) > LAYOUT:
+            raise ModelError(f"{self.folder} was made by a later version of dsdp, so this one cannot read it")
+        if mark.get("layout") != LAYOUT or mark.get("weights") != self.weights or not (self.folder / FILE).is_file():
+            return False
+        seen = self._seen()
+        if not (sha256 := seen.recall()):
+            sha256 = sha256_of(self.folder / FILE)
+            seen.keep(sha256)
+        return bool(sha256 == mark.get("sha256"))
+
+    def _map(self) -> Kept:
+        mark = mark_of(self.folder)
+        before = str(mark["packed_of"]).removesuffix(Q4)
+        if Path(before).is_absolute() and not Path(before).exists():
+            with suppress(OSError):
+                set_mark(self.folder, mark | {"packed_of": self.name})  # the model was moved
+        data = map_file(self.folder / FILE)
+        return Kept(data[: mark["head"]], data[mark["head"] :])
+
+    def _make(self, plan: Plan, say: Say) -> None:
+        """Write the file, and remove cache entries for other weights that had the same name."""
+        size, begin = sum(packing.size_of(parts) for packing, parts in plan), time.monotonic()
+        if (free := shutil.disk_usage(self.models).free) < 2 * size:  # leave space for other files
+            raise ModelError(f"the packed weights take {size_text(size)}, and {self.models} has {size_text(free)} left")
+        say(f"packing {self.name}, once: {size_text(size)} in {self.models}")
+        shutil.rmtree(self.folder, ignore_errors=True)  # damaged, or of an older version
+        sha256 = hashlib.sha256()
+
+        def fill(work: Path) -> dict[str, Any]:
+            last, head = begin, size
+            with (work / FILE).open("wb") as file:
+                for number, (packing, parts) in enumerate(plan):
+                    if number == len(plan) - 1 and (self.part is None or self.part.start == 0):
+                        head = file.tell()
+                    panels = packing.pack(parts, aligned).data
+                    file.write(panels)
+                    sha256.update(panels)
+                    now = time.monotonic()
+                    if now - last >= SECONDS:
+                        last, done = now, file.tell() / size
+                        say(f"{self.name}: {100 * done:.0f} % packed, {(now - begin) * (1 / done - 1):.0f} s left")
+                file.flush()
+                os.fsync(file.fileno())  # so that a crash cannot leave a folder that only looks complete
+            return {
+                "layout": LAYOUT, "packed_of": self.name, "weights": self.weights, "sha256": sha256.hexdigest(),
+                "head": head, "layers": self._layers, "packing": self.version,
+            }  # fmt: skip
+
+        place(self.folder, fill)
+        self._seen().keep(sha256.hexdigest())
+        for other in self.models.glob("packed-*"):
+            mark = mark_of(other)
+            its = mark.get("packed_of"), mark.get("layers", ALL), mark.get("packing", 1)
+            if other != self.folder and its == (self.name, self._layers, self.version):
+                shutil.rmtree(other, ignore_errors=True)
+        say(f"{self.name} is packed, in {time.monotonic() - begin:.0f} s")

@@ -1,0 +1,412 @@
+"""Manage the remote stages of a split model: assign layers to them and route activations (SPEC.md, LY-1 to 9).
+
+The *head* is the verifier that computes the first layers. A *part* is a range of later layers. The head's model sends
+*rows* (hidden states) to it and retains them for replay. A *seat* is a stage's assignment to some layers. One stage
+usually computes a whole part, but several may replace one that failed::
+
+    part:   VACANT --offers cover it--> SEAT to each --SEATED--> READY --rows--> READY
+               ^                                                   |
+               +------ a stage disconnects, times out or fails ----+
+
+A forward pass waits while a part that it needs is not ready. The head's model is notified once of a replacement stage,
+and then resends the rows that this stage lacks.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Set
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from dsdproto.effects import (
+    LOCAL_FAR,
+    LOCAL_NEAR,
+    AfterSent,
+    Compute,
+    Key,
+    LinkUp,
+    Received,
+    Refuse,
+    Send,
+    SetTimer,
+    Speaker,
+)
+from dsdproto.errors import PeerError
+from dsdproto.identity import node_id_text
+from dsdproto.policy._layer_split import Holding, chain, gaps
+from dsdproto.registry import MAX_PAYLOAD, Feature, Role
+from dsdproto.roles._pipeline_state import Forward, Part
+from dsdproto.roles._stage_client import LEAST, Piece, StageSeat, cut
+from dsdproto.roles.layout import Layout, about_other_files, fits, of_other_files, unlike
+from dsdproto.roles.layout import cut as cut_target
+from dsdproto.roles.stage import said
+from dsdproto.roles.work import RowsGiven, RowsWanted
+from dsdproto.wire.messages import Error, ModelOffer, Passed, Seat, Seated, Vacate
+
+GROUP = "group"
+"""Timer tag: (GROUP, None) for timeouts, (GROUP, key) when a stage's link can take the next message."""
+PIECE = 1 << 19
+"""Maximum bytes of rows in one message (clause LY-8)."""
+MOMENT = 0.001
+"""Minimum timer delay in seconds, so that a clock rounding error cannot cause a busy loop."""
+SHUNNED = 10.0
+"""Cooldown in seconds for a stage that refused, failed or timed out."""
+
+
+@dataclass(frozen=True, slots=True)
+class GroupConfig:
+    own: ModelOffer
+    """the head's layers, as a stage's offer. Stages need the same name, vocabulary and ``profile_text``"""
+    layers: int
+    """number of layers in the whole model"""
+    payload: int = MAX_PAYLOAD
+    """maximum payload that this node accepts, in bytes"""
+    patience: float = 10.0
+    """seconds that sessions wait for unavailable layers"""
+
+
+@dataclass(slots=True)
+class Group(Speaker):
+    """State machine for a head's stages. It handles link events and stage messages, and appends effects to ``out``.
+
+    :param open_channel: returns a new channel number on a link (``NodeMachine.channel``).
+    """
+
+    config: GroupConfig
+    open_channel: Callable[[int], int]
+    layout: Layout | None = None
+    """the model's split; None until every layer has been offered by some machine"""
+    parts: list[Part] = field(default_factory=list)
+    seats: dict[Key, tuple[Part, StageSeat]] = field(default_factory=dict)
+    given_up: bool = False
+    """whether some layers have been unavailable for so long that sessions should stop waiting"""
+    losses: int = 0
+    """number of stages lost so far"""
+    _links: dict[int, LinkUp] = field(default_factory=dict)
+    _shunned: dict[bytes, float] = field(default_factory=dict)
+    """end of the cooldown, by node id"""
+    _forwards: dict[Any, Forward] = field(default_factory=dict)
+    """pending forward passes by job, in request order"""
+    _alarm: float | None = None
+    """time for which the timeout timer is set"""
+    _rests: float = 0.0
+    """end of the backoff during which no seats are requested, because another head may want them"""
+    _luck: float = 0.0
+    """backoff jitter from 0 to 1, derived from the node id"""
+
+    # ------------------------------------------------------------ status
+
+    @property
+    def missing(self) -> str:
+        """Human-readable description of the unavailable layers; empty if there are none."""
+        if self.layout is not None:
+            lost = [part.why for part in self.parts if part.vacant and part.why]
+            return "; ".join(lost and lost + self._other_files)
+        held = [(each.first, each.last) for each in self._offers(0.0)]
+        ranges = " and ".join([said(*gap) for gap in gaps(*self._others, held)])
+        if not ranges:
+            return ""
+        others = [
+            _peer_name(up) for up in self._links.values() if any(unlike(self.config.own, x) for x in up.peer.models)
+        ]
+        text = f"no connected machine has {ranges} of {self.config.own.name!r}"
+        if told := self._other_files:
+            return "; ".join([text, *told])
+        return text + (f" for this machine's engine; {' and '.join(others)} uses a different one" if others else "")
+
+    @property
+    def _other_files(self) -> list[str]:
+        """A warning about machines that have a different model of the same name, or an empty list."""
+        own = self.config.own
+        found = [_peer_name(up) for up in self._links.values() if any(of_other_files(own, x) for x in up.peer.models)]
+        return [about_other_files(own.name, found)] if found else []
+
+    @property
+    def elsewhere(self) -> list[tuple[int, int]]:
+        """Layer ranges on other machines, whether already assigned to this head or only offered."""
+        seated = {(seat.first, seat.last) for _, seat in self.seats.values()}
+        return sorted(seated | {(each.first, each.last) for each in self._offers(float("inf"))})
+
+    @property
+    def ready(self) -> bool:
+        """Whether every layer is assigned to a machine that has accepted it."""
+        return self.layout is not None and all(part.lost is None for part in self.parts)
+
+    @property
+    def waits(self) -> bool:
+        """Whether a forward pass is blocked on unassigned layers."""
+        return any(forward.part.vacant for forward in self._forwards.values())
+
+    @property
+    def asked(self) -> Set[Any]:
+        """Jobs that are waiting for a remote stage."""
+        return self._forwards.keys()
+
+    @property
+    def stages(self) -> list[StageSeat]:
+        """The stages assigned to this head, in layer order."""
+        return [seat for part in self.parts for seat in part.seats]
+
+    @property
+    def _others(self) -> tuple[int, int]:
+        """The range of layers that the head does not hold."""
+        assert self.config.own.layers is not None
+        return self.config.own.layers[1], self.config.layers
+
+    # ------------------------------------------------------------ links and messages
+
+    def up(self, event: LinkUp, now: float) -> None:
+        """Handle a new link, or a change in the models that its peer offers."""
+        if event.link in (LOCAL_FAR, LOCAL_NEAR):
+            self._luck = hashlib.sha256(event.peer.node_id).digest()[0] / 256
+        elif not event.state:
+            self._links[event.link] = event
+            if Role.STAGE in event.peer.roles:  # The reason for a cooldown or backoff may be gone.
+                self._rests = now
+                self._shunned.pop(event.peer.node_id, None)
+            self._look(now)
+
+    def down(self, link: int, reason: str, now: float) -> None:
+        """Handle a lost link, and look for replacements for its stages."""
+        self._links.pop(link, None)
+        for key in [key for key in self.seats if key[0] == link]:
+            self._lose(key, reason, now)
+        self._look(now)
+
+    def received(self, event: Received, now: float) -> None:
+        """Handle a message on one of the channels in :attr:`seats`."""
+        key = (event.link, event.channel)
+        part, seat = self.seats[key]
+        match event.message:
+            case Seated():
+                seat.seated = True
+                if not part.vacant and all(each.seated for each in part.seats):
+                    part.lost, part.why = None, ""
+                    self._go_on(now)
+            case Passed() as passed:
+                try:
+                    piece = seat.passed(passed, now)
+                except PeerError as error:
+                    self.out.append(Refuse(*key, error))
+                    self._shun(key, error.text, now)
+                else:
+                    self._next(part, seat, now)
+                    self._took(part, seat, piece, passed.rows, now)
+                    self._go_ahead()
+            case Vacate():
+                self._lose(key, "it released the layers", now)
+                self._look(now)
+            case Error(text=text):
+                self._shun(key, text, now)
+
+    # ------------------------------------------------------------ layer assignment
+
+    def _offers(self, now: float) -> dict[Holding, ModelOffer]:
+        """Return the compatible layer ranges offered by stages that have no seat yet."""
+        taken, found = {key[0] for key in self.seats}, {}
+        for link, up in self._links.items():
+            shunned = now < self._shunned.get(up.peer.node_id, now)
+            if link in taken or shunned or Role.STAGE not in up.peer.roles or Feature.LAYERS not in up.features:
+                continue
+            for offer in up.peer.models:
+                if offer.layers is not None and fits(self.config.own, offer, self.layout):
+                    found[Holding(link, *offer.layers)] = offer
+        return found
+
+    def _look(self, now: float) -> None:
+        """Assign vacant layers to available stages."""
+        self._shunned = {node: until for node, until in self._shunned.items() if now < until}
+        if self.layout is None:
+            self._form(self._offers(now))
+        found, free = [], list(self._offers(now))
+        for part in self.parts:
+            for gap in part.vacant:
+                found.append((part, chain(*gap, free)))
+                taken = {holding.machine for holding in found[-1][1] or ()}
+                free = [holding for holding in free if holding.machine not in taken]
+        if self.given_up and (now < self._rests or any(holdings is None for _, holdings in found)):
+            return
+        for part, holdings in found:
+            for holding in holdings or ():
+                self._seat(part, holding, now)
+
+    def _form(self, offers: dict[Holding, ModelOffer]) -> None:
+        """Fix the model's layout, if the offers cover every layer."""
+        found = chain(*self._others, list(offers))
+        if found is None:
+            return
+        whole = {holding: next(each for each in offers if covers(each, holding)) for holding in found}
+        self.layout = cut_target(self.config.own, [(holding, offers[whole[holding]]) for holding in found])
+        self.parts = [Part(first, last, lost=float("-inf")) for first, last in self.layout.parts]
+
+    def _seat(self, part: Part, holding: Holding, now: float) -> None:
+        assert self.layout is not None
+        link, first, last = holding.machine, holding.first, holding.last
+        up = self._links[link]
+        most = min(PIECE, up.peer.limits.max_payload // 2, self.config.payload // 2)
+        seat = StageSeat((link, self.open_channel(link)), _peer_name(up), first, last, most, now)
+        self.seats[seat.key] = part, seat
+        part.seats = sorted([*part.seats, seat], key=lambda each: each.first)
+        slots, context = self.layout.slots, self.layout.max_context
+        message = Seat(model=self.config.own.name, first=first, last=last, slots=slots, max_context=context)
+        self.out.append(Send(*seat.key, message))
+
+    def _shun(self, key: Key, why: str, now: float) -> None:
+        """Put a stage that refused, failed or timed out on cooldown, and look for a replacement."""
+        self._shunned[self._links[key[0]].peer.node_id] = now + SHUNNED
+        self._lose(key, why, now)
+        self._look(now)
+
+    def _let_go(self, now: float) -> None:
+        """Release all stages while the pipeline is incomplete. Another head may hold the rest and be waiting for these.
+        Each head retries after a different delay, which breaks the deadlock.
+        """
+        self._rests = now + SHUNNED * (0.5 + self._luck)
+        for key in list(self.seats):
+            self.out.append(Send(*key, Vacate()))
+            self._lose(key, "", now)
+
+    def _lose(self, key: Key, why: str, now: float) -> None:
+        """Remove a seat. ``why`` is the reason for losing the stage, or empty if it was released on purpose."""
+        part, seat = self.seats.pop(key)
+        self.losses += seat.seated and bool(why)
+        part.seats.remove(seat)
+        part.turn += 1
+        if any(each.job for each in (seat, *part.seats)):
+            part.renewed = part.turn
+        part.lost = now if part.lost is None else part.lost
+        if why:
+            them = "it" if seat.last == seat.first + 1 else "them"
+            part.why = f"{said(seat.first, seat.last)} ran on {seat.name} ({why}), and no other machine holds {them}"
+        for forward in self._forwards.values():
+            if forward.part is part:
+                forward.results = []
+        for each in part.seats:
+            each.queue.clear()
+
+    # ------------------------------------------------------------ rows
+
+    def wanted(self, job: Any, wanted: RowsWanted, now: float) -> None:
+        """Send rows that the model needs computed to the stages of their part."""
+        part = self.parts[wanted.part]
+        heard = part.told if wanted.heard is None else wanted.heard
+        self._forwards[job] = Forward(job, part, wanted.work, wanted.forward, heard)
+        self._go_on(now)
+
+    def _go_on(self, now: float) -> None:
+        """Advance each pending forward pass that has no rows in flight."""
+        for forward in list(self._forwards.values()):
+            if not forward.results:
+                self._ask(forward, now)
+
+    def _ask(self, forward: Forward, now: float) -> None:
+        """Send a pass's rows in chunks if its part is ready, unless the model must first learn of a new stage."""
+        part = forward.part
+        if part.lost is not None:
+            if self.given_up:
+                self._give(forward, RowsGiven(b"", error=self.missing))
+        elif forward.work.coordinates and (old := self._without_images(part)):
+            self._give(forward, RowsGiven(b"", error=f"the stage on {old} does not support images; upgrade it"))
+        elif forward.heard < part.renewed:
+            part.told = part.renewed
+            self._give(forward, RowsGiven(b"", renewed=True, turn=part.renewed))
+        else:
+            pieces = cut(forward.work, min([seat.most for seat in part.seats]))
+            forward.results = [None] * len(pieces)
+            queue = part.seats[0].queue
+            queue.extend([Piece(forward.results, n, work, part.turn) for n, work in enumerate(pieces)])
+            self._next(part, part.seats[0], now)
+            self._go_ahead()
+
+    def _without_images(self, part: Part) -> str:
+        """Return the name of a stage of ``part`` that cannot be sent coordinates, or an empty string."""
+        return next((seat.name for seat in part.seats if Feature.IMAGES not in self._links[seat.key[0]].features), "")
+
+    def _go_ahead(self) -> None:
+        """Unblock forward passes that need no rows back, unless the first stage is backlogged."""
+        for forward in list(self._forwards.values()):
+            if forward.results and not forward.work.wanted and not forward.part.seats[0].busy:
+                self._give(forward, RowsGiven(b""))
+
+    def _next(self, part: Part, seat: StageSeat, now: float) -> None:
+        """Send a stage its next message, if allowed. Only one message at a time is queued on the link."""
+        message = seat.next(now, back=seat is not part.seats[-1])
+        if message is not None:
+            self.out.append(Send(*seat.key, message))
+            if seat.queue:
+                self.out.append(AfterSent(seat.key[0], (GROUP, seat.key)))
+
+    def _took(self, part: Part, seat: StageSeat, piece: Piece, rows: bytes, now: float) -> None:
+        """Pass a chunk that a stage has computed to the next stage, or back to the model."""
+        work = piece.work
+        if piece.turn != part.turn:
+            return  # A stage was lost meanwhile, so the chunk will be requested again.
+        if seat is not part.seats[-1]:
+            after = part.seats[part.seats.index(seat) + 1]
+            work = replace(work, rows=rows)
+            after.queue.append(Piece(piece.of, piece.number, work, piece.turn))
+            self._next(part, after, now)
+            return
+        piece.of[piece.number] = rows
+        for forward in list(self._forwards.values()):
+            if piece.of is forward.results and None not in piece.of:
+                self._give(forward, RowsGiven(b"".join([each or b"" for each in piece.of])))
+
+    def _give(self, forward: Forward, given: RowsGiven) -> None:
+        """Resume the model's blocked forward pass with a result."""
+        del self._forwards[forward.job]
+        self.out.append(Compute(forward.job, replace(given, forward=forward.number)))
+
+    # ------------------------------------------------------------ timers
+
+    def fired(self, key: Any, now: float) -> None:
+        """Handle a :data:`GROUP` timer."""
+        if key is not None:
+            if key in self.seats:
+                self._next(*self.seats[key], now)
+            return
+        self._alarm = None
+        self._look(now)
+        for _, seat in list(self.seats.values()):
+            if seat.late is None or now < seat.late:
+                continue
+            # Keep a slow stage if there is no replacement, unless it never accepted its seat.
+            if seat.refuses(now) or chain(seat.first, seat.last, list(self._offers(now))):
+                self.out.append(Send(*seat.key, Vacate()))
+                self._shun(seat.key, "it is not responding", now)
+        self._go_on(now)
+
+    def settle(self, now: float) -> None:
+        """Give up on layers that have been missing for too long, and set the next timeout. Call it after each event."""
+        patience = self.config.patience
+        vacant = [part for part in self.parts if part.vacant]
+        if not vacant:  # Sessions wait for a stage that is still allocating memory (clause LY-7).
+            self.given_up = False
+        elif any(part.lost is not None and now >= part.lost + patience for part in vacant):
+            self.given_up = True
+            if self.seats:
+                self._let_go(now)
+            self._go_on(now)
+        times = [seat.late for _, seat in self.seats.values() if seat.late is not None]
+        times += [until for until in (*self._shunned.values(), self._rests) if until > now and not self.ready]
+        times += [part.lost + patience for part in vacant if part.lost is not None and not self.given_up]
+        if not times:
+            return
+        due = min(times)
+        if due <= now:  # A stage is overdue, but has no replacement.
+            due = now + LEAST
+        due = max(due, now + MOMENT)
+        if self._alarm is None or due < self._alarm:
+            self._alarm = due
+            self.out.append(SetTimer((GROUP, None), due))
+
+
+def _peer_name(up: LinkUp) -> str:
+    """Return a human-readable name for a link's peer."""
+    return node_id_text(up.peer.node_id)[:13] + (f" at {up.place}" if up.place else "")
+
+
+def covers(one: Holding, other: Holding) -> bool:
+    """Return whether ``other`` is a subrange of ``one`` on the same machine."""
+    return one.machine == other.machine and one.first <= other.first and other.last <= one.last

@@ -1,0 +1,53 @@
+"""State of a split model's remote layer ranges and pending forward passes, for :mod:`dsdproto.roles._pipeline_stages`.
+
+A *stage* is another machine that computes some of the layers. It is sent *rows*, one hidden state per token.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from dsdproto.policy._layer_split import gaps
+from dsdproto.roles._stage_client import StageSeat
+from dsdproto.roles.work import LayersWork
+
+
+@dataclass(slots=True, eq=False)
+class Part:
+    """A range of layers, ``first`` to ``last`` (exclusive), that remote stages compute."""
+
+    first: int
+    last: int
+    seats: list[StageSeat] = field(default_factory=list)
+    """the assigned stages, in layer order"""
+    lost: float | None = None
+    """time since which some of its layers have been unavailable; None if all are available"""
+    why: str = ""
+    """description of the last stage failure, for messages"""
+    turn: int = 0
+    """generation number, incremented whenever a stage is lost"""
+    renewed: int = 0
+    """the latest generation in which a stage lacks rows that were sent earlier"""
+    told: int = 0
+    """the latest such generation that was reported to the model"""
+
+    @property
+    def vacant(self) -> list[tuple[int, int]]:
+        """Layer ranges that are not assigned to any stage."""
+        return gaps(self.first, self.last, [(seat.first, seat.last) for seat in self.seats])
+
+
+@dataclass(slots=True, eq=False)
+class Forward:
+    """A forward pass that is waiting for a part to compute its rows."""
+
+    job: Any
+    part: Part
+    work: LayersWork
+    number: int
+    """id of the forward pass in the model's executor"""
+    heard: int
+    """the part's generation as known to the model when it made the request"""
+    results: list[bytes | None] = field(default_factory=list)
+    """result of each chunk; empty if nothing is in flight"""

@@ -1,0 +1,294 @@
+"""Followers: hot standby verifiers that keep a session's KV cache up to date (SPEC.md, clauses L-15 to L-18).
+
+This module selects followers, sends them verified tokens and handles their replies. *Abreast* means caught up::
+
+    ALONE --ASSIGN follow 1--> WARMING --FOLLOWED--> ABREAST <--FOLLOW, FOLLOWED--+
+      ^                           |                     |  '----------------------+
+      |  refused, lost            +---------------------+--- the verifier is lost, silent, full or draining:
+      +---------------------------+                          FOLLOW with the rest, then VERIFY immediately
+
+A *seat* is one verifier's state in one session: ``told`` counts the positions sent to it, ``owed`` its outstanding
+FOLLOWED replies, and ``reads`` marks the destination of a migration while it prefills.
+"""
+
+from __future__ import annotations
+
+from dsdproto.effects import LOCAL_NEAR, Send, SetTimer
+from dsdproto.errors import PeerError
+from dsdproto.policy._followers import Place
+from dsdproto.registry import ErrorCode, Feature, Role
+from dsdproto.roles.leader._context_limits import last_position, reachable_position
+from dsdproto.roles.leader._failover import (
+    ABREAST,
+    QUIET_LEAST,
+    abreast,
+    dismiss,
+    follow_up,
+    forget,
+    is_close,
+    leaves,
+    release_all,
+)
+from dsdproto.roles.leader._scheduling import is_too_busy_to_follow
+from dsdproto.roles.leader._worker_selection import (
+    answers_of,
+    assign_of,
+    check_assigned,
+    check_wishes,
+    same_target,
+    sources_of,
+)
+from dsdproto.roles.leader.links import Neighbour
+from dsdproto.roles.leader.session import EVERYTHING, Session, VerifierSeat
+from dsdproto.roles.leader.state import LeaderState, Seat, unexpected
+from dsdproto.wire.messages import Assigned, Capacity, Error, Followed, ModelOffer, Progress
+
+GATHER, GATHER_SECONDS = 16, 1.0
+"""Tokens to batch into one FOLLOW, and the maximum seconds to wait for them."""
+WHOLE = 1 << 16
+"""The value of ``busy`` in a verifier's load report that means 100% utilization."""
+ASK_AGAIN = 10.0
+"""Seconds before a verifier that had no capacity for a session may be tried again."""
+
+
+# ---------------------------------------------------------------- selecting and updating followers
+
+
+def look_after(leader: LeaderState, session: Session, now: float) -> None:
+    """Send newly verified tokens to the followers, and add a follower if one is worthwhile."""
+    wanted = _wanted(leader, session)
+    for seat in list(session.followers.values()):
+        _tell(leader, session, seat, now)
+    if len(session.followers) < wanted:
+        link = find(leader, session, now)
+        if link is not None:
+            begin(leader, session, link, now)
+    if wanted and session.verifier is not None and leaves(leader, session.verifier.key[0]):
+        _hand_over(leader, session, now)
+
+
+def _hand_over(leader: LeaderState, session: Session, now: float) -> None:
+    """Migrate a session off a draining verifier to a busy one, if no verifier has spare time to follow it."""
+    if session.moves_to is not None or abreast(session) is not None:
+        return
+    most = leader.config.following.most_busy
+    if any(_load_fraction(leader.links[link].load, False) <= most for link, _ in session.followers):
+        return
+    to = find(leader, session, now, moving=True)
+    if to is not None and leader.links[to].has(Feature.PROGRESS):
+        release_all(leader, session)
+        session.moves_to = to
+        begin(leader, session, to, now, moving=True)
+
+
+def begin(leader: LeaderState, session: Session, link: int, now: float, moving: bool = False) -> None:
+    """Make the verifier on ``link`` a follower of the session.
+
+    :param moving: the session is migrating there. On a busy verifier a follower gets too little time to catch up
+        (clause V-16), so the session is assigned at normal priority, and follows only at the moment of the switch.
+    """
+    key = (link, leader.open_channel(link))
+    sources = sources_of(session, leader.links, link)
+    seat = VerifierSeat(key, now, told=session.chain.position, told_at=now, owed=int(not moving), reads=moving)
+    session.followers[key], leader.seats[key] = seat, Seat(Role.VERIFIER, session)
+    assist = leader.links[link].has(Feature.ASSIST)
+    retention_s = session.retention_for(leader.links[link].up.features)
+    leader.out.append(Send(*key, assign_of(session, now, None if moving else 1, sources, assist, retention_s)))
+
+
+def _wanted(leader: LeaderState, session: Session) -> int:
+    """Return the number of followers that the session should have now."""
+    seat = session.verifier
+    if seat is None or not seat.ready or not session.opened or session.finish is not None:
+        return 0
+    if leaves(leader, seat.key[0]):
+        return max(session.max_followers, 1)
+    if session.moves_to is not None:
+        return len(session.followers)
+    cost = leader.links[seat.key[0]].cost
+    if not session.max_followers or cost is None:
+        return 0
+    if seat.key[0] == LOCAL_NEAR and session.ballot is None:
+        return 0  # A `solo` session fails with its leader's node, so a standby for the local verifier is useless.
+    return session.max_followers if leader.config.following.pays(cost.reading(session.chain.position)) else 0
+
+
+def find(leader: LeaderState, session: Session, now: float, moving: bool = False) -> int | None:
+    """Return the link of a verifier that could continue the session and has spare capacity, or None.
+
+    :param moving: the session is migrating there, so an existing follower is preferred.
+    """
+    assert session.verifier is not None
+    followers = [link for link, _ in session.followers]
+    links = destinations(leader, session, now)
+    if not moving:
+        links = [link for link in links if link not in followers]
+        if not leaves(leader, session.verifier.key[0]):
+            links = [link for link in links if not is_too_busy_to_follow(leader, session, link)]
+    at = leader.links[session.verifier.key[0]].up.place
+    others = [leader.links[link] for link in links]
+    places = [Place(_load_fraction(each.load, moving), together=each.up.place == at and not moving) for each in others]
+    heir = _next_leader(session)
+    for link in links:
+        if link in followers or (leader.links[link].node_id == heir and not moving):
+            return link
+    chosen = leader.config.following.choose(places, int.from_bytes(session.id[6:14], "big"))
+    return None if chosen is None else links[chosen]
+
+
+def destinations(leader: LeaderState, session: Session, now: float) -> list[int]:
+    """Return the links of the other verifiers that could continue the session."""
+    assert session.verifier is not None and session.answers is not None
+    taken = {session.verifier.key[0]} | session.failed_verifiers | session.doubted_verifiers
+    taken |= {link for link, at in session.full_verifiers.items() if now < at + ASK_AGAIN}
+    here = session.verifier.max_context
+    # Any verifier is better than one that is about to leave.
+    needed = 0 if leaves(leader, session.verifier.key[0]) else min(here, last_position(session))
+    links = []
+    for link, each in leader.verifiers.items():
+        if link in taken or not each.has(Feature.FOLLOWERS):
+            continue
+        if each.leaves or (each.load is not None and not each.load.room):
+            continue
+        offers = [o for o in each.offers(Role.VERIFIER) if o.max_context > session.chain.position + ABREAST]
+        offers = [o for o in offers if reachable_position(session, o.max_context, here) >= needed]
+        if any(same_target(session.answers, answers_of(offer)) and _applies(session, each, offer) for offer in offers):
+            links.append(link)
+    return links
+
+
+def _applies(session: Session, neighbour: Neighbour, offer: ModelOffer) -> bool:
+    try:
+        check_wishes(session, neighbour, offer)
+    except PeerError:
+        return False
+    return True
+
+
+def _load_fraction(load: Capacity | None, moving: bool) -> float:
+    """Return a verifier's load as a fraction. For a follower, which gets only idle time, this is the utilization. For a
+    migration it is based on the session slots in use, because active sessions share each forward pass.
+    """
+    if load is None:
+        return 0.0
+    return load.sessions / (2 * (load.sessions + load.room)) if moving else (load.busy or 0) / WHOLE
+
+
+def _next_leader(session: Session) -> bytes | None:
+    """Return the node id of the next leader if this one fails (clause Q-41). A follower on that node also has the KV
+    cache ready after a takeover (clause V-12).
+    """
+    if session.ballot is None:
+        return None
+    members = tuple(session.ballot.members)
+    return members[(session.view + 1) % len(members)]
+
+
+def _tell(leader: LeaderState, session: Session, seat: VerifierSeat, now: float) -> None:
+    """Send the tokens verified since the last FOLLOW, if they are worth a forward pass (clause L-15)."""
+    missing = session.chain.position - seat.told
+    if not seat.ready or seat.owed or seat.reads or not missing:
+        return
+    verifier = session.verifier
+    moving = verifier is not None and (leaves(leader, verifier.key[0]) or session.moves_to == seat.key[0])
+    if missing < GATHER and now < seat.told_at + GATHER_SECONDS and not moving:
+        return
+    if moving and is_close(session, seat):
+        return  # The session switches to this follower after the round, so it must be idle by then.
+    if session.chain.position >= seat.max_context:
+        dismiss(leader, session, seat)
+        return
+    leader.out.append(follow_up(session, seat))
+    seat.owed, seat.told_at = 1, now
+
+
+# ---------------------------------------------------------------- messages from followers
+
+
+def from_follower(leader: LeaderState, session: Session, seat: VerifierSeat, message: object, now: float) -> None:
+    """Handle a message from a follower. Raises PeerError for a protocol violation."""
+    match message:
+        case Assigned() if not seat.ready:
+            check_assigned(session, message)
+            seat.take(message)
+            seat.told_at = now
+        case Followed() if seat.owed and message.position <= seat.told:
+            seat.owed -= 1
+            seat.computed = message.position
+            if not seat.step:  # the answer to ASSIGN
+                leader.followed += 1
+                leader.followed_after += now - seat.since
+            if message.differs is not None:
+                _contradicted(leader, session, seat, message.differs)
+            elif abreast(session) is seat:  # With a standby ready, the verifier gets a shorter timeout.
+                leader.out.append(SetTimer(("answer", session.id), now + QUIET_LEAST))
+            look_after(leader, session, now)
+            if session.moves_to is not None or (session.verifier and leaves(leader, session.verifier.key[0])):
+                leader.mark_due(session)
+        case Progress():
+            if seat.reads and message.place:  # The destination has queued the session after all.
+                session.full_verifiers[seat.key[0]] = now
+                dismiss(leader, session, seat)
+            elif seat.reads:
+                seat.computed = message.computed
+        case Error():
+            gone(leader, session, seat, message.code, now)
+            leader.note(f"a follower left: {message.text}", session.id)
+        case _:
+            raise unexpected(message, "V-1", "a follower")
+
+
+def _contradicted(leader: LeaderState, session: Session, seat: VerifierSeat, at: int) -> None:
+    """Warn that two verifiers with the same numeric profile disagree, and release the follower (clause L-18)."""
+    assert session.answers is not None
+    seats = [each for each in (session.verifier, seat) if each is not None]
+    names = [leader.links[each.key[0]].node_id.hex()[:8] for each in seats]
+    text = (
+        f"{' and '.join(names)} compute different tokens at position {at}; both claim to run "
+        f"{session.answers.model!r} with the same numeric profile, so one of them is faulty"
+    )
+    leader.note(text, session.id)
+    session.doubted_verifiers.add(seat.key[0])
+    dismiss(leader, session, seat)
+
+
+def gone(leader: LeaderState, session: Session, seat: VerifierSeat, code: int | None, now: float) -> None:
+    """Remove a follower whose channel has ended. ``code`` is the error code, if there was one."""
+    forget(leader, session, seat)
+    if code is not None:
+        failed(session, seat, code, now)
+
+
+def failed(session: Session, seat: VerifierSeat, code: int, now: float) -> None:
+    """Record a verifier's error, and whether the session may retry that verifier later (clause L-9)."""
+    link, follows = seat.key[0], seat.followed or seat.told != EVERYTHING
+    if code == ErrorCode.OVERLOADED and follows:
+        session.full_verifiers[link] = now
+    elif code == ErrorCode.PREFIX_UNKNOWN and link not in session.astray_verifiers:
+        session.astray_verifiers.add(link)
+        session.full_verifiers[link] = now
+    else:
+        session.failed_verifiers.add(link)
+
+
+def load_told(leader: LeaderState, link: int, load: Capacity, now: float) -> None:
+    """Handle a verifier's CAPACITY message, which reports its load or that it is draining (clause C-15)."""
+    neighbour = leader.links.get(link)
+    if neighbour is None or load.role != Role.VERIFIER:
+        return
+    arriving = sum([session.moves_to == link for session in leader.sessions.values()])
+    neighbour.load = load
+    own = len(neighbour.served) + arriving + (link in leader.probes and not neighbour.has(Feature.PROBES))
+    neighbour.foreign_sessions = max(load.sessions - own, 0)
+    here = [(key, seat.session) for key, seat in leader.seats_at(link) if key in seat.session.followers]
+    if load.leaving_ms is None:  # A migrating session expects its destination to be busy.
+        here = [(key, session) for key, session in here if session.moves_to != link]
+    busy = (load.busy or 0) > WHOLE * leader.config.following.most_busy
+    if busy and load.leaving_ms is None:  # Release one at a time, starting with the shortest prefill.
+        here = sorted(here, key=lambda each: each[1].chain.position)[:1]
+    if busy or load.leaving_ms is not None:
+        for key, session in here:
+            dismiss(leader, session, session.followers[key])
+    if load.leaving_ms is not None:
+        for session in leader.served_at(link):
+            look_after(leader, session, now)

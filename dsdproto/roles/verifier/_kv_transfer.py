@@ -1,0 +1,430 @@
+"""KV cache transfers between verifiers, which the protocol calls the *state plane* (SPEC.md, 14.4 to 14.6).
+
+The *taker* downloads blocks of a prefix, last block first, from a *holder* that has computed them::
+
+    taker:   ASSIGN, sources --> DIALING --LinkUp--> ASKING --HELD--> TAKING --prefill reaches the blocks--> (none)
+                                    |                  |                 |
+                                    +------------------+-----------------+--- fails: the next source, or none
+    holder:  FETCH --> digests --> HELD --> PART ... --> DONE
+
+Nothing blocks on a transfer. The taker prefills from the start of the prefix in the meantime, until it meets the
+downloaded blocks. It requests blocks by content-derived name, in batches (*portions*) with one channel each. HELD lists
+the digests of those that the holder has, PART carries their bytes, and GRANT extends the flow control window.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Protocol
+
+from dsdproto.effects import AfterSent, CloseLink, Key, LinkUp, Reach, Received, Refuse, Send, SetTimer, Speaker
+from dsdproto.errors import PeerError
+from dsdproto.policy.transfer import Transferring
+from dsdproto.prefix import PrefixChain
+from dsdproto.registry import DIGEST_BYTES, NODE_ID_BYTES, STATE_BLOCK, ErrorCode
+from dsdproto.roles.work import ExportItem
+from dsdproto.state._receiver import Portion, Taker
+from dsdproto.state._sender import IDLE, Holder
+from dsdproto.state._sender import MOST as MAX_TRANSFERS
+from dsdproto.state.names import Form, block_names
+from dsdproto.wire.messages import Done, Error, Fetch, Grant, Held, Part
+
+SENT = "state sent"
+"""Timer: the data queued for a transfer has been sent."""
+LATE = "state late"
+"""Timer: check for uploads whose taker has timed out."""
+SHUNNED = 600.0
+"""Cooldown in seconds for a holder that sent invalid state (clauses ST-7 and ST-10)."""
+SHARE = 4
+"""While sessions are active, uploads get 1/SHARE of the verifier's time (clause ST-5)."""
+SAVED, STEP = 0.05, 0.001
+"""Maximum time budget that uploads can accumulate, and the minimum worth waking up for, in seconds."""
+TURN = "state turn"
+"""Timer: uploads have time budget again."""
+
+
+class Computing(Protocol):
+    """The view of a verifier's session that transfers need."""
+
+    key: Key
+    chain: PrefixChain
+    cached: int
+
+    @property
+    def scope(self) -> bytes: ...
+
+    @property
+    def covered(self) -> int: ...
+
+    @property
+    def inputs(self) -> tuple[int, ...]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Prefix:
+    """A token prefix whose KV state the model holds under ``key``."""
+
+    key: Key
+    scope: bytes
+    """the cache domain or session that may access it (clause ST-14)"""
+    tokens: tuple[int, ...]
+
+
+@dataclass(slots=True)
+class _Download:
+    """A download of one session's KV state."""
+
+    key: Key
+    taker: Taker
+    sources: list[bytes]
+    """node ids of the sources not tried yet"""
+    node: bytes = b""
+    """node id of the current source"""
+    since: float | None = None
+    """when the first blocks were announced"""
+    front: int = 0
+    """positions prefilled locally at that time"""
+    received: int = 0
+    """bytes received since that time"""
+    senders: set[bytes] = field(default_factory=set)
+    portions: dict[Key, Portion] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class StateCounters:
+    """Counters for status output and benchmarks."""
+
+    adopted: int = 0
+    """positions downloaded instead of computed"""
+    given: int = 0
+    """bytes uploaded"""
+    refused: int = 0
+    """number of times that downloaded state was invalid"""
+
+
+@dataclass(slots=True)
+class Exchange(Speaker):
+    """One verifier's uploads and downloads of KV state. The verifier collects the effects from ``out``."""
+
+    form: Form | None
+    """format of the target's KV state; None disables transfers"""
+    policy: Transferring = field(default_factory=Transferring)
+    counters: StateCounters = field(default_factory=StateCounters)
+    links: dict[int, LinkUp] = field(default_factory=dict)
+    holder: Holder = field(default_factory=Holder)
+    shunned: dict[bytes, float] = field(default_factory=dict)
+    """end of the cooldown, by node id"""
+    _items: dict[Key, dict[bytes, ExportItem]] = field(default_factory=dict)
+    """for each upload, the requested blocks that the model may have, by name"""
+    _sending: set[Key] = field(default_factory=set)
+    """uploads whose queued bytes have not been sent yet"""
+    _asked: Key | None = None
+    """the upload for which the model is exporting a block"""
+    _may: float = 0.0
+    """remaining time budget for uploads while sessions are active, in seconds"""
+    _seen: float = 0.0
+    """time at which the budget was last updated"""
+    _takings: dict[Key, _Download] = field(default_factory=dict)
+    """downloads by session"""
+    _portions: dict[Key, _Download] = field(default_factory=dict)
+    """downloads by channel"""
+    _numbers: dict[int, int] = field(default_factory=dict)
+    """next channel, by link that this side dialed"""
+    _reaching: set[bytes] = field(default_factory=set)
+    """node ids of holders that are being dialed"""
+
+    # ------------------------------------------------------------ events
+
+    def up(self, event: LinkUp, now: float) -> None:
+        """Handle a new state plane connection."""
+        self.links[event.link] = event
+        if event.dialer:
+            self._reaching.discard(event.peer.node_id)
+            self._numbers[event.link] = 1
+            for taking in [each for each in self._takings.values() if each.node == event.peer.node_id]:
+                if not taking.portions:
+                    self._ask(taking, event.link)
+            self._tidy()  # The session that needed the connection may have ended.
+
+    def down(self, link: int, now: float) -> None:
+        """Handle a lost connection: abort its uploads, and move its downloads to the next source."""
+        self.links.pop(link, None)
+        self._numbers.pop(link, None)
+        for key in [key for key in self.holder.transfers if key[0] == link]:
+            self._forget(key)
+        for taking in list(self._takings.values()):
+            if any(key[0] == link for key in taking.portions):
+                self._next_source(taking, now)
+
+    def unreached(self, node: bytes, now: float) -> None:
+        """Handle a holder that has no known address or could not be reached."""
+        self._reaching.discard(node)
+        for taking in [each for each in self._takings.values() if each.node == node and not each.portions]:
+            self._next_source(taking, now)
+
+    def _check_share(self, link: int) -> None:
+        """Raise PeerError if one peer would use all upload slots, leaving none for others (clause ST-5)."""
+        taker = self.links[link].peer.node_id
+        if sum([self.links[each].peer.node_id == taker for each, _ in self.holder.transfers]) >= MAX_TRANSFERS - 1:
+            raise PeerError(ErrorCode.OVERLOADED, "ST-5", "the requester has too many KV cache transfers in progress")
+
+    def received(self, event: Received, prefixes: Iterable[Prefix], now: float) -> None:
+        """Handle a message. ``prefixes``: all that the model has computed. Errors become Refuse effects."""
+        key, message = (event.link, event.channel), event.message
+        try:
+            match message:
+                case Fetch():
+                    self._check_share(event.link)
+                    self.holder.fetch(key, message, now)
+                    self._items[key] = self._find(message, prefixes)
+                    self.out.append(SetTimer(LATE, now + IDLE))
+                case Grant() if key in self.holder.transfers:
+                    self.holder.grant(key, message, now)
+                    self._send(key)
+                case Held() | Part() if key in self._portions:
+                    self._take(key, message, now)
+                case Done() | Error():
+                    self._forget(key)
+                    self._lose(key, now)
+        except PeerError as error:
+            self._forget(key)
+            self.out.append(Refuse(*key, error))
+            if key in self._portions:
+                self._shun((self._portions[key].node,), now)
+                self._lose(key, now)
+
+    def fired(self, key: object, now: float) -> None:
+        """Handle a state plane timer."""
+        if key == LATE:
+            for late in self.holder.late(now):
+                self._end(late)
+            if self.holder.transfers:
+                self.out.append(SetTimer(LATE, now + IDLE))
+        elif isinstance(key, tuple) and key[0] == SENT:
+            self._sending.discard(key[1])
+            self._send(key[1])
+
+    # ------------------------------------------------------------ uploads
+
+    def _find(self, message: Fetch, prefixes: Iterable[Prefix]) -> dict[bytes, ExportItem]:
+        """Return where the model holds each requested block, by block name (clause ST-9)."""
+        names, found = message.names, dict[bytes, ExportItem]()
+        if self.form is None:
+            return found
+        wanted = {names[at : at + DIGEST_BYTES] for at in range(0, len(names), DIGEST_BYTES)}
+        for prefix in prefixes:
+            for number, name in enumerate(block_names(self.form, prefix.scope, prefix.tokens)):
+                if name in wanted:
+                    end = STATE_BLOCK * (number + 1)
+                    found[name] = ExportItem(prefix.key, prefix.tokens[:end])
+        return found
+
+    def next_export(self, now: float, busy: bool) -> ExportItem | None:
+        """Return the next block for the model to export, if the budget allows. ``busy``: sessions are active."""
+        self._may, self._seen = min(SAVED, self._may + (now - self._seen) / SHARE), now
+        if self._asked is not None:
+            return None
+        if busy and self._may <= 0:
+            self.out.append(SetTimer(TURN, now + SHARE * (STEP - self._may)))
+            return None
+        while (wanted := self.holder.next()) is not None:
+            key, name = wanted
+            item, transfer = self._items[key].get(name), self.holder.transfers[key]
+            if item is not None:
+                self._asked = key
+                return item if transfer.announced else replace(item, digest=True)
+            if transfer.announced:
+                self._end(key)
+            else:
+                self._say(key, transfer.digest(None))
+        return None
+
+    def exported(self, found: tuple[bytes, bytes] | None, took: float) -> None:
+        """Handle an export result: a block and its digest, or None if the model does not have the block."""
+        key, self._asked, self._may = self._asked, None, max(-SAVED, self._may - took)
+        transfer = self.holder.transfers.get(key) if key is not None else None
+        if key is None or transfer is None:
+            return
+        if not transfer.announced:
+            data, digest = found or (b"", None)
+            self._say(key, transfer.digest(digest, data))
+        elif found is None:
+            self._end(key)
+        else:
+            transfer.block(found[0])
+            self._send(key)
+
+    def _say(self, key: Key, held: Held | None) -> None:
+        if held is not None:
+            self.out.append(Send(*key, held))
+            self._send(key)
+
+    def _send(self, key: Key) -> None:
+        """Queue the next data of an upload, unless the previous data is still being sent."""
+        transfer = self.holder.transfers.get(key)
+        if transfer is None or key in self._sending:
+            return
+        before = transfer.sent
+        parts = [Send(*key, part) for part in transfer.parts()]
+        self.counters.given += transfer.sent - before
+        if parts:
+            self._sending.add(key)
+            self.out += [*parts, AfterSent(key[0], (SENT, key))]
+
+    def _end(self, key: Key) -> None:
+        self._forget(key)
+        self.out.append(Send(*key, Done()))
+
+    def _forget(self, key: Key) -> None:
+        self.holder.transfers.pop(key, None)
+        self._items.pop(key, None)
+        self._sending.discard(key)
+
+    # ------------------------------------------------------------ downloads
+
+    def begin(self, session: Computing, sources: bytes, now: float) -> None:
+        """Start downloading a new session's KV state from ``sources``, if that is worthwhile."""
+        tokens = session.inputs[:-1]  # the last position belongs to the next score
+        if self.form is None or not self.policy.pays(len(tokens) - session.covered):
+            return
+        names = block_names(self.form, session.scope, tokens)
+        nodes = [sources[at : at + NODE_ID_BYTES] for at in range(0, len(sources), NODE_ID_BYTES)]
+        size = self.form.block_bytes
+        others = size * sum(map(self.wants, self._takings))
+        most = self.policy.blocks(len(names), size, others)
+        if not most:
+            return
+        taking = _Download(session.key, Taker(names, size, most, session.covered // STATE_BLOCK), nodes)
+        self._takings[session.key] = taking
+        self._next_source(taking, now)
+
+    def wants(self, key: Key) -> int:
+        """Return the number of blocks that a session's download holds or still expects."""
+        return self._takings[key].taker.wants if key in self._takings else 0
+
+    def _next_source(self, taking: _Download, now: float) -> None:
+        """Continue with the next source. If none is left, the blocks already received are still used."""
+        self._hang_up(taking)
+        taking.taker.again()
+        taking.node, taking.since, taking.received = b"", None, 0
+        while taking.sources:
+            node = taking.sources.pop(0)
+            if self.shunned.get(node, now) > now:
+                continue
+            taking.node = node
+            link = next((link for link in self._numbers if self.links[link].peer.node_id == node), None)
+            if link is not None:
+                self._ask(taking, link)
+            elif node not in self._reaching:  # one connection for all (clause ST-13)
+                self._reaching.add(node)
+                self.out.append(Reach(node))
+            return
+        taking.taker.no_more()
+        if not taking.taker.blocks:
+            self._takings.pop(taking.key, None)
+        self._tidy()
+
+    def _lose(self, channel: Key, now: float) -> None:
+        """Handle a download channel that ended before all of its blocks arrived."""
+        taking = self._portions.pop(channel, None)
+        if taking is not None:
+            del taking.portions[channel]
+            self._next_source(taking, now)
+
+    def _ask(self, taking: _Download, link: int) -> None:
+        """Ask for the next portion, if anything is missing."""
+        portion = taking.taker.next()
+        if portion is None:
+            return
+        key = (link, self._numbers[link])
+        self._numbers[link] += 2
+        taking.portions[key], self._portions[key] = portion, taking
+        self.out.append(Send(*key, portion.ask()))
+
+    def _take(self, key: Key, message: Held | Part, now: float) -> None:
+        taking = self._portions[key]
+        portion = taking.portions[key]
+        if isinstance(message, Held):
+            portion.held(message)
+            taking.taker.lacks(portion)
+            if portion.due:
+                taking.since = taking.since or now
+        else:
+            taking.received += len(message.data)
+            for number, block in portion.part(message):
+                taking.taker.blocks[number] = block
+                taking.senders.add(taking.node)
+            grant = portion.grant()
+            if grant is not None:
+                self.out.append(Send(*key, grant))
+        assert portion.due is not None
+        if 2 * len(portion.due) <= len(portion.numbers) and len(taking.portions) < 2:
+            self._ask(taking, key[0])
+        if not portion.due:
+            del taking.portions[key], self._portions[key]
+            self.out.append(Send(*key, Done()))
+            if not taking.portions:
+                self._next_source(taking, now)
+
+    def meet(self, session: Computing, now: float) -> tuple[int, Sequence[bytes]]:
+        """Return the start position and the downloaded blocks that continue the session's computed prefix. If there are
+        none, the prefill continues. A download that is too slow is aborted here.
+        """
+        taking = self._takings.get(session.key)
+        if taking is None:
+            return 0, ()
+        number = session.cached // STATE_BLOCK
+        blocks = taking.taker.meet(number)
+        computed, fetched = session.cached - taking.front, STATE_BLOCK * taking.received // taking.taker.size
+        if taking.since is None:
+            taking.front = session.cached
+        elif self.policy.too_slow(fetched, computed, now - taking.since):
+            taking.sources.clear()
+            self._next_source(taking, now)
+        return STATE_BLOCK * number, blocks
+
+    def computed(self, session: Computing) -> None:
+        """End the session's download if the computed prefix now covers all of its blocks."""
+        taking = self._takings.get(session.key)
+        if taking is not None and session.cached >= STATE_BLOCK * len(taking.taker.names):
+            self.drop(session.key)
+
+    def adopted(self, session: Computing, before: int, differs: bool, now: float) -> None:
+        """Record an import after position ``before``. ``differs``: the model rejected the blocks as incorrect."""
+        taking = self._takings.get(session.key)
+        if differs and taking is not None:
+            self._shun(taking.senders, now)
+            taking.taker.blocks.clear()
+            taking.senders.clear()
+            self._next_source(taking, now)
+        else:
+            self.counters.adopted += session.cached - before
+
+    def drop(self, key: Key) -> None:
+        """End the download of a session that has ended or needs no more state."""
+        taking = self._takings.pop(key, None)
+        if taking is not None:
+            self._hang_up(taking)
+            self._tidy()
+
+    def _tidy(self) -> None:
+        """Close connections to holders that no download is using."""
+        asked = {taking.node for taking in self._takings.values()}
+        for link in [link for link in self._numbers if self.links[link].peer.node_id not in asked]:
+            del self._numbers[link]
+            self.out.append(CloseLink(link, "no more state is needed"))
+
+    def _hang_up(self, taking: _Download) -> None:
+        for key in taking.portions:
+            del self._portions[key]
+            self.out.append(Send(*key, Done()))
+        taking.portions.clear()
+
+    def _shun(self, nodes: Iterable[bytes], now: float) -> None:
+        """Put nodes that sent invalid state on cooldown."""
+        self.counters.refused += 1
+        self.shunned = {node: until for node, until in self.shunned.items() if now < until}
+        for node in nodes:
+            self.shunned[node] = now + SHUNNED
+

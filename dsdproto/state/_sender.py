@@ -1,0 +1,143 @@
+"""Sending side (*holder*) of a KV cache transfer: list the available blocks, then send them (SPEC.md, ST-4, ST-5).
+
+Digests are sent first, so that the receiver (*taker*) knows what to expect. The first blocks stay buffered. The others
+are exported from the model again when they are due. If one was evicted by then, the transfer ends, and the taker
+computes the rest. The taker controls the flow by granting bytes.
+
+::
+
+    FETCH --> digests of all names --> HELD --> block after block, as granted --> waits --> DONE, from either side
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+
+from dsdproto.effects import Key
+from dsdproto.errors import PeerError
+from dsdproto.registry import DIGEST_BYTES, MAX_PART, ErrorCode
+from dsdproto.state._receiver import ABSENT
+from dsdproto.wire.messages import Fetch, Grant, Held, Part
+
+MOST = 8
+"""Maximum concurrent transfers. Each download uses two."""
+PIECE = 1 << 18
+"""Maximum bytes that one transfer queues on a link at a time."""
+AHEAD = 2
+"""Blocks that a transfer holds in memory while sending: the current one and the next."""
+KEPT = 16 << 20
+"""Maximum bytes of blocks that a transfer buffers between computing their digests and sending them."""
+IDLE = 10.0
+"""Seconds without a message from the taker after which a transfer ends."""
+
+
+@dataclass(slots=True)
+class Transfer:
+    """State of the upload for one FETCH."""
+
+    names: tuple[bytes, ...]
+    until: int
+    """flow control limit: total bytes that the taker has granted"""
+    heard: float
+    """time of the taker's last message"""
+    digests: list[bytes] = field(default_factory=list)
+    """digests computed so far, in the order of ``names``"""
+    sent: int = 0
+    _next: int = 0
+    """index in ``names`` of the next block to send"""
+    _blocks: deque[memoryview] = field(default_factory=deque)
+    """blocks queued for sending; the first may be partly sent"""
+    _kept: dict[int, bytes] = field(default_factory=dict)
+    """buffered blocks, by index in ``names``"""
+
+    @property
+    def announced(self) -> bool:
+        """Whether all digests are known, so that HELD has been or can be sent."""
+        return len(self.digests) == len(self.names)
+
+    def wanted(self) -> bytes | None:
+        """Return the name of the block to export from the model next, if any."""
+        if not self.announced:
+            return self.names[len(self.digests)]
+        self._fill()
+        ahead = sum([len(block) for block in self._blocks])
+        enough = len(self._blocks) >= AHEAD or self.sent + ahead >= self.until
+        if enough or self._next == len(self.names) or self._next in self._kept:
+            return None
+        return self.names[self._next]
+
+    def _fill(self) -> None:
+        """Queue buffered blocks and skip absent ones, up to the next block that needs an export."""
+        while self._next < len(self.names):
+            if self._next in self._kept and len(self._blocks) < AHEAD:
+                self.block(self._kept.pop(self._next))
+            elif self.digests[self._next] == ABSENT:
+                self._next += 1
+            else:
+                return
+
+    def digest(self, digest: bytes | None, data: bytes = b"") -> Held | None:
+        """Record the digest of the :meth:`wanted` block, or None if it is absent. Return HELD after the last one.
+
+        :param data: the block itself, which may be buffered to avoid a second export.
+        """
+        if digest and data and sum(map(len, self._kept.values())) + len(data) <= KEPT:
+            self._kept[len(self.digests)] = data
+        self.digests.append(digest or ABSENT)
+        return Held(digests=b"".join(self.digests)) if self.announced else None
+
+    def block(self, data: bytes) -> None:
+        """Queue the :meth:`wanted` block for sending. Call it only after the digests were announced."""
+        self._next += 1
+        self._blocks.append(memoryview(data))
+
+    def parts(self, most: int = PIECE) -> Iterator[Part]:
+        """Yield PART messages for the queued bytes, up to the granted offset and at most ``most`` bytes."""
+        if self.announced:
+            self._fill()
+        while self._blocks and most > 0 and self.sent < self.until:
+            data = self._blocks[0][: min(MAX_PART, most, self.until - self.sent)]
+            self._blocks[0] = self._blocks[0][len(data) :]
+            if not self._blocks[0]:
+                self._blocks.popleft()
+            yield Part(offset=self.sent, data=bytes(data))
+            self.sent += len(data)
+            most -= len(data)
+
+
+@dataclass(slots=True)
+class Holder:
+    """All of a verifier's uploads."""
+
+    transfers: dict[Key, Transfer] = field(default_factory=dict)
+
+    def fetch(self, key: Key, message: Fetch, now: float) -> None:
+        """Begin a transfer. Raises PeerError when there are too many."""
+        if len(self.transfers) >= MOST:
+            raise PeerError(ErrorCode.OVERLOADED, "ST-5", f"the limit of {MOST} concurrent state transfers is reached")
+        names = message.names
+        split = tuple([names[at : at + DIGEST_BYTES] for at in range(0, len(names), DIGEST_BYTES)])
+        self.transfers[key] = Transfer(split, message.until, now)
+
+    def grant(self, key: Key, message: Grant, now: float) -> None:
+        """Raise a transfer's flow control limit. Raises PeerError if the new limit is lower."""
+        transfer = self.transfers[key]
+        if message.until < transfer.until:
+            text = f"a KV transfer's byte limit must not decrease: {message.until} bytes granted after {transfer.until}"
+            raise PeerError(ErrorCode.STATE_INVALID, "ST-4", text)
+        transfer.until, transfer.heard = message.until, now
+
+    def next(self, without: Collection[Key] = ()) -> tuple[Key, bytes] | None:
+        """Return the next transfer in round-robin order that needs a block exported, and the block's name."""
+        for key, transfer in self.transfers.items():
+            name = None if key in without else transfer.wanted()
+            if name is not None:
+                self.transfers[key] = self.transfers.pop(key)  # Move it to the back.
+                return key, name
+        return None
+
+    def late(self, now: float) -> list[Key]:
+        """Return the transfers that have nothing left to export and whose taker has timed out."""
+        return [key for key, each in self.transfers.items() if now >= each.heard + IDLE and each.wanted() is None]

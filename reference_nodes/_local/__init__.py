@@ -1,0 +1,1 @@
+"""Local I/O: terminal output, text files, file locks and the PID file."""

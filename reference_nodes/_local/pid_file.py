@@ -1,0 +1,94 @@
+"""A locked PID file in a node's identity directory, through which other commands find and drain the running node."""
+
+from __future__ import annotations
+
+import logging
+import os
+import platform
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from dsdpsystem._files import LOCKED_BYTES
+from dsdpsystem._processes import place as place
+from reference_nodes._local import locks
+from reference_nodes.errors import NodeError
+
+log = logging.getLogger("dsdp.node")
+
+NAME = "node.pid"
+PLACE = "node.place"
+"""File next to the PID file that records the PID namespace and the machine's name."""
+REQUEST = "node.drain"
+"""File whose presence asks the node to drain. The node deletes it on seeing it."""
+REQUEST_EVERY = 0.25
+"""Seconds between checks for the drain request file."""
+
+
+class Elsewhere(NodeError):
+    """The node runs in another container or on another machine, so its process ID is not valid here."""
+
+    code = "runs-elsewhere"
+
+
+@contextmanager
+def announced(directory: Path) -> Iterator[bool]:
+    """Hold the PID file during the block. Yields False, and changes nothing, if another process holds it."""
+    with ExitStack() as stack:
+        try:
+            file = stack.enter_context(open(directory / NAME, "a+b", buffering=0))
+            free = locks.take(file)
+        except OSError as error:
+            log.warning("`dsdp drain` will not find this node: cannot write in %s: %s", directory, error.strerror)
+            free = False
+        except locks.NoLocks as error:
+            log.info("`dsdp drain` will not find this node: %s", error.text)
+            free = False
+        if free:
+            take_request(directory)  # It was meant for an earlier node.
+            file.truncate(0)
+            try:
+                (directory / PLACE).write_text(f"{place()}\n{platform.node()}\n", "utf-8")
+                file.write(b" " * LOCKED_BYTES + str(os.getpid()).encode())
+            except OSError as error:
+                log.warning("`dsdp drain` will not find this node: cannot write in %s: %s", directory, error.strerror)
+        yield free
+
+
+def process_of(directory: Path) -> int | None:
+    """Return the ID of the process that runs this identity's node, or None if none appears to be running.
+
+    Raises :class:`Elsewhere` if the node runs in another container or on another machine.
+    """
+    try:
+        with open(directory / NAME, "rb") as file:
+            if locks.take(file, shared=True):
+                return None
+            file.seek(LOCKED_BYTES)
+            process = int(file.read())
+    except (OSError, ValueError, locks.NoLocks):
+        return None
+    try:
+        where, machine = (directory / PLACE).read_text("utf-8").splitlines()
+    except (OSError, ValueError):  # earlier versions do not write this file
+        return process
+    if where != place():
+        raise Elsewhere(
+            f"the node runs in another container or on another machine ({machine}).", "Run the same command there."
+        )
+    return process
+
+
+def ask_to_drain(directory: Path) -> None:
+    """Create the drain request file. Raises OSError."""
+    with suppress(FileExistsError):
+        (directory / REQUEST).touch(exist_ok=False)
+
+
+def take_request(directory: Path) -> bool:
+    """Consume the drain request, and return whether there was one. Only one of several concurrent callers gets it."""
+    try:
+        (directory / REQUEST).unlink()
+    except OSError:
+        return False
+    return True

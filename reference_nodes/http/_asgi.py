@@ -1,0 +1,143 @@
+"""Low-level ASGI helpers: size-limited request bodies, response sending and disconnect detection."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any
+
+import trio
+from starlette.requests import Request as Http
+from starlette.responses import JSONResponse, Response
+from starlette.types import Message, Receive, Send
+
+from reference_nodes.http._body_budget import SCOPE_KEY, SMALL_BODY, Reservation
+from reference_nodes.http._errors import ApiError
+
+MAX_BODY = 4 << 20
+"""Maximum bytes in a request body, not counting images."""
+MAX_BODY_WITH_IMAGES = 32 << 20
+BODY_SECONDS = 30.0
+"""Seconds to wait for the next chunk of a request body."""
+EVENTS = b"text/event-stream; charset=utf-8"
+STAND_IN = secrets.token_hex(16)
+"""Random placeholder used during JSON serialization. It is never sent, so no text contains it."""
+
+
+class ClientGone(Exception):
+    """The client disconnected before sending the whole request."""
+
+
+class Sender:
+    """An ASGI ``send`` that knows whether the response has begun."""
+
+    def __init__(self, send: Send) -> None:
+        self._send = send
+        self.begun = False
+        self.headers: list[tuple[bytes, bytes]] = []
+        """Extra headers to add to the response."""
+
+    async def __call__(self, message: Message) -> None:
+        if message["type"] == "http.response.start":
+            message = {**message, "headers": [*message.get("headers", ()), *self.headers]}
+        self.begun = True
+        await self._send(message)
+
+    async def whole(self, document: dict[str, Any]) -> None:
+        """Send a complete JSON response."""
+        response = Response(compact(document), media_type="application/json")
+        await self({"type": "http.response.start", "status": 200, "headers": response.raw_headers})
+        await self.end(bytes(response.body))
+
+    async def begin_events(self, *first: bytes, kind: bytes = EVENTS) -> None:
+        """Start a stream of server-sent events, or of content type ``kind``, and send the ``first`` events."""
+        headers = [
+            (b"content-type", kind),
+            (b"cache-control", b"no-store"),
+            (b"x-accel-buffering", b"no"),  # otherwise nginx buffers the stream
+        ]
+        await self({"type": "http.response.start", "status": 200, "headers": headers})
+        if first:
+            await self.more(*first)
+
+    async def more(self, *parts: bytes) -> None:
+        await self({"type": "http.response.body", "body": b"".join(parts), "more_body": True})
+
+    async def end(self, *parts: bytes) -> None:
+        await self({"type": "http.response.body", "body": b"".join(parts), "more_body": False})
+
+
+@dataclass(frozen=True, slots=True)
+class Verbatim:
+    """Valid JSON that :func:`compact` writes as it is."""
+
+    text: str
+
+
+def compact(document: dict[str, Any]) -> bytes:
+    """Return single-line JSON. Lone surrogates, which a request may contain, are written as escapes."""
+    texts: list[str] = []
+
+    def stand_in(value: Verbatim) -> str:
+        texts.append(value.text.replace("\n", " ").replace("\r", " "))
+        return STAND_IN
+
+    written = json.dumps(document, ensure_ascii=False, separators=(",", ":"), default=stand_in)
+    if texts:
+        written = "".join(piece + text for piece, text in zip(written.split(f'"{STAND_IN}"'), [*texts, ""]))
+    return written.encode("utf-8", "backslashreplace")
+
+
+def answer_to(error: ApiError, document: dict[str, Any] | None = None) -> Response:
+    """Return an error response. ``document`` overrides the OpenAI-format body."""
+    return JSONResponse(document or error.document, error.status, error.headers)
+
+
+async def while_connected(receive: Receive, work: Callable[[], Awaitable[None]]) -> None:
+    """Run ``work`` until it is done or the client has gone. The request's body must have been read."""
+
+    async def watch() -> None:
+        while (await receive())["type"] != "http.disconnect":
+            continue
+        nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch)
+        await work()
+        nursery.cancel_scope.cancel()
+
+
+async def read_body(http: Http, limit: int | None = None) -> bytes:
+    """Read the whole body. A large one first waits for room in the memory budget.
+
+    :param limit: in bytes; :data:`MAX_BODY` by default.
+
+    Raises :class:`ApiError` for a body that is too large, gets no room or stops coming, and :class:`ClientGone`.
+    """
+    limit = MAX_BODY if limit is None else limit
+    # Chunked encoding overrides Content-Length (RFC 9112, section 6.3).
+    announced = "0" if "transfer-encoding" in http.headers else http.headers.get("content-length", "0")
+    too_large = ApiError(413, f"The body is larger than {limit} bytes, the limit here.", code="too_large")
+    if len(announced) > 18 or int(announced) > limit:
+        raise too_large
+    reservation: Reservation | None = http.scope.get(SCOPE_KEY)
+    body, more = bytearray(), True
+    while more:
+        if reservation is not None and max(int(announced), len(body)) > SMALL_BODY:
+            await reservation.acquire(int(announced) or limit)
+        message: Message | None = None
+        with trio.move_on_after(BODY_SECONDS):
+            message = await http.receive()
+        if message is None:
+            raise ApiError(408, f"No more of the request body arrived for {BODY_SECONDS:g} s.", code="timeout")
+        if message["type"] == "http.disconnect":
+            raise ClientGone
+        body += message.get("body", b"")
+        more = message.get("more_body", False)
+        if len(body) > limit:
+            raise too_large
+    if reservation is not None:
+        reservation.release(keep=len(body))
+    return bytes(body)

@@ -1,0 +1,349 @@
+"""Text generation endpoints. A response is streamed as it is generated, and stops when the client disconnects.
+
+An ``Api`` adapter parses the request, which then runs on the cluster as an ``Answer``: an async iterator of events, of
+which ``Said`` carries new output. A ``Writer`` encodes that output in the client's API format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
+from itertools import groupby, islice
+from string import ascii_letters, digits
+from typing import Any
+from urllib.parse import quote
+
+import trio
+from starlette.requests import Request as Http
+from starlette.types import Receive, Scope, Send
+
+from dsdproto.registry import ErrorCode
+from reference_nodes.http._asgi import (
+    MAX_BODY,
+    MAX_BODY_WITH_IMAGES,
+    ClientGone,
+    Sender,
+    answer_to,
+    read_body,
+    while_connected,
+)
+from reference_nodes.http._errors import ApiError, invalid, not_asked, refused
+from reference_nodes.http._image_parts import only_tools_have_images, with_placeholders
+from reference_nodes.http._multiple_choices import answer_several
+from reference_nodes.http._openai_responses import DONE, WAITING, Form, event
+from reference_nodes.http.api import Api, Writer
+from reference_nodes.http.fields import parse_json
+from reference_nodes.http.logprobs import of_chat, of_completion
+from reference_nodes.http.service import Service
+from reference_nodes.http.tools import Call
+from reference_nodes.sessions import NoLeader, SessionFailed
+from reference_nodes.text._continuation import ends_in_reasoning
+from reference_nodes.text._image_encoding import can_encode
+from reference_nodes.text._images import files_in
+from reference_nodes.text._model_defaults import given_in
+from reference_nodes.text._output_decoder import Part
+from reference_nodes.text._response import Answer, Item, Said, open_answer
+from reference_nodes.text._session_stream import Judged
+from reference_nodes.text._thread_pools import in_lane, lane_for
+from reference_nodes.text.catalogue import Target
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.parsing import THINK, Kind
+from reference_nodes.text.request import Request
+from reference_nodes.text.vocabulary import Vocabulary
+
+Likely = Callable[[Sequence[Judged], Vocabulary], dict[str, Any]]
+"""Formats the logprobs of generated tokens for one API."""
+SHORT_BYTES = 1 << 15
+"""A larger body is parsed off the event loop."""
+HUGE_BYTES, HUGE_OBJECTS, HUGE_AT_ONCE = 1 << 20, 1 << 14, 2
+"""A body with more bytes or objects takes tens of megabytes once parsed, so each endpoint limits their concurrency."""
+BASE64_BYTES = f"{ascii_letters}{digits}+/".encode()
+IGNORED = b"dsdp-ignored"
+"""Response header that lists the ignored request fields."""
+MOST_NAMED = 1000
+"""Maximum characters in that header, because proxies limit header size."""
+TRUNCATED = b"dsdp-truncated"
+"""Response header with the number of old messages that were dropped to fit the context."""
+QUIET_SECONDS = 15.0
+"""Idle seconds after which a stream sends a keep-alive."""
+
+
+class Answering:
+    """An ASGI endpoint that generates text.
+
+    :param api: factory for the API adapter; called once per request.
+    """
+
+    def __init__(self, service: Service, api: Callable[[], Api]) -> None:
+        self._service, self._api = service, api
+        self._huge = trio.Semaphore(HUGE_AT_ONCE)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        api, sender = self._api(), Sender(send)
+        api.user_agent = Http(scope).headers.get("user-agent", "")
+
+        async def refuse(error: ApiError) -> None:
+            self._service.metrics.refused(error.code)
+            if not sender.begun and api.in_stream(error):
+                await sender.begin_events()
+            if sender.begun:
+                await sender.end(api.broken_off(error))
+            else:
+                await answer_to(error, api.refusal(error))(scope, receive, sender)
+
+        try:
+            self._service.access.check(Http(scope).headers)
+            body = await read_body(Http(scope, receive), MAX_BODY_WITH_IMAGES if api.takes_images else None)
+        except ClientGone:
+            return
+        except ApiError as error:
+            await refuse(error)
+            return
+
+        async def answer_or_say_why() -> None:
+            huge = _is_huge(body, len(body))
+            error = await fault_of(partial(self._load, body)) if huge and self._service.node.upkeep else None
+            async with AsyncExitStack() as slot:
+                if huge:
+                    await slot.enter_async_context(self._huge)
+                if error := error or await fault_of(partial(self._serve, api, body, sender, slot)):
+                    await refuse(error)
+
+        await while_connected(receive, answer_or_say_why)
+
+    async def _load(self, body: bytes) -> None:
+        """Wait for a huge request's model to load (maybe minutes) without holding the semaphore or the parsed body."""
+        async with self._huge:
+            name = (await _read(self._api(), body)).model
+        await self.find(self._api(), name)
+
+    async def find(self, api: Api, name: str | None) -> Target:
+        """Return the target that a request names, waiting until it is loaded. Raises :class:`RequestError`."""
+        return await self._service.catalogue.find(name)
+
+    async def _serve(self, api: Api, body: bytes, sender: Sender, slot: AsyncExitStack) -> None:
+        request = await _read(api, body)
+        if not _is_huge(body, _text_bytes(body, request)):
+            await slot.aclose()  # Images do not grow when parsed, and must not make long texts wait for the encoder.
+        await self._respond(api, request, sender)
+
+    async def _respond(self, api: Api, request: Request, sender: Sender) -> None:
+        target = await self.find(api, request.model)
+        if request.tools and not request.calls.demanded and target.vocabulary.dialect.strange:
+            request = replace(request, ignored=(*request.ignored, "tool_calls"))  # They may come as text.
+        if only_tools_have_images(request) and not await can_encode(self._service.node, target):
+            request = with_placeholders(request, api.field_name)
+        self._report_ignored(request, sender)
+        if error := await fault_of(partial(self.answer, api, request, target, sender)):
+            raise api.named(error)
+
+    @staticmethod
+    def _report_ignored(request: Request, sender: Sender, keywords: Iterable[str] = ()) -> None:
+        """Set the header that lists the ignored fields and the unenforced schema ``keywords``."""
+        if names := [*(f"schema.{keyword}" for keyword in keywords), *request.ignored]:
+            sender.headers[:] = {**dict(sender.headers), IGNORED: _listed(names)}.items()
+
+    async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
+        """Run a request on the cluster and send the response."""
+        if request.count > 1:
+            if not api.several:
+                raise invalid("n", "can only be 1 on this endpoint.", "unsupported_value")
+            await answer_several(lambda one, strand: self.answer(api, one, target, strand), request, sender)
+            return
+        async with open_answer(self._service.node, target, request) as answer:
+            self._report_ignored(request, sender, answer.unenforced)
+            header = (TRUNCATED, b"%d" % answer.left_out)
+            if answer.left_out and header not in sender.headers:  # several answers share one response
+                sender.headers.append(header)
+            try:
+                await api.write(answer, request, sender)
+            except SessionFailed as error:
+                if error.failure.code != ErrorCode.GRAMMAR_INVALID:
+                    raise
+                field = "tools" if request.shape is None else request.shape.param
+                raise invalid(field, f"cannot be followed: {error.failure.text}.") from error
+            finally:
+                self._service.metrics.ended(answer)
+
+
+def _is_huge(body: bytes, size: int) -> bool:
+    return size > HUGE_BYTES or body.count(b"{") > HUGE_OBJECTS
+
+
+def _text_bytes(body: bytes, request: Request) -> int:
+    """Estimate a body's size without its images. Base64 adds a third to them, and JSON escapes may add more."""
+    return len(body) - sum(len(file.data) for file in files_in(request.messages)) * 3 // 2
+
+
+def _check_text_size(size: int) -> None:
+    if size > MAX_BODY:
+        raise ApiError(413, f"The body has over {MAX_BODY} bytes besides images, the limit here.", code="too_large")
+
+
+async def _read(api: Api, body: bytes) -> Request:
+    def read() -> Request:
+        if len(body) > MAX_BODY:  # Bound the number of JSON values before parsing them.
+            _check_text_size(len(body.translate(None, BASE64_BYTES)))
+        document = parse_json(body)
+        request = api.read(document)
+        _check_text_size(_text_bytes(body, request))
+        return replace(request, given=given_in(document))
+
+    # Parsing a large body or analyzing schema alternatives would block the event loop.
+    schemas = len(body) <= MAX_BODY and (b'"oneOf"' in body or b'"$ref"' in body)
+    return await in_lane(lane_for(len(body), schemas), read) if schemas or len(body) > SHORT_BYTES else read()
+
+
+def _listed(names: Iterable[str]) -> bytes:
+    """Return the value of the :data:`IGNORED` header, truncated between two names."""
+    text = ", ".join(quote(name[:64], safe="", errors="replace") or '""' for name in islice(names, MOST_NAMED))
+    return (text if len(text) <= MOST_NAMED else f"{text[: MOST_NAMED - 3].rpartition(', ')[0]}, ...").encode()
+
+
+async def write_chat(answer: Answer, request: Request, sender: Sender) -> None:
+    """Send a response in the ``/v1/chat/completions`` format."""
+    await _send_openai(answer, request, sender, of_chat, chat=True)
+
+
+async def write_completion(answer: Answer, request: Request, sender: Sender) -> None:
+    """Send a response in the ``/v1/completions`` format."""
+    await _send_openai(answer, request, sender, of_completion, chat=False)
+
+
+async def _send_openai(answer: Answer, request: Request, sender: Sender, likely: Likely, *, chat: bool) -> None:
+    form = Form(answer.target.name, chat, request.include_usage)
+    writer = Chunks(answer, form, None if request.logprobs is None else likely)
+    writer.thinks = chat and request.thoughts != "inline"
+    await tell(answer, request, sender, writer)
+
+
+class Chunks(Writer):
+    """Encodes the OpenAI response documents that :class:`Form` builds.
+
+    :param likely: formats logprobs; None if they were not requested.
+    """
+
+    def __init__(self, answer: Answer, form: Form, likely: Likely | None = None) -> None:
+        self._answer, self._form, self._likely = answer, form, likely
+        self._judged = 0
+        """Number of tokens whose logprobs have been sent."""
+
+    def _logprobs(self) -> dict[str, Any] | None:
+        """Return the logprobs of the tokens whose text has arrived since the last call."""
+        if self._likely is None:
+            return None
+        found = self._answer.judged(self._judged)
+        self._judged += len(found)
+        return self._likely(found, self._answer.target.vocabulary)
+
+    def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
+        return self._form.whole(text, self._answer, calls, self._logprobs(), thought)
+
+    def begin(self) -> Iterable[bytes]:
+        return map(event, self._form.begin())
+
+    def more(self, text: str) -> Iterable[bytes]:
+        return [event(self._form.more(text, self._logprobs()))]
+
+    def think(self, text: str) -> Iterable[bytes]:
+        return [event(self._form.think(text))]
+
+    def call(self, name: str) -> Iterable[bytes]:
+        return [event(self._form.call(Call(name, "")))]
+
+    def arguments(self, text: str) -> Iterable[bytes]:
+        return [event(self._form.arguments(text))]
+
+    def waiting(self) -> bytes:
+        return WAITING
+
+    def end(self, calls: Sequence[Call]) -> Iterable[bytes]:
+        return [*map(event, self._form.end(self._answer, calls, self._logprobs())), DONE]
+
+
+async def tell(answer: Answer, request: Request, sender: Sender, writer: Writer) -> None:
+    """Send reasoning, text and tool calls, either as one document or as a stream."""
+    await answer.begun()
+    # If the API has no reasoning field, reasoning goes inline in the text, unless the output is constrained.
+    shown = request.shape is None and not request.calls.binds
+    prefix = request.prefix
+    opened = bool(prefix and prefix.text and ends_in_reasoning(answer.target.vocabulary.dialect.thought, prefix))
+    placed = _ReasoningRouter(apart=writer.thinks, shown=shown, opened=opened)
+    if not request.stream:
+        parts = placed([part async for item in answer if isinstance(item, Said) for part in item.parts])
+        thought, text = ("".join(text for its, text in parts if its is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
+        await sender.whole(writer.whole(text, answer.calls, thought))
+        return
+    ways = {
+        Kind.THOUGHT: writer.think,
+        Kind.TEXT: writer.more,
+        Kind.CALL: writer.call,
+        Kind.ARGUMENTS: writer.arguments,
+    }
+    await sender.begin_events(*writer.begin(), kind=writer.kind)
+    while answer.finish is None:
+        out: list[bytes] = []
+        # The keep-alive timer follows what is sent: some APIs send nothing while a tool call is generated.
+        with trio.move_on_after(QUIET_SECONDS) as quiet:
+            async for item in answer:
+                parts = placed(item.parts) if isinstance(item, Said) else []
+                if out := [data for kind, text in parts if kind in ways for data in ways[kind](text)]:
+                    break
+        if out or quiet.cancelled_caught:
+            await sender.more(*(out or [writer.waiting()]))
+    await sender.end(*writer.end(answer.calls))
+
+
+class _ReasoningRouter:
+    """Routes reasoning for a writer: to its own field if ``apart``, else inline if ``shown``, else nowhere.
+
+    :param opened: whether the output continues a text that already has the opening tag.
+    """
+
+    def __init__(self, apart: bool, shown: bool, opened: bool) -> None:
+        self._apart = apart
+        self._shown = shown
+        self._thinking = opened and not apart
+
+    def __call__(self, parts: Iterable[Part]) -> list[tuple[Kind, str]]:
+        found = []
+        for kind, run in groupby(parts, lambda part: part.kind):
+            texts, thinks = [part.text for part in run], kind is Kind.THOUGHT and not self._apart
+            if self._shown and thinks != self._thinking:
+                self._thinking = thinks
+                found.append((Kind.TEXT, f"{THINK.begin}\n" if thinks else f"{THINK.end}\n\n"))
+            if self._shown or not thinks:
+                found += [
+                    (Kind.TEXT if thinks else kind, text) for text in (texts if kind is Kind.CALL else ["".join(texts)])
+                ]
+        return found
+
+
+async def unhurried(answer: Answer, seconds: float = QUIET_SECONDS) -> AsyncIterator[Item | None]:
+    """Yield a response's events, and None after every ``seconds`` without one."""
+    while True:
+        with trio.move_on_after(seconds) as quiet:
+            try:
+                item = await anext(answer)
+            except StopAsyncIteration:
+                return
+        yield None if quiet.cancelled_caught else item
+
+
+async def fault_of(work: Callable[[], Awaitable[None]]) -> ApiError | None:
+    """Run ``work``, and return its failure as an :class:`ApiError`, or None on success."""
+    try:
+        await work()
+    except ApiError as error:
+        return error
+    except RequestError as error:
+        return not_asked(error)
+    except SessionFailed as error:
+        return refused(error.failure)
+    except NoLeader as error:
+        return ApiError(503, str(error), code="no_leader")
+    except trio.BrokenResourceError:
+        return ApiError(503, "This node is shutting down.", code="shutting_down")
+    return None

@@ -1,0 +1,116 @@
+"""The endpoint that downloads a model to this machine, like ``dsdp pull``."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator
+from typing import Any
+
+import trio
+from starlette.requests import Request as Http
+from starlette.types import Receive, Scope, Send
+
+from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpmodels.files.models_store import pull
+from reference_nodes.http._asgi import ClientGone, Sender, read_body, while_connected
+from reference_nodes.http._errors import ApiError
+from reference_nodes.http._generation import QUIET_SECONDS
+from reference_nodes.http._openai_responses import WAITING, event
+from reference_nodes.http.fields import Fields, read_json
+from reference_nodes.http.service import Service
+
+log = logging.getLogger("dsdp.http")
+
+LOOK_SECONDS = 0.5
+"""Seconds between progress checks."""
+
+
+class Fetch:
+    """One model download."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.over = trio.Event()
+        self._news: dict[str, Any] = {}
+        """The latest progress event, written by the download thread."""
+        self._fault: ApiError | None = None
+
+    async def run(self) -> None:
+        """Download the model. An interrupted download resumes when it is requested again."""
+        try:
+            await trio.to_thread.run_sync(pull, self.name, self._progress, self._say, abandon_on_cancel=True)
+        except (ModelError, UnsupportedModel) as error:
+            self._fault = ApiError(409, str(error), code="not_fetched")
+        except Exception as error:  # a full disk, a missing package: nothing that should end the node
+            log.exception("downloading %s failed", self.name)
+            self._fault = ApiError(500, f"{self.name} could not be downloaded: {error}", code="internal")
+        finally:
+            self.over.set()
+
+    def _progress(self, stage: str, done: int, total: int) -> None:
+        self._news = {"stage": stage, "done": done, "total": total}
+
+    def _say(self, text: str) -> None:
+        self._news = {"said": text}
+
+    async def events(self) -> AsyncIterator[dict[str, Any] | None]:
+        """Yield progress whenever it changes, and None as a keep-alive. Raises :class:`ApiError`."""
+        told: dict[str, Any] = {}
+        since = trio.current_time()
+        while not self.over.is_set():
+            if self._news is not told or trio.current_time() > since + QUIET_SECONDS:
+                yield self._news if self._news is not told else None
+                told, since = self._news, trio.current_time()
+            with trio.move_on_after(LOOK_SECONDS):
+                await self.over.wait()
+        if self._fault is not None:
+            raise self._fault
+        yield {"model": self.name}
+
+
+class Fetching:
+    """Endpoint that downloads the model ``{"name": ...}`` and streams the progress.
+
+    Events: ``said`` (a status message), ``stage`` with ``done`` and ``total``, and finally ``model`` or ``error``. The
+    download continues if the client disconnects; another request for the same model attaches to it.
+    """
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+        self._running: dict[str, Fetch] = {}
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        http, sender = Http(scope, receive), Sender(send)
+        self._service.access.check_change(http.headers)
+        try:
+            fields = Fields(read_json(await read_body(http)))
+        except ClientGone:
+            return
+        name = fields.need("name", str).strip()
+        fields.end()
+        fetch = self._running.get(name) or self._begin(name)
+        await while_connected(receive, lambda: self._tell(fetch, sender))
+
+    def _begin(self, name: str) -> Fetch:
+        if self._running:
+            other = next(iter(self._running))
+            raise ApiError(409, f"{other} is being downloaded. Wait for it to finish.", code="busy")
+        fetch = self._running[name] = Fetch(name)
+
+        async def run() -> None:
+            try:
+                await fetch.run()
+            finally:
+                del self._running[name]
+
+        self._service.node.nursery.start_soon(run)
+        return fetch
+
+    async def _tell(self, fetch: Fetch, sender: Sender) -> None:
+        await sender.begin_events()
+        try:
+            async for item in fetch.events():
+                await sender.more(WAITING if item is None else event(item))
+            await sender.end()
+        except ApiError as error:
+            await sender.end(event(error.document))

@@ -1,0 +1,127 @@
+"""Support ``n`` > 1: run one session per choice, each with its own seed, and merge them into one response.
+
+The prompt is prefilled only once, because the sessions share its KV cache (clause V-20).
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import trio
+
+from reference_nodes.http._asgi import EVENTS, Sender
+from reference_nodes.http._openai_responses import DONE, event
+from reference_nodes.text.request import Request
+
+MOST = 8
+"""Maximum value of ``n``."""
+DATA = b"data: {"
+"""Prefix of a server-sent event that carries a JSON object."""
+
+
+class Strand(Sender):
+    """The sender for one choice. Its writer sees a separate response; the output goes into the shared one."""
+
+    def __init__(self, together: Together, number: int) -> None:
+        super().__init__(together.sender)
+        self._together, self._number = together, number
+        self.headers = together.sender.headers
+
+    async def whole(self, document: dict[str, Any]) -> None:
+        self._together.documents[self._number] = document
+
+    async def begin_events(self, *first: bytes, kind: bytes = EVENTS) -> None:
+        async with self._together.turn:
+            if not self._together.sender.begun:
+                await self._together.sender.begin_events(kind=kind)
+        await self.more(*first)
+
+    async def more(self, *parts: bytes) -> None:
+        if numbered := [part for each in parts if (part := self._numbered(each))]:
+            async with self._together.turn:
+                await self._together.sender.more(*numbered)
+
+    async def end(self, *parts: bytes) -> None:
+        await self.more(*parts)
+
+    def _numbered(self, part: bytes) -> bytes:
+        """Return an event with this choice's index, or empty bytes for an event that is sent once, after all."""
+        if not part.startswith(DATA):
+            return b"" if part == DONE else part
+        document = json.loads(part[len(DATA) - 1 :])
+        if not document["choices"]:
+            self._together.last = document
+            self._together.count(document["usage"])
+            return b""
+        return event(self._together.one_of_all(document, self._number))
+
+
+class Together:
+    """State shared by all choices of one request."""
+
+    def __init__(self, sender: Sender) -> None:
+        self.sender, self.turn = sender, trio.Lock()
+        self.documents: dict[int, dict[str, Any]] = {}
+        self.last: dict[str, Any] | None = None
+        """The usage chunk, if the stream has one."""
+        self._usage: Counter[str] = Counter()
+        self._details: Counter[str] = Counter()
+        self._cached: list[int] = []
+        self._id = ""
+
+    def one_of_all(self, document: dict[str, Any], number: int) -> dict[str, Any]:
+        """Return a choice's document with the shared response id and the choice index ``number``."""
+        self._id = self._id or document["id"]
+        (choice,) = document["choices"]
+        return {**document, "id": self._id, "choices": [{**choice, "index": number}]}
+
+    def count(self, usage: Mapping[str, Any]) -> None:
+        """Add one choice's usage. The prompt counts once, and as cached only where no choice had to prefill it."""
+        self._cached.append(usage.get("prompt_tokens_details", {}).get("cached_tokens", 0))
+        self._usage.update({"completion_tokens": usage["completion_tokens"]})
+        self._usage["prompt_tokens"] = usage["prompt_tokens"]
+        self._details.update(usage["completion_tokens_details"])
+
+    @property
+    def usage(self) -> dict[str, Any]:
+        total = self._usage["prompt_tokens"] + self._usage["completion_tokens"]
+        cached = {"prompt_tokens_details": {"cached_tokens": min(self._cached, default=0)}}
+        return {**self._usage, "total_tokens": total, **cached, "completion_tokens_details": dict(self._details)}
+
+    async def finish(self) -> None:
+        """Send the merged response, or the end of the stream."""
+        if self.sender.begun:
+            usage = [] if self.last is None else [event({**self.last, "id": self._id, "usage": self.usage})]
+            await self.sender.end(*usage, DONE)
+            return
+        found = [self.one_of_all(document, number) for number, document in sorted(self.documents.items())]
+        for document in found:
+            self.count(document["usage"])
+        choices = [choice for document in found for choice in document["choices"]]
+        await self.sender.whole({**found[0], "choices": choices, "usage": self.usage})
+
+
+async def answer_several(
+    answer: Callable[[Request, Sender], Awaitable[None]], request: Request, sender: Sender
+) -> None:
+    """Call ``answer`` concurrently for each choice. The first error cancels all of them and is raised."""
+    together, faults = Together(sender), list[Exception]()
+
+    async def one(number: int) -> None:
+        seed = None if request.seed is None else (request.seed + number) % (1 << 64)
+        try:
+            await answer(replace(request, seed=seed, count=1), Strand(together, number))
+        except Exception as error:
+            faults.append(error)
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        for number in range(request.count):
+            nursery.start_soon(one, number)
+    if faults:
+        raise faults[0]
+    await together.finish()

@@ -1,0 +1,106 @@
+"""Build OpenAI-format completion responses, either whole or as stream chunks."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from reference_nodes.http._asgi import compact
+from reference_nodes.http.tools import Call
+from reference_nodes.text._response import Answer
+
+Logprobs = dict[str, Any] | None
+"""Logprobs of the tokens in one document; None if not requested."""
+DONE = b"data: [DONE]\n\n"
+WAITING = b": still working\n\n"
+"""A keep-alive: a server-sent event comment, which clients ignore."""
+
+
+def event(document: dict[str, Any], name: str = "") -> bytes:
+    """Encode one server-sent event. Some clients dispatch on its ``name``."""
+    head = f"event: {name}\n".encode() if name else b""
+    return head + b"data: " + compact(document) + b"\n\n"
+
+
+class Form:
+    """Builds the JSON documents of one response.
+
+    :param chat: true for ``/v1/chat/completions``, false for ``/v1/completions``.
+    """
+
+    def __init__(self, model: str, chat: bool, include_usage: bool) -> None:
+        self._chat, self._include_usage = chat, include_usage
+        self._kind = "chat.completion" if chat else "text_completion"
+        self._head = {
+            "id": ("chatcmpl-" if chat else "cmpl-") + os.urandom(12).hex(),
+            "created": int(time.time()),
+            "model": model,
+        }
+        self._told = 0
+        """Number of tool calls started in the stream."""
+
+    def whole(
+        self, text: str, answer: Answer, calls: Sequence[Call] = (), logprobs: Logprobs = None, thought: str = ""
+    ) -> dict[str, Any]:
+        """Return the non-streaming response. ``calls`` and ``thought`` are a chat's tool calls and reasoning."""
+        said: dict[str, Any] = {"text": text}
+        if self._chat:
+            said = {"message": {"role": "assistant", "content": text or None if calls else text, "refusal": None}}
+        if thought:
+            said["message"]["reasoning_content"] = thought
+        if calls:
+            said["message"]["tool_calls"] = [_call(call) for call in calls]
+        choice = {"index": 0, **said, "logprobs": logprobs, "finish_reason": _finish(answer, calls)}
+        ended = {"choices": [choice], "usage": answer.usage(), "timings": answer.timings()}
+        return {**self._head, "object": self._kind, **ended}
+
+    def begin(self) -> Iterator[dict[str, Any]]:
+        """Yield the chunks that precede the first text of a stream."""
+        if self._chat:
+            yield self._chunk({"delta": {"role": "assistant", "content": ""}}, None)
+
+    def more(self, text: str, logprobs: Logprobs = None) -> dict[str, Any]:
+        """Return a chunk of text."""
+        return self._chunk({"delta": {"content": text}} if self._chat else {"text": text}, None, logprobs)
+
+    def think(self, text: str) -> dict[str, Any]:
+        """Return a chunk of reasoning."""
+        return self._chunk({"delta": {"reasoning_content": text}}, None)
+
+    def call(self, call: Call) -> dict[str, Any]:
+        """Return the chunk that starts a tool call, with its arguments so far."""
+        self._told += 1
+        return self._chunk({"delta": {"tool_calls": [{"index": self._told - 1, **_call(call)}]}}, None)
+
+    def arguments(self, text: str) -> dict[str, Any]:
+        """Return a chunk with more arguments of the current tool call."""
+        return self._chunk(
+            {"delta": {"tool_calls": [{"index": self._told - 1, "function": {"arguments": text}}]}}, None
+        )
+
+    def end(self, answer: Answer, calls: Sequence[Call] = (), logprobs: Logprobs = None) -> Iterator[dict[str, Any]]:
+        """Yield the final chunks: tool calls not yet sent, the finish reason, timings and usage."""
+        yield from map(self.call, calls[self._told :])
+        yield {
+            **self._chunk({"delta": {}} if self._chat else {"text": ""}, _finish(answer, calls), logprobs),
+            "timings": answer.timings(),
+        }
+        if self._include_usage:
+            yield {**self._chunk({}, None), "choices": [], "usage": answer.usage()}
+
+    def _chunk(self, said: dict[str, Any], finish: str | None, logprobs: Logprobs = None) -> dict[str, Any]:
+        choice = {"index": 0, **said, "logprobs": logprobs, "finish_reason": finish}
+        usage = {"usage": None} if self._include_usage else {}
+        kind = "chat.completion.chunk" if self._chat else self._kind
+        return {**self._head, "object": kind, "choices": [choice], **usage}
+
+
+def _finish(answer: Answer, calls: Sequence[Call]) -> str | None:
+    return "tool_calls" if calls and answer.finish == "stop" else answer.finish
+
+
+def _call(call: Call) -> dict[str, Any]:
+    function = {"name": call.name, "arguments": call.arguments}
+    return {"id": f"call_{os.urandom(12).hex()}", "type": "function", "function": function}

@@ -1,0 +1,123 @@
+"""Live cluster status for the web UI, as a stream of server-sent events with one JSON object each."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Any
+
+import trio
+from starlette.requests import Request as Http
+from starlette.types import Receive, Scope, Send
+
+from dsdproto.identity import short_node_id
+from dsdproto.registry import Role
+from dsdproto.roles.client import Interrupted, Resumed
+from reference_nodes._display.names import peer_status
+from reference_nodes.http._alternates import others
+from reference_nodes.http._asgi import Sender, while_connected
+from reference_nodes.http._errors import ApiError
+from reference_nodes.http._generation import unhurried
+from reference_nodes.http._openai_responses import WAITING, event
+from reference_nodes.http.chat._response_buffer import figures, named
+from reference_nodes.http.service import Service
+from reference_nodes.http.static import page_version
+from reference_nodes.http.view import cluster_view
+from reference_nodes.running import Node
+from reference_nodes.status import status_document
+from reference_nodes.text._response import Answer, Said
+from reference_nodes.text._wait_status import waiting_text
+from reference_nodes.text.request import Request
+
+LOOK_SECONDS = 1.0
+"""Seconds between status polls."""
+ASK_SECONDS = 3.0
+"""Seconds to wait for a remote leader's status."""
+
+
+async def write_pieces(answer: Answer, request: Request, sender: Sender) -> None:
+    """Stream a response as pairs of text and its drafter's short id (null: the target).
+
+    For applications with their own UI. The built-in web UI uses :class:`~reference_nodes.http.chat.Heard`.
+    """
+    await sender.begin_events()
+    async for item in unhurried(answer, LOOK_SECONDS):
+        match item:
+            case None:
+                news = answer.session.waiting
+                await sender.more(WAITING if news is None else event({"waiting": waiting_text(news)}))
+            case Said(pieces) if pieces:
+                await sender.more(event({"pieces": named(pieces, answer), "tokens": answer.tokens}))
+            case Interrupted(reason):
+                await sender.more(event({"interrupted": reason}))
+            case Resumed():
+                await sender.more(event({"resumed": True}))
+    await sender.end(event({"done": figures(answer)}))
+
+
+class Watching:
+    """An endpoint that polls ``view`` and sends its result whenever it changes."""
+
+    def __init__(self, view: Callable[[], Awaitable[dict[str, Any]]]) -> None:
+        self._view = view
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        sender = Sender(send)
+        await sender.begin_events()
+        await while_connected(receive, lambda: self._look(sender))
+
+    async def _look(self, sender: Sender) -> None:
+        shown, quiet = None, 0.0
+        while True:
+            now = await self._view()
+            if now != shown or quiet >= 15:
+                await sender.more(event({**now, "page": page_version()}))
+                shown, quiet = now, 0.0
+            quiet += LOOK_SECONDS
+            await trio.sleep(LOOK_SECONDS)
+
+
+class Looking:
+    """The cluster status endpoint. ``guests`` returns the guest list, which is only sent with the admin key."""
+
+    def __init__(self, service: Service, guests: Callable[[], list[dict[str, Any]]] | None = None) -> None:
+        self._service, self._guests = service, guests
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        headers, owner = Http(scope, receive).headers, False
+        self._service.access.check(headers)
+        with suppress(ApiError):
+            self._service.access.check_change(headers)
+            owner = True
+        await Watching(lambda: self._view(owner))(scope, receive, send)
+
+    async def _view(self, owner: bool) -> dict[str, Any]:
+        node = self._service.node
+        status = await leader_status(node)
+        return {
+            "cluster": None if status is None else cluster_view(status, short_node_id(node.node_id)),
+            "offered": sorted(self._service.catalogue.offers()),
+            "up": _up_section(node),
+            "guests": self._guests() if owner and self._guests else None,
+        }
+
+
+def _up_section(node: Node) -> dict[str, Any] | None:
+    """Return the part of the status document's ``up`` section that the web UI shows, or None if there is none."""
+    if node.upkeep is None:
+        return None
+    up = node.upkeep.document()
+    shown = {name: up[name] for name in ("model", "doing", "trouble", "survival", "loadable")}
+    return shown | {"elsewhere": [asdict(other) for other in others(node)]}
+
+
+async def leader_status(node: Node) -> Mapping[str, Any] | None:
+    """Return this node's status if it is a leader, else that of a connected leader, or None if there is none."""
+    if Role.LEADER in node.host.machine.roles:
+        return status_document(node)
+    for link in node.links_to(Role.LEADER):
+        with trio.move_on_after(ASK_SECONDS):
+            if document := await peer_status(link):
+                return {key: field.value for key, field in document.items()}
+    return None

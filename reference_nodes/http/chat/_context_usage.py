@@ -1,0 +1,35 @@
+"""Check that a chat fits the model's context, and report how much of the context it uses."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from reference_nodes.text._prompt import TOO_LONG, Fitted, fitted
+from reference_nodes.text._thread_pools import in_lane, lane_for, size_of_request
+from reference_nodes.text.catalogue import Target
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.request import Request, ResponsePrefix
+
+
+async def fit(target: Target, request: Request, begun: str, thought: str = "") -> tuple[Request, dict[str, int]]:
+    """Return a request that continues from reasoning ``thought`` and text ``begun``, and its ``context`` event.
+
+    Raises :class:`RequestError`; its ``param`` is ``truncation`` for a chat that would fit without its oldest turns.
+    """
+    if begun or thought:
+        request = replace(request, prefix=ResponsePrefix(begun, thought))
+    prompt = await in_lane(lane_for(size_of_request(request)), partial(_fit_or_advise, target, request))
+    return request, {"size": target.max_context, "used": len(prompt.tokens), "left_out": prompt.left_out}
+
+
+def _fit_or_advise(target: Target, request: Request) -> Fitted:
+    try:
+        return fitted(target, request)
+    except RequestError as error:
+        if error.code == TOO_LONG and not request.truncate:
+            with suppress(RequestError):
+                fitted(target, replace(request, truncate=True))
+                error.param = "truncation"
+        raise

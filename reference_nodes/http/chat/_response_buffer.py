@@ -1,0 +1,201 @@
+"""Buffer one streamed response for any number of readers. Each reader gets all of it, whenever it connects.
+
+The readers are web UI pages. The buffer holds the reasoning, the text as pieces labeled with their drafter, the same
+text as fragments of rendered Markdown (``units``), and status events. More text may change units that were already
+sent, in which case readers get them again.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import groupby
+from typing import Any
+
+import trio
+
+from dsdproto.identity import short_node_id
+from dsdproto.roles.client import Interrupted, Resumed
+from reference_nodes.http._errors import ApiError
+from reference_nodes.http._generation import unhurried
+from reference_nodes.http.chat._incremental_markdown import Growing, Unit, units_of
+from reference_nodes.http.chat._parser_process import RUNNING
+from reference_nodes.text._output_decoder import pieces_of
+from reference_nodes.text._response import Answer, Said
+from reference_nodes.text._wait_status import waiting_text
+from reference_nodes.text.parsing import Kind
+
+LOOK_SECONDS = 1.0
+"""Seconds without text after which the web UI is told what the response is waiting for."""
+
+Piece = tuple[str, str | None]
+"""A text fragment and the short id of its drafter (None if the target generated it)."""
+
+
+class Seat:
+    """One reader's position in each of the response's buffers."""
+
+    def __init__(self) -> None:
+        self.thoughts = self.pieces = self.units = self.news = 0
+
+
+class Heard:
+    """The part of one response that has been generated so far."""
+
+    def __init__(self) -> None:
+        self.name = secrets.token_urlsafe(16)
+        self.fault: ApiError | None = None
+        """The error that ended the response, if any."""
+        self.over = False
+        self.read = trio.current_time()
+        """When the response was last read, on Trio's clock."""
+        self._thoughts: list[str] = []
+        self._pieces: list[Piece] = []
+        self._markdown, self._units = Growing(RUNNING), list[Unit]()
+        self._begun = ""
+        """The partial response being continued, until it has been parsed."""
+        self._tokens = self._accepted = 0
+        self._news: list[dict[str, Any]] = []
+        """Events other than text and reasoning."""
+        self._waiting: str | None = None
+        self._seats: set[Seat] = set()
+        self._change = trio.Event()
+
+    @property
+    def reading(self) -> bool:
+        """Whether a reader is connected."""
+        return bool(self._seats)
+
+    # ---------------------------------------------------------------- from the cluster
+
+    async def go_on(self, text: str) -> None:
+        """Continue from ``text``, which readers already have. It is parsed together with the first new word."""
+        self._begun = text
+
+    def note(self, event: dict[str, Any]) -> None:
+        """Append an event for all readers."""
+        self._news.append(event)
+        self._tell()
+
+    async def follow(self, answer: Answer) -> None:
+        """Consume the whole response into the buffer. Raises SessionFailed."""
+        await RUNNING.in_turn(RUNNING.call, 0, units_of, "")  # start the worker process during prefill
+        async for item in unhurried(answer, LOOK_SECONDS):
+            match item:
+                case None:
+                    news = answer.session.waiting
+                    self._waiting = None if news is None else waiting_text(news)
+                case Said(pieces):
+                    self._thoughts += (text for text, _ in pieces_of(item.parts, Kind.THOUGHT))
+                    self._tokens, self._accepted = answer.tokens, answer.accepted
+                    if pieces:
+                        await self.say(named(pieces, answer), answer.tokens, answer.accepted)
+                case Interrupted(reason):
+                    self._news.append({"interrupted": reason})
+                case Resumed():
+                    self._news.append({"resumed": True})
+            self._tell()
+        if self._begun:
+            await self._write("")
+        self._changed(await RUNNING.in_turn(self._markdown.finish))
+        self._news.append({"done": figures(answer)})
+
+    def end(self, fault: ApiError | None = None) -> None:
+        """Mark the response as ended, optionally with an error."""
+        if not self.over:
+            self.over, self.fault = True, fault and _bare(fault)
+            self._tell()
+
+    async def say(self, pieces: Sequence[Piece], tokens: int, accepted: int) -> None:
+        """Append text. ``tokens`` and ``accepted`` are the running totals of generated and accepted draft tokens."""
+        await self._write("".join(text for text, _ in pieces))
+        self._pieces += pieces
+        self._tokens, self._accepted = tokens, accepted
+        self._tell()
+
+    async def _write(self, text: str) -> None:
+        text, self._begun = self._begun + text, ""
+        self._changed(await RUNNING.in_turn(self._markdown.push, text))
+
+    def _changed(self, unit: int | None) -> None:
+        """Copy the parser's units from index ``unit`` on, and rewind the readers that are past it."""
+        if unit is not None:
+            self._units[unit:] = self._markdown.units[unit:]
+            for seat in self._seats:
+                seat.units = min(seat.units, unit)
+
+    def _tell(self) -> None:
+        """Wake all waiting readers."""
+        self._change.set()
+        self._change = trio.Event()
+
+    # ---------------------------------------------------------------- to readers
+
+    async def events(self, quiet: float) -> AsyncIterator[dict[str, Any] | None]:
+        """Yield all events from the start, and None after every ``quiet`` seconds without one.
+
+        Raises :class:`ApiError` if generation failed.
+        """
+        with self.seat() as seat:
+            waiting = None
+            while True:
+                change = self._change
+                for event in self._new(seat):
+                    yield event
+                if self._waiting != waiting and (waiting := self._waiting):
+                    yield {"waiting": waiting}
+                if change is not self._change:
+                    continue
+                if self.over:
+                    break
+                with trio.move_on_after(quiet) as scope:
+                    await change.wait()
+                if scope.cancelled_caught:
+                    yield None
+            if self.fault is not None:
+                raise _bare(self.fault)
+
+    @contextmanager
+    def seat(self) -> Iterator[Seat]:
+        """Register a reader for the duration of the ``with`` block, and yield its position."""
+        seat = Seat()
+        self._seats.add(seat)
+        try:
+            yield seat
+        finally:
+            self._seats.remove(seat)
+            self.read = trio.current_time()
+
+    def _new(self, seat: Seat) -> Iterable[dict[str, Any]]:
+        pieces, units, news = self._pieces[seat.pieces :], self._units[seat.units :], self._news[seat.news :]
+        first = seat.units
+        seat.pieces, seat.units, seat.news = len(self._pieces), len(self._units), len(self._news)
+        thought, seat.thoughts = "".join(self._thoughts[seat.thoughts :]), len(self._thoughts)
+        if thought:
+            yield {"thought": thought, "tokens": self._tokens, "accepted": self._accepted}
+        if pieces or units:
+            said = {"pieces": joined(pieces), "tokens": self._tokens, "accepted": self._accepted}
+            yield {**said, "units": [first, units]}
+        yield from news
+
+
+def _bare(fault: ApiError) -> ApiError:
+    """Return a copy of an error without its traceback, which would keep the whole request in memory."""
+    return ApiError(fault.status, fault.text, param=fault.param, code=fault.code, retry=fault.retry)
+
+
+def named(pieces: Iterable[tuple[str, int]], answer: Answer) -> list[Piece]:
+    """Return the pieces with drafter numbers replaced by short node ids."""
+    who = {number: short_node_id(entry.node_id) for number, entry in answer.session.drafters.items()}
+    return [(text, who.get(number)) for text, number in pieces]
+
+
+def figures(answer: Answer) -> dict[str, Any]:
+    """Return a response's finish reason, token usage and timings."""
+    return {"finish": answer.finish, "usage": answer.usage(), "timings": answer.timings()}
+
+
+def joined(pieces: Iterable[Piece]) -> list[Piece]:
+    """Merge adjacent pieces from the same drafter."""
+    return [("".join(text for text, _ in group), who) for who, group in groupby(pieces, key=lambda piece: piece[1])]

@@ -1,0 +1,96 @@
+"""Keep web UI responses generating without a reader, so that a reloaded page or a woken phone can resume them.
+
+Each response is buffered in a ``Heard``, which has its id (``name``), whether a browser is connected (``reading``) and
+when the last one left (``read``).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from reference_nodes.http._errors import ApiError
+from reference_nodes.http._generation import fault_of
+from reference_nodes.http.chat._context_usage import fit
+from reference_nodes.http.chat._response_buffer import Heard
+from reference_nodes.running import Node
+from reference_nodes.text.catalogue import Target
+from reference_nodes.text.request import Request
+
+log = logging.getLogger("dsdp.http")
+
+UNREAD_SECONDS = 600.0
+"""Seconds without a reader after which a response is stopped and discarded."""
+MOST = 64
+"""Maximum stored responses. Beyond this, the least recently read one is evicted."""
+
+
+class Answers:
+    """The web UI's recent responses. Their tasks run in the node's nursery and outlive the HTTP request.
+
+    :param single: if true, a new response cancels the previous one.
+    """
+
+    def __init__(self, node: Node, single: bool = False) -> None:
+        self._node, self._single = node, single
+        self.begun = 0
+        """Total number of responses started."""
+        self._kept: dict[str, tuple[Heard, trio.CancelScope]] = {}
+
+    def find(self, name: str) -> Heard:
+        """Return the response with this id. Raises :class:`ApiError` if it is no longer stored."""
+        if name in self._kept:
+            return self._kept[name][0]
+        text = f"This response has expired: it was not read for {UNREAD_SECONDS / 60:g} minutes."
+        raise ApiError(404, text, code="answer_gone")
+
+    def stop(self, name: str) -> None:
+        """Stop generating a response and discard it."""
+        if name in self._kept:
+            self._kept.pop(name)[1].cancel()
+
+    def stop_all(self) -> None:
+        for name in list(self._kept):
+            self.stop(name)
+
+    def begin(self, heard: Heard, work: Callable[[], Awaitable[None]]) -> None:
+        """Start ``work``, which streams a response into ``heard``, in the background."""
+        self.begun += 1
+        if self._single:
+            self.stop_all()
+        unread = sorted((kept.read, name) for name, (kept, _) in self._kept.items() if not kept.reading)
+        for _, name in unread[: max(len(self._kept) + 1 - MOST, 0)]:
+            self.stop(name)
+        scope = trio.CancelScope()
+        self._kept[heard.name] = heard, scope
+        self._node.nursery.start_soon(self._keep, heard, work, scope)
+
+    async def _keep(self, heard: Heard, work: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
+        try:
+            with scope:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(_run, heard, work)
+                    del work  # it holds the request, which may be megabytes
+                    while heard.reading or trio.current_time() < heard.read + UNREAD_SECONDS:
+                        await trio.sleep(UNREAD_SECONDS / 10)
+                    nursery.cancel_scope.cancel()
+        finally:
+            self._kept.pop(heard.name, None)
+            heard.end(ApiError(503, "This response was stopped before it was complete.", code="stopped"))
+
+
+async def _run(heard: Heard, work: Callable[[], Awaitable[None]]) -> None:
+    try:
+        heard.end(await fault_of(work))
+    except Exception:
+        log.exception("internal error while generating a response")
+        heard.end(ApiError(500, "Internal server error. See the server log.", code="internal"))
+
+
+async def going_on(target: Target, request: Request, text: str) -> Request:
+    """Return a request that continues a response beginning with ``text``. Raises RequestError."""
+    if not text:
+        return request
+    return (await fit(target, request, text))[0]

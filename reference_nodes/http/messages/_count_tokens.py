@@ -1,0 +1,45 @@
+"""The ``/v1/messages/count_tokens`` endpoint, which returns a conversation's prompt length in tokens."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from reference_nodes.http._asgi import Sender
+from reference_nodes.http._generation import Answering
+from reference_nodes.http._listing import describe_model
+from reference_nodes.http.api import Api
+from reference_nodes.http.messages._request import translate
+from reference_nodes.http.messages.api import Messages
+from reference_nodes.http.translation import Translation
+from reference_nodes.text._image_encoding import encode_images
+from reference_nodes.text._images import files_in
+from reference_nodes.text._prompt import length_of
+from reference_nodes.text._thread_pools import in_lane, lane_for, size_of_request
+from reference_nodes.text.catalogue import Target
+from reference_nodes.text.request import Request
+
+
+class Counted(Messages):
+    """Adapter for a conversation that is only counted, so it may end with any role."""
+
+    def translate(self, body: Translation) -> None:
+        body.drop("max_tokens")
+        translate(body, answered=False)
+
+
+class Counting(Answering):
+    """Endpoint that parses a generation request but only counts its prompt tokens."""
+
+    async def find(self, api: Api, name: str | None) -> Target:
+        """Return a tokenizer-only target. The model is loaded only if its tokenizer is not otherwise available."""
+        return (await describe_model(self._service, name)).target or await super().find(api, name)
+
+    async def _respond(self, api: Api, request: Request, sender: Sender) -> None:
+        if files_in(request.messages):  # Whether they count as images depends on the loaded model.
+            await super().find(api, request.model)
+        await super()._respond(api, request, sender)
+
+    async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
+        request = await encode_images(self._service.node, target, request)
+        lane = lane_for(size_of_request(request))
+        await sender.whole({"input_tokens": await in_lane(lane, partial(length_of, target, request))})

@@ -1,0 +1,135 @@
+"""Write responses in the ``/v1/messages`` format: a message with content blocks, or its stream of events."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from reference_nodes.http._openai_responses import event
+from reference_nodes.http.api import Writer
+from reference_nodes.http.tools import Call, verbatim
+from reference_nodes.text._response import Answer
+
+
+class MessageWriter(Writer):
+    """Writes one response.
+
+    :param caches: the client requested prompt caching, so it adds cached tokens to ``input_tokens`` itself.
+    :param shows_thinking: false omits the reasoning, which some models cannot turn off.
+    """
+
+    thinks = True
+
+    def __init__(self, answer: Answer, caches: bool = False, shows_thinking: bool = True) -> None:
+        self._answer, self._caches = answer, caches
+        self._shows_thinking = shows_thinking
+        self._id = f"msg_{os.urandom(12).hex()}"
+        self._open = ""
+        """Type of the open content block."""
+        self._index = self._told = 0
+        """Index of the open block; number of tool calls started."""
+
+    def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
+        said = [{"type": "thinking", "thinking": thought, "signature": ""}] if thought and self._shows_thinking else []
+        said += [{"type": "text", "text": text}] if text or not (calls or said) else []
+        uses = [_use(call.name, verbatim(call)) for call in calls if not call.cut]
+        return self._message([*said, *uses], self._ending(calls), self._usage())
+
+    def begin(self) -> Iterator[bytes]:
+        usage = {**self._usage(), "output_tokens": 0}
+        nothing = {"stop_reason": None, "stop_sequence": None}
+        yield _event("message_start", message=self._message([], nothing, usage))
+
+    def waiting(self) -> bytes:
+        return _event("ping")
+
+    def think(self, text: str) -> Iterator[bytes]:
+        if not self._shows_thinking:
+            return
+        yield from self._begin("thinking", thinking="", signature="")
+        yield self._delta("thinking_delta", thinking=text)
+
+    def more(self, text: str) -> Iterator[bytes]:
+        yield from self._begin("text", text="")
+        yield self._delta("text_delta", text=text)
+
+    def call(self, name: str) -> Iterator[bytes]:
+        self._told += 1
+        yield from self._close()
+        yield from self._begin("tool_use", **_use(name, {}))
+
+    def arguments(self, text: str) -> Iterator[bytes]:
+        yield self._delta("input_json_delta", partial_json=text)
+
+    def end(self, calls: Sequence[Call]) -> Iterator[bytes]:
+        for call in calls[self._told :]:
+            yield from self.call(call.name)
+            yield from self.arguments(call.arguments)
+        yield from self._close()
+        yield _event("message_delta", delta=self._ending(calls), usage=self._usage())
+        yield _event("message_stop")
+
+    def _begin(self, kind: str, **fields: Any) -> Iterator[bytes]:
+        if self._open != kind:
+            yield from self._close()
+            self._open = kind
+            yield _event("content_block_start", index=self._index, content_block={"type": kind, **fields})
+
+    def _delta(self, kind: str, **fields: str) -> bytes:
+        return _event("content_block_delta", index=self._index, delta={"type": kind, **fields})
+
+    def _close(self) -> Iterator[bytes]:
+        if self._open:
+            yield _event("content_block_stop", index=self._index)
+            self._open, self._index = "", self._index + 1
+
+    def _message(self, content: list[dict[str, Any]], ending: dict[str, Any], usage: dict[str, Any]) -> dict[str, Any]:
+        head = {"id": self._id, "type": "message", "role": "assistant", "model": self._answer.target.name}
+        return {**head, "content": content, **ending, "usage": usage}
+
+    def _ending(self, calls: Sequence[Call]) -> dict[str, Any]:
+        stop = self._answer.stop
+        if self._answer.finish == "length":
+            reason = "max_tokens"
+        else:
+            reason = "tool_use" if calls else "end_turn" if stop is None else "stop_sequence"
+        return {"stop_reason": reason, "stop_sequence": stop if reason == "stop_sequence" else None}
+
+    def _usage(self) -> dict[str, Any]:
+        usage, cached = self._answer.usage(), self._answer.cached if self._caches else 0
+        return {
+            "input_tokens": usage["prompt_tokens"] - cached,
+            "cache_creation_input_tokens": 0,
+            "cache_read_input_tokens": cached,
+            "output_tokens": usage["completion_tokens"],
+        }
+
+
+class SilentWriter(MessageWriter):
+    """Writer for ``max_tokens: 0``. The cluster generates at least one token, which is discarded."""
+
+    def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
+        return self._message([], self._ending(()), self._usage())
+
+    def _nothing(self, text: str) -> Iterator[bytes]:
+        yield from ()
+
+    think = more = call = arguments = _nothing  # type: ignore[assignment]
+
+    def end(self, calls: Sequence[Call]) -> Iterator[bytes]:
+        return super().end(())
+
+    def _ending(self, calls: Sequence[Call]) -> dict[str, Any]:
+        return {"stop_reason": "max_tokens", "stop_sequence": None}
+
+    def _usage(self) -> dict[str, Any]:
+        return {**super()._usage(), "output_tokens": 0}
+
+
+def _event(kind: str, **fields: Any) -> bytes:
+    return event({"type": kind, **fields}, kind)
+
+
+def _use(name: str, arguments: object) -> dict[str, Any]:
+    return {"type": "tool_use", "id": f"toolu_{os.urandom(12).hex()}", "name": name, "input": arguments}

@@ -1,0 +1,99 @@
+"""Translate ``/api/chat`` and ``/api/generate`` request bodies into chat completion requests. No I/O.
+
+These are Ollama's endpoints. The request is built in a ``Translation``: ``put`` sets a field and ``say`` adds a
+message. ``call`` only records the client's name for a field, so that error messages can use it.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from reference_nodes.http._errors import invalid
+from reference_nodes.http.fields import Fields, agreed
+from reference_nodes.http.logprobs import read_logprobs
+from reference_nodes.http.translation import Translation
+from reference_nodes.text._structured_output import STRICT
+
+USUAL = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
+"""Ollama's default sampling parameters."""
+LATEST = ":latest"
+"""Ollama's default tag, which many clients append to model names."""
+
+
+def translate(body: Translation) -> None:
+    """Translate the fields that both endpoints share. Raises ApiError."""
+    fields = body.fields
+    if (model := fields.take("model", str)) is not None:
+        body.put("model", model.removesuffix(LATEST), "model")
+    stream = fields.take("stream", bool)
+    body.put("stream", stream is not False, "stream")
+    fields.accept("shift", False)
+    body.logprobs = True
+    _options(body, Fields(fields.raw("options") or {}, "options"))
+    form = fields.raw("format")
+    if form == "json":
+        body.put("response_format", {"type": "json_object"}, "format")
+    elif form:
+        # Ollama accepts keywords that it cannot enforce, and clients generate schemas that have them.
+        strict = isinstance(form, dict) and form.get(STRICT) is True
+        schema = {"name": "answer", "schema": form, "strict": strict}
+        body.call("response_format.json_schema.schema", "format")
+        body.put("response_format", {"type": "json_schema", "json_schema": schema}, "format")
+
+
+def _options(body: Translation, options: Fields) -> None:
+    length = options.take("num_predict", int)
+    body.put("max_tokens", None if length is None else max(length, -1), "options.num_predict")
+    body.defaults.update(USUAL, max_tokens=-1)
+    body.call("repetition_penalty", "options.repeat_penalty")
+    for name, value in options.rest().items():
+        body.put(name, value, f"options.{name}")
+
+
+def translate_chat(body: Translation) -> bool:
+    """Translate an ``/api/chat`` body. Returns False if it has no messages (a load request). Raises ApiError."""
+    translate(body)
+    truncate = body.fields.take("truncate", bool) is not False
+    body.put("truncation", "auto" if truncate else "disabled", "truncate")
+    given = body.fields.take("messages", list)
+    for number, message in enumerate(given or [{"role": "user"}]):
+        where = f"messages[{number}]"
+        fields = Fields(message, where)
+        found: dict[str, Any] = {"content": "", **fields.rest()}
+        if isinstance(found.get("role"), str):
+            found["role"] = found["role"].lower()
+        if name := found.pop("tool_name", None):
+            found["name"] = agreed({fields.name("tool_name"): name, fields.name("name"): found.get("name") or None})
+        body.say(found, where)
+    last = body.messages[-1]
+    if last.get("role") == "assistant" and (last["content"] or last.get("thinking")) and not last.get("tool_calls"):
+        body.put("continue_final_message", True, "continue_final_message")
+    return bool(given)
+
+
+def translate_prompt(body: Translation) -> bool:
+    """Translate an ``/api/generate`` body. Returns False if it has no prompt (a load request). Raises ApiError."""
+    translate(body)
+    fields = body.fields
+    fields.accept("truncate", False)  # A single prompt has no older turns to drop.
+    if fields.raw("tools"):
+        raise invalid("tools", "is not valid for this endpoint; use /api/chat.", "unsupported_parameter")
+    if fields.raw("context"):
+        raise invalid("context", "is not supported: send the whole conversation to /api/chat.", "unsupported_parameter")
+    body.put("chat_template", fields.raw("template") or None, "template")
+    fields.accept("images", [])
+    fields.accept("system", "")
+    prompt = fields.raw("prompt") or ""
+    if fields.take("raw", bool) or fields.left.get("suffix"):
+        body.plain = True
+        body.put("prompt", prompt, "prompt")
+        body.put("logprobs", read_logprobs(fields, chat=True), "logprobs")
+        return bool(prompt or fields.left.get("suffix"))
+    if system := fields.raw("system"):
+        body.say({"role": "system", "content": system}, "system")
+        body.call("messages[0].content", "system")
+    body.call(f"messages[{len(body.messages)}].content", "prompt")
+    body.call(f"messages[{len(body.messages)}].images", "images")
+    images = fields.raw("images")
+    body.say({"role": "user", "content": prompt, "images": images}, "prompt")
+    return bool(prompt or images)

@@ -1,0 +1,93 @@
+"""Write responses in Ollama's format: newline-delimited JSON, with token counts and timings in the last line."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from typing import Any
+
+from reference_nodes.http._asgi import compact
+from reference_nodes.http.api import Writer
+from reference_nodes.http.logprobs import of_chat
+from reference_nodes.http.tools import Call, verbatim
+from reference_nodes.text._response import Answer
+
+
+def line(document: dict[str, Any]) -> bytes:
+    """Encode one line of a stream."""
+    return compact(document) + b"\n"
+
+
+def piece(model: str, text: str, chat: bool) -> dict[str, Any]:
+    """Return a response chunk for ``/api/chat`` if ``chat`` is true, otherwise for ``/api/generate``."""
+    said: dict[str, Any] = {"message": {"role": "assistant", "content": text}} if chat else {"response": text}
+    return {"model": model, "created_at": datetime.now(UTC).isoformat(), **said}
+
+
+def _tool_call(index: int, call: Call) -> dict[str, Any]:
+    function = {"index": index, "name": call.name, "arguments": verbatim(call)}
+    return {"id": f"call_{secrets.token_hex(12)}", "function": function}
+
+
+class LineWriter(Writer):
+    """Writes one response.
+
+    :param chat: true for ``/api/chat``, false for ``/api/generate``.
+    """
+
+    kind = b"application/x-ndjson"
+    thinks = True
+
+    def __init__(self, answer: Answer, chat: bool) -> None:
+        self._answer, self._chat = answer, chat
+        self._num_logprobs_sent = 0
+
+    def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
+        return self._thinking(self._last(text, calls), thought)
+
+    def begin(self) -> Iterator[bytes]:
+        yield from ()
+
+    def think(self, text: str) -> Iterator[bytes]:
+        yield line(self._thinking(self._piece("", (), False), text))
+
+    def more(self, text: str) -> Iterator[bytes]:
+        yield line(self._piece(text, (), False))
+
+    def waiting(self) -> bytes:
+        return line(self._piece("", (), False))
+
+    def end(self, calls: Sequence[Call]) -> Iterator[bytes]:
+        if any(not call.cut for call in calls):
+            yield line(self._piece("", calls, False))
+        yield line(self._last("", ()))
+
+    def _piece(self, text: str, calls: Sequence[Call], done: bool) -> dict[str, Any]:
+        found = piece(self._answer.target.name, text, self._chat)
+        # Ollama's arguments are a JSON object, so a truncated call cannot be sent.
+        if listed := [_tool_call(index, call) for index, call in enumerate(calls) if not call.cut]:
+            found["message"]["tool_calls"] = listed
+        if logprobs := self._answer.judged(self._num_logprobs_sent):
+            self._num_logprobs_sent += len(logprobs)
+            found["logprobs"] = of_chat(logprobs, self._answer.target.vocabulary)["content"]
+        return {**found, "done": done}
+
+    def _thinking(self, document: dict[str, Any], thought: str) -> dict[str, Any]:
+        if thought:
+            (document["message"] if self._chat else document)["thinking"] = thought
+        return document
+
+    def _last(self, text: str, calls: Sequence[Call]) -> dict[str, Any]:
+        timings = self._answer.timings()
+        reading, speaking = (round(timings[f"{name}_ms"] * 1e6) for name in ("prompt", "predicted"))
+        return {
+            **self._piece(text, calls, True),
+            "done_reason": self._answer.finish,
+            "total_duration": reading + speaking,
+            "load_duration": 0,
+            "prompt_eval_count": timings["prompt_n"] + timings["cache_n"],
+            "prompt_eval_duration": reading,
+            "eval_count": timings["predicted_n"],
+            "eval_duration": speaking,
+        }

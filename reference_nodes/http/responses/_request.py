@@ -1,0 +1,227 @@
+"""Translate a ``/v1/responses`` request body into a chat completion request. No I/O.
+
+The request is built in a ``Translation``: ``put`` sets a field, ``speak`` adds a message, ``give`` a tool result and
+``offer`` a tool. ``call`` only records the client's name for a field, so that error messages can use it.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from reference_nodes.http._errors import invalid
+from reference_nodes.http._tracking import unwrap
+from reference_nodes.http._unsupported import skip_item, skip_tool
+from reference_nodes.http.fields import Fields, checked
+from reference_nodes.http.tools import NAME
+from reference_nodes.http.translation import Translation, parts_of
+
+KEPT_ELSEWHERE = ("previous_response_id", "conversation")
+"""Fields that refer to a conversation stored on the server, which are rejected."""
+CALLS = {"function_call": "arguments", "custom_tool_call": "input"}
+"""Input item types that are tool calls, and the field that holds their arguments."""
+ROLES = ("user", "assistant", "system", "developer")
+RESULTS = tuple(f"{kind}_output" for kind in CALLS)
+TEXT_INPUT = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
+"""The parameters of the function that stands for a custom tool, whose input is free text."""
+CIPHERTEXT_PREFIX = "gAAAAA"
+"""The start of content that OpenAI has encrypted."""
+
+
+def translate(body: Translation) -> dict[str, tuple[str, str]]:
+    """Fill in the chat request. Raises ApiError.
+
+    Returns the namespaced functions, as a map from the name that the model sees to the client's (namespace, name).
+    """
+    fields = body.fields
+    for name in KEPT_ELSEWHERE:
+        if fields.raw(name):
+            raise invalid(name, "is not supported: nothing is stored here; send the conversation itself.")
+    if fields.raw("background"):
+        raise invalid("background", "is not supported: nothing is stored here.", "unsupported_parameter")
+    fields.ignore("stream_options")
+    fields.ignore("image")  # Settings, not an image.
+    for extra in fields.take("include", list) or ():
+        fields.report(f"include:{checked(extra, str, 'include')}")
+    body.move("max_output_tokens", "max_completion_tokens")
+    _format(body, Fields(fields.take("text", dict) or {}, "text"))
+    if (instructions := fields.raw("instructions")) is not None:
+        body.speak("system", parts_of(instructions, "instructions"), (), "instructions")
+    added: list[Fields] = []
+    _input(body, fields.raw("input"), added)
+    return _tools(body, [*fields.objects("tools"), *added])
+
+
+def _format(body: Translation, text: Fields) -> None:
+    """Translate ``text.format``, which has the schema fields inline rather than nested under ``json_schema``."""
+    body.call("response_format.json_schema", "text.format")
+    form = text.raw("format")
+    if isinstance(form, dict) and form.get("type") == "json_schema":
+        schema = Fields(form).rest()
+        form = {"type": schema.pop("type"), "json_schema": schema}
+    body.put("response_format", form, "text.format")
+
+
+# ---------------------------------------------------------------- the conversation
+
+
+def _input(body: Translation, given: object, tools: list[Fields]) -> None:
+    """Translate the conversation, and append the tools that it defines to ``tools``."""
+    body.call("messages", "input")
+    if isinstance(given, str):
+        body.speak("user", parts_of(given, "input"), (), "input")
+        return
+    if given is None:
+        raise invalid("input", "is missing.", "missing_required_parameter")
+    if not isinstance(given, list):
+        raise invalid("input", "must be a string or an array.", "invalid_type")
+    if not given:
+        raise invalid("input", "is empty.")
+    for number, item in enumerate(given):
+        _item(body, item, f"input[{number}]", tools)
+
+
+def _item(body: Translation, item: object, where: str, tools: list[Fields]) -> None:
+    fields = Fields(item, where)
+    kind = fields.take("type", str) or "message"
+    fields.discard("id", "status")
+    if kind == "message":
+        role = fields.choose("role", ROLES, "")
+        if not role:
+            raise invalid(f"{where}.role", "is missing.", "missing_required_parameter")
+        body.speak(
+            "system" if role == "developer" else role, parts_of(fields.raw("content"), f"{where}.content"), (), where
+        )
+    elif kind in CALLS:
+        arguments = unwrap(fields.raw(CALLS[kind]))
+        _call(body, fields, _named(fields), arguments if kind == "function_call" else {"input": arguments})
+    elif kind in RESULTS:
+        body.give(fields.take("call_id", str), fields.raw("output"), where)
+        body.call(f"messages[{len(body.messages) - 1}].content", f"{where}.output")
+    elif kind == "item_reference":
+        raise invalid(
+            where, "is an `item_reference`, but this server stores no items: send the item itself.", "unsupported_value"
+        )
+    elif kind == "reasoning":
+        _reasoning(body, fields)
+    elif kind == "agent_message":
+        _agent_message(body, fields)
+    elif kind == "additional_tools":
+        fields.accept("role", "developer")
+        tools += fields.objects("tools")
+    elif kind == "tool_search_call":
+        fields.accept("execution", "client")
+        _call(body, fields, "tool_search", fields.raw("arguments"))
+    elif kind == "tool_search_output":
+        fields.accept("execution", "client")
+        found = list(fields.objects("tools"))
+        tools += found
+        names = ", ".join(str(tool.left["name"]) for tool in found if tool.has("name"))
+        body.give(fields.take("call_id", str), f"Loaded: {names or 'nothing'}", where)
+    else:
+        skip_item(fields, kind)
+
+
+def _call(body: Translation, fields: Fields, name: object, arguments: object) -> None:
+    """Attach a tool call to the preceding assistant message, so that the same output yields the same prompt."""
+    call = {"id": fields.take_if("call_id", str), "function": {"name": name, "arguments": arguments}}
+    body.speak("assistant", {}, [call], fields.where)
+
+
+def _reasoning(body: Translation, fields: Fields) -> None:
+    """Append plain reasoning. Only its producer can use a summary or encrypted reasoning."""
+    fields.accept("summary", [])
+    for part in fields.objects("content"):
+        part.accept("type", "reasoning_text", "text")
+        if text := part.take_if("text", str):
+            body.speak("assistant", {}, (), fields.where, text)
+
+
+def _agent_message(body: Translation, fields: Fields) -> None:
+    """Append a message between Codex's agents as a user message."""
+    author = fields.take("author", str) or "another agent"
+    recipient = fields.take("recipient", str) or "you"
+    parts = parts_of(fields.raw("content"), fields.name("content"))
+    for place, part in parts.items():
+        # Codex puts a call's argument here as the server returned it, so ours is plain text.
+        if isinstance(part, dict) and part.get("type") == "encrypted_content":
+            inner = Fields(part, place)
+            inner.discard("type")
+            text = inner.need("encrypted_content", str)
+            if text.startswith(CIPHERTEXT_PREFIX):
+                raise invalid(place, "was encrypted by another provider; send it as text.", "unsupported_value")
+            parts[place] = text
+    body.speak("user", {fields.where: f"Message from {author} to {recipient}:", **parts}, (), fields.where)
+
+
+# ---------------------------------------------------------------- tools
+
+
+def full_name(namespace: object, name: object) -> Any:
+    """Return the function name that the model sees, with the namespace as a prefix."""
+    return f"{namespace}.{name}" if isinstance(namespace, str) and namespace else name
+
+
+def _tools(body: Translation, tools: list[Fields]) -> dict[str, tuple[str, str]]:
+    spaces: dict[str, tuple[str, str]] = {}
+    allowed = _choice(body, body.fields.raw("tool_choice"))
+
+    def offer(tool: Fields, space: str | None = None) -> None:
+        kind = tool.take("type", str) or "function"
+        if kind == "tool_search" and tool.raw("execution") == "client":
+            short_name = kind
+        elif kind in ("function", "custom"):
+            short_name = tool.need("name", str)
+        else:
+            skip_tool(tool, kind)
+            return
+        name = full_name(space, short_name)
+        if allowed is not None and name not in allowed:
+            unwrap(tool.tracked)
+            return
+        if space:
+            spaces[name] = (space, short_name)
+        body.tool_types[name] = kind
+        body.offer({**(_custom_tool(tool) if kind == "custom" else tool.rest()), "name": name}, tool.where)
+
+    for tool in tools:
+        if tool.left.get("type") != "namespace":
+            offer(tool)
+            continue
+        tool.discard("type")
+        space = tool.need("name", str)
+        if not NAME.fullmatch(space):  # It becomes a prefix of each function's name.
+            raise invalid(tool.name("name"), f"is {space!r}; use 1 to 128 letters, digits and _ . : / - only.")
+        for member in tool.objects("tools"):
+            offer(member, space)
+    return spaces
+
+
+def _custom_tool(tool: Fields) -> dict[str, Any]:
+    """Describe a custom tool as a function. The model sees its grammar, which is reported as it is not enforced."""
+    description = tool.take("description", str) or ""
+    form = tool.options("format")
+    form.accept("type", "text")
+    if grammar := form.take("definition", str):
+        description += f"\nThe input must match this grammar:\n{grammar}"
+        form.skip("grammar")
+    return {"description": description, "parameters": TEXT_INPUT}
+
+
+def _choice(body: Translation, choice: object) -> set[str] | None:
+    """Translate ``tool_choice``. Returns the names of the allowed functions, or None if all are allowed."""
+    allowed = None
+    fields = Fields(choice if isinstance(choice, dict) else {}, "tool_choice")
+    kind = fields.raw("type")
+    if kind in ("function", "custom"):  # the name is not nested here
+        choice = {"type": "function", "function": {"name": _named(fields)}}
+    elif kind == "allowed_tools":
+        allowed = {_named(tool) or tool.take("type", str) or "" for tool in fields.objects("tools")}
+        choice = fields.raw("mode")
+    body.call("tool_choice.function", "tool_choice")
+    body.put("tool_choice", choice, "tool_choice")
+    return allowed
+
+
+def _named(tool: Fields) -> Any:
+    tool.accept("type", "function", "custom")
+    return full_name(tool.take_if("namespace", str), tool.take_if("name", str))

@@ -1,0 +1,102 @@
+"""Bias a draft model's candidate tokens toward text that it does not see: earlier responses, or skipped context.
+
+Each position in an earlier response whose preceding tokens match the end of the current response votes for the token
+that followed there. Longer matches weigh more. Votes raise a token's probability, but the model can still tell a
+template from its values: a name from an earlier tool call stays unlikely if the prompt has a different one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from dsdpmodels._ngram_index import SHORTEST
+from dsdpmodels.base import Candidates
+
+BEGIN = -1
+"""Sentinel before each response, so that its first tokens can match too."""
+MAX_MATCH_TOKENS = 16
+"""Match length in tokens beyond which a vote gains no more weight."""
+VOTE_SCALE, BOOST_EXPONENT, PROBABILITY_FLOOR = 16.0, 0.4, 1e-3
+"""A token with probability p and v votes gets p * (1 + v / VOTE_SCALE / p^BOOST_EXPONENT), after PROBABILITY_FLOOR is
+added to p. Tuned on the tuning half of `dsdp bench speed`: acceptance rises by one or two points on tool calls, and
+barely drops elsewhere."""
+MATCH_SCORE = 10.0
+"""Logit per matched token, as in :mod:`dsdpmodels.ngram`."""
+
+
+class Recall:
+    """The cached responses for one session. ``answers`` holds their tokens; ``size`` is the vocabulary size."""
+
+    def __init__(self, answers: Sequence[Sequence[int]], size: int) -> None:
+        self._text = np.array([token for answer in answers for token in (BEGIN, *answer)], np.int32)
+        self._follows = (self._text[1:] != BEGIN) & (self._text[1:] < size)
+        """For each position, whether a token of the same response follows it and is within the vocabulary."""
+
+    def mixed(self, answer: Sequence[int], found: Candidates) -> Candidates:
+        """Return the candidates ``found`` for the token after the partial response ``answer``, boosted by votes."""
+        if not len(found.logits) or not np.isfinite(top := found.logits.max()):
+            return self.looked_up(answer, Candidates(np.empty(0, np.int32), np.empty(0, np.float32)))
+        followers, lengths = self._matches(answer)
+        if not len(followers):
+            return found
+        followers, weights = self._votes(followers, lengths)
+        tokens, which = np.unique(followers, return_inverse=True)
+        votes = np.bincount(which, weights)
+        if found.ids is None:
+            ids, logits, places = None, found.logits.copy(), tokens
+        else:
+            ids = np.union1d(found.ids, tokens).astype(np.int32)
+            logits, places = np.full(len(ids), -np.inf, np.float32), np.searchsorted(ids, tokens)
+            logits[np.searchsorted(ids, found.ids)] = found.logits
+        certain = top + np.log(np.exp(found.logits - top).sum())  # log-sum-exp: the logit that means probability 1
+        chance = np.exp(logits[places] - certain) + PROBABILITY_FLOOR
+        logits[places] = certain + np.log(chance + votes / VOTE_SCALE * chance ** (1 - BOOST_EXPONENT))
+        return Candidates(ids, logits)
+
+    def looked_up(self, answer: Sequence[int], found: Candidates) -> Candidates:
+        """Return the candidates of a prompt lookup, extended by a lookup in the cached responses.
+
+        Lookup scores are not probabilities, so votes do not apply: the longest match wins, wherever it was found.
+        """
+        assert found.ids is not None
+        followers, lengths = self._matches(answer)
+        followers, lengths = followers[lengths >= SHORTEST], lengths[lengths >= SHORTEST]
+        ids = np.union1d(found.ids, followers).astype(np.int32)
+        logits = np.full(len(ids), -np.inf, np.float32)
+        np.logaddexp.at(logits, np.searchsorted(ids, followers), MATCH_SCORE * lengths)
+        np.logaddexp.at(logits, np.searchsorted(ids, found.ids), found.logits)
+        return Candidates(ids, logits)
+
+    def _votes(self, followers: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Return the next token and the weight of each match that votes."""
+        return followers, lengths**2
+
+    def _matches(self, answer: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:
+        """Return the next token and the match length for each position that matches the end of ``answer``."""
+        last = (BEGIN, *answer[-MAX_MATCH_TOKENS:])[-MAX_MATCH_TOKENS:]
+        places = np.flatnonzero((self._text[:-1] == last[-1]) & self._follows)
+        lengths, agree = np.ones(len(places)), np.ones(len(places), bool)
+        for back, token in enumerate(reversed(last[:-1]), start=1):
+            # No match extends past a BEGIN, so clamping negative indices does not affect the result.
+            agree &= self._text[np.maximum(places - back, 0)] == token
+            if not agree.any():
+                break
+            lengths += agree
+        return self._text[places + 1], lengths
+
+
+class ContextLookup(Recall):
+    """N-gram lookup in the positions of ``prefix`` that a draft model has ``skipped``."""
+
+    def __init__(self, prefix: Sequence[int], skipped: range, size: int) -> None:
+        # The overlap carries a quotation into the window, until the model has seen enough of it to continue.
+        super().__init__([prefix[: skipped.stop + MAX_MATCH_TOKENS]], size)
+        self.skipped = skipped
+
+    def _votes(self, followers: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        # A long text has many short matches by chance, so only the longest count, and they share one vote. It must be
+        # able to overrule the model, which cannot know that the response is quoting.
+        longest = lengths == lengths.max()
+        return followers[longest], lengths[longest] ** 3 / longest.sum()

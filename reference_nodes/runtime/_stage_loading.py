@@ -1,0 +1,132 @@
+"""Load a range of a split model's layers, and build the executor that runs them and the offer that advertises them.
+
+The *head* holds the first layers and acts as the verifier; *stages* hold the rest. Everything here reads files and may
+take seconds, so call it in a worker thread.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from dsdpmodels.base import ModelError, TargetBackend, promises_bits
+from dsdpmodels.compute import Compute
+from dsdpmodels.files._revision import weights_id
+from dsdpmodels.files._weights_guard import WeightsGuard
+from dsdpmodels.files.models_store import ModelFiles, locate_some
+from dsdpmodels.files.tokens import vocabulary_of
+from dsdpmodels.loading import layers_of, load_head, load_stage
+from dsdpmodels.parts import Held, TakesHelp
+from dsdproto.registry import Role
+from dsdproto.roles.layout import Layout
+from dsdproto.roles.stage import Stage, said
+from dsdproto.roles.verifier._assistant import Assistant
+from dsdproto.roles.verifier._pipeline import Pipeline, PipelineConfig
+from dsdproto.wire.messages import ModelOffer
+from reference_nodes.runtime._guarded import GuardedHead, GuardedStage
+from reference_nodes.runtime._head_executor import HeadExecutor, StageExecutor
+from reference_nodes.runtime.offers import INLINE, LoadedTarget, Say, engines_of, offer_of, short
+
+_RANGE = re.compile(r"(\d{0,5}):(\d{0,5})")
+
+
+def part_of(files: ModelFiles, text: str) -> range:
+    """Parse a half-open layer range such as "12:24". An omitted bound means the model's first or last layer.
+
+    Raises ModelError.
+    """
+    total, found = layers_of(files), _RANGE.fullmatch(text)
+    if found is None:
+        raise ModelError(f"{text!r} is not a layer range; 0:{total // 2} means the first {total // 2} of {files.name}")
+    part = range(int(found[1] or 0), int(found[2] or total))
+    if not part or part.stop > total:
+        raise ModelError(
+            f"invalid layer range {text}: it must be a non-empty part of 0:{total}, the layers of {files.name}"
+        )
+    if len(part) == total:
+        raise ModelError(f"{text} covers all layers of {files.name}: omit --layers")
+    return part
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedStage:
+    files: ModelFiles
+    executor: StageExecutor
+    offer: ModelOffer
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedHead:
+    """The first layers of a target. It becomes a complete target once stages run the remaining layers."""
+
+    files: ModelFiles
+    executor: HeadExecutor
+    own: ModelOffer
+    """the offer for its own layers, in the form that a stage would use"""
+    layers: int
+    """number of layers in the whole target"""
+    plan: ModelOffer
+    """the offer for the whole target, without its numeric profile"""
+
+    def whole(self, layout: Layout) -> tuple[TargetBackend, ModelOffer]:
+        """Assemble the complete target for ``layout``. Return it and its verifier's new offer. Raises ModelError."""
+        assert self.own.layers is not None
+        others = layout.digests[self.own.layers[1] :]
+        backend = self.executor.assemble(others, len(layout.parts), layout.slots, layout.max_context)
+        return backend, offer_of(self.files, backend, self.executor.grammars)
+
+
+def load_some(name: str, layers: str, say: Say, compute: Compute) -> LoadedHead | LoadedStage:
+    """Load a range of the layers of the target ``name``: as a head if it includes layer 0, or else as a stage.
+
+    Raises ModelError or BackendError, with advice in the message.
+    """
+    files = locate_some(name)
+    part, inline = part_of(files, layers), files.kind in INLINE
+    say(f"loading {said(part.start, part.stop)} of {files.name}")
+    guard = WeightsGuard(files)
+    if part.start:
+        stage = load_stage(files, part, compute, say)
+        return LoadedStage(files, GuardedStage(guard, stage, inline=inline), _stage_offer(files, stage.held))
+    head = load_head(files, part.stop, compute, say)
+    own = _stage_offer(files, head.held)
+    executor = GuardedHead(guard, head, inline=inline, grammars=engines_of(files))
+    plan = replace(own, role=int(Role.VERIFIER), profile=None, profile_text=None, layers=None, digests=None, slots=None)
+    return LoadedHead(files, executor, own, head.held.total, plan)
+
+
+def pipeline_of(target: LoadedTarget, open_channel: Callable[[int], int]) -> Pipeline:
+    """Return the pipeline through which stages help a fully loaded target with prefill, if its engine allows it."""
+    found = target.backend.all_layers() if isinstance(target.backend, TakesHelp) else None
+    if found is None:
+        return Pipeline()
+    # All layer digests are known here, so skip the weights ID: computing it may read the files for a minute.
+    own = _stage_offer(target.files, found[0], named=False)
+    profile = target.offer.profile if promises_bits(target.offer.profile_text or "") else None
+    return Pipeline(PipelineConfig(own, *found[1:], open_channel, profile))
+
+
+def assistant_of(target: LoadedTarget) -> Assistant:
+    """Return the component with which a verifier assists others' prefill, if its engine supports that."""
+    if (stage := target.executor.stage) is None:
+        return Assistant()
+    offer = _stage_offer(target.files, stage.backend.held, named=False)
+    return Assistant(Stage((replace(offer, name=target.offer.name),)))
+
+
+def _stage_offer(files: ModelFiles, held: Held, named: bool = True) -> ModelOffer:
+    size, digest = vocabulary_of(files)
+    return ModelOffer(
+        role=int(Role.STAGE),
+        name=short(held.name),
+        vocabulary_size=size,
+        vocabulary_digest=digest,
+        max_context=held.max_context,
+        # The weights ID is not in profile_text, because a version 0.3.0 head compares that string as a whole.
+        profile=weights_id(files) if named else None,
+        profile_text=held.text,
+        layers=(held.part.start, held.part.stop),
+        digests=b"".join(held.digests),
+        slots=held.slots,
+    )

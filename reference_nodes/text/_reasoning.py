@@ -1,0 +1,70 @@
+"""Reasoning models: detect whether a prompt ends inside a reasoning block (*thought*), and parse ``<think>`` blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from reference_nodes.text._output_decoder import Stream
+from reference_nodes.text.parsing import THINK, Kind, Reader, Span
+from reference_nodes.text.vocabulary import Vocabulary
+
+BEGIN, END = THINK.begin, THINK.end
+LAST = 48
+"""Number of trailing prompt tokens to search for a tag that opens or closes reasoning."""
+
+
+def is_thinking(vocabulary: Vocabulary, prompt: Sequence[int]) -> bool | None:
+    """Return whether the prompt ends inside reasoning; None if the model does not reason or has finished reasoning."""
+    if (form := vocabulary.dialect.thought) is None:
+        return None
+    end = vocabulary.whole(prompt[-LAST:]).rstrip()
+    return None if end.endswith(form.end.strip()) and not form.opener else end.endswith(form.begin.strip())
+
+
+def stream_of(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool, goes_on: bool = False) -> Stream:
+    """Return a detokenizer for a response.
+
+    :param bound: a grammar constrains the response, so any reasoning before it is dropped.
+    :param goes_on: the response continues the prompt's text, instead of starting a new message.
+    """
+    thinking = is_thinking(vocabulary, prompt) if bound else None
+    stream: Stream = vocabulary.stream(begin=not (bound or goes_on))
+    return stream if thinking is None else Afterwards(stream, thinking)
+
+
+def thought_and_text(spans: Iterable[Span]) -> tuple[str, str]:
+    """Return (reasoning, text), each joined from the spans of that kind."""
+    found = list(spans)
+    thought, text = ("".join(span.text for span in found if span.kind is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
+    return thought, text
+
+
+class ThoughtReader:
+    """Splits streamed text into a leading ``<think>`` block and the rest, returning each as soon as it is unambiguous.
+
+    :param begun: the text starts inside the block; otherwise the block is optional.
+    """
+
+    def __init__(self, begun: bool) -> None:
+        self._reader = Reader([THINK], begun)
+
+    def push(self, text: str) -> tuple[str, str]:
+        """Add text, and return (new reasoning, new text); either may be empty."""
+        return thought_and_text(self._reader.push(text))
+
+    def finish(self) -> tuple[str, str]:
+        """End the input, and return the (reasoning, text) that was held back."""
+        return thought_and_text(self._reader.finish())
+
+
+class Afterwards:
+    """A detokenizer that drops a leading ``<think>`` block. For ``begun``, see :class:`ThoughtReader`."""
+
+    def __init__(self, stream: Stream, begun: bool) -> None:
+        self._stream, self._reader = stream, ThoughtReader(begun)
+
+    def push(self, ids: Sequence[int]) -> str:
+        return self._reader.push(self._stream.push(ids))[1]
+
+    def finish(self) -> str:
+        return self._reader.push(self._stream.finish())[1] + self._reader.finish()[1]

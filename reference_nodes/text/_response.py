@@ -1,0 +1,300 @@
+"""Send a request to the cluster and stream the response as text, with token origins, finish reason and usage.
+
+Each `Said` event holds newly committed tokens and their text. A token's *origin* is the drafter that proposed it::
+
+    async with open_answer(node, target, request) as answer:
+        async for item in answer:
+            if isinstance(item, Said): ...
+    answer.finish, answer.usage(), answer.timings()
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from dsdproto.registry import CommitProfile, Role
+from dsdproto.wire.messages import Contract, Stats
+from reference_nodes.client import CUT_PATIENCE, make_contract, open_session
+from reference_nodes.running import Node
+from reference_nodes.sessions import Session
+from reference_nodes.text._budget import ReasoningBudget
+from reference_nodes.text._budget_session import BudgetSession
+from reference_nodes.text._chat_sampling import chat_sampling
+from reference_nodes.text._continuation import ends_in_reasoning
+from reference_nodes.text._domains import cache_domain
+from reference_nodes.text._image_encoding import encode_images
+from reference_nodes.text._infill import infill_ends
+from reference_nodes.text._model_defaults import with_model_defaults
+from reference_nodes.text._prompt import fitted
+from reference_nodes.text._prompt import prompt_of as prompt_of
+from reference_nodes.text._reasoning import is_thinking
+from reference_nodes.text._session_stream import Item as Item
+from reference_nodes.text._session_stream import Reading
+from reference_nodes.text._session_stream import Said as Said
+from reference_nodes.text._thread_pools import in_lane, lane_for, size_of_request
+from reference_nodes.text._voters import gather_voters
+from reference_nodes.text.catalogue import Target
+from reference_nodes.text.constraint import binds_calls, parameters_of
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.parsing import Call, Reader
+from reference_nodes.text.request import DRAFTERS as DRAFTERS
+from reference_nodes.text.request import FOLLOWERS as FOLLOWERS
+from reference_nodes.text.request import Request
+from reference_nodes.text.vocabulary import Vocabulary
+
+SHORT_CHARACTERS = 4000
+"""Requests up to this size that need no grammar are tokenized on the event loop, not in a worker thread."""
+FIGURES_SECONDS = 1.0
+"""Seconds to wait for the leader's statistics after a response ends at a stop string."""
+
+
+class Answer(Reading):
+    """An async iterator over the events of one response. Created by :func:`open_answer`.
+
+    The base class :class:`Reading` consumes the session, detokenizes it, and records tokens and timings in ``done``.
+    This class adds the request's parsing of reasoning and tool calls, and statistics in the formats of the HTTP APIs.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        session: Session,
+        target: Target,
+        request: Request,
+        begin: float,
+        left_out: int = 0,
+        spare: float | None = FIGURES_SECONDS,
+        unenforced: Sequence[str] = (),
+    ) -> None:
+        vocabulary, bound = target.vocabulary, request.shape is not None or request.calls.binds
+        # A grammar sees the leading space that a tokenizer would strip from the start of a text.
+        stream = vocabulary.stream(begin=bool(request.messages) and not bound and request.prefix is None)
+        reader = reader_for(request, vocabulary, session.contract.prompt)
+        spare = None if request.receipt else spare  # Signatures arrive with the statistics, so wait for them.
+        specials = vocabulary.specials
+        if request.infill is not None:
+            specials = {**specials, **dict.fromkeys(infill_ends(vocabulary), "")}
+        super().__init__(node, session, begin, stream, request.stop, spare, reader, specials)
+        self.target = target
+        self.left_out = left_out
+        """Number of oldest non-system messages that were dropped to fit the context."""
+        self.unenforced = unenforced
+        """Keywords of the request's schemas that the response may violate."""
+
+    async def __anext__(self) -> Item:
+        """Return the next event, skipping blocks whose text is all held back. Raises SessionFailed."""
+        while True:
+            item = await super().__anext__()
+            if not isinstance(item, Said) or item.parts or self.finish is not None:
+                return item
+
+    @property
+    def stalls(self) -> int:
+        """Number of times that the stream stalled until another node took over."""
+        return len(self.done.stalls)
+
+    @property
+    def stats(self) -> Stats | None:
+        """The leader's statistics, or None if unknown, as after a failover."""
+        return self.done.stats
+
+    @property
+    def stop(self) -> str | None:
+        """The stop string that ended the response, if any."""
+        return self._pieces.stop
+
+    @property
+    def calls(self) -> list[Call]:
+        """The tool calls received so far."""
+        return self._pieces.calls.all()
+
+    @property
+    def tokens(self) -> int:
+        """Number of tokens in the response."""
+        return len(self.done.tokens)
+
+    @property
+    def accepted(self) -> int:
+        """Number of response tokens that a drafter proposed."""
+        return self._pieces.accepted
+
+    @property
+    def cached(self) -> int:
+        """Number of prompt tokens that needed no prefill; 0 until the end, or if unknown."""
+        return min((self.stats and self.stats.cached) or 0, len(self.session.contract.prompt))
+
+    def usage(self) -> dict[str, Any]:
+        """Return OpenAI's ``usage``. Rejected tokens are all unused drafts, and are omitted if unknown."""
+        prompt = len(self.session.contract.prompt)
+        details = {"accepted_prediction_tokens": self.accepted}
+        if self._pieces.thought_tokens:
+            details["reasoning_tokens"] = self._pieces.thought_tokens
+        if self.stats is not None:
+            details["rejected_prediction_tokens"] = max(self.stats.drafted - self.accepted, 0)
+        return {
+            "prompt_tokens": prompt,
+            "completion_tokens": self.tokens,
+            "total_tokens": prompt + self.tokens,
+            "prompt_tokens_details": {"cached_tokens": self.cached},
+            "completion_tokens_details": details,
+        }
+
+    def timings(self) -> dict[str, Any]:
+        """Return llama.cpp's ``timings``. The time to first token counts as prompt time."""
+        prompt = len(self.session.contract.prompt) - self.cached
+        reading, speaking = self.done.first, self.done.last - self.done.first
+        drafted = 0 if self.stats is None else self.stats.drafted
+        return {
+            "cache_n": self.cached,
+            "prompt_n": prompt,
+            **_timing_fields("prompt", prompt, reading),
+            "predicted_n": self.tokens,
+            **_timing_fields("predicted", self.tokens, speaking),
+            **({"draft_n": drafted, "draft_n_accepted": self.accepted} if drafted else {}),
+        }
+
+
+def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) -> Reader | None:
+    """Return the parser that separates reasoning and tool calls from text, or None if everything is text."""
+    calls = binds_calls(request)
+    bound = calls or request.shape is not None
+    if not (request.messages or bound or request.thoughts in ("apart", "begun")):
+        return None
+    dialect, thinking = vocabulary.dialect, request.thoughts == "begun" or is_thinking(vocabulary, prompt)
+    if request.prefix is not None:
+        thinking = ends_in_reasoning(dialect.thought, request.prefix)
+    in_text = request.prefix is not None and not thinking
+    # Under a grammar, parse only what it allows. Anything else that looks like reasoning or a call is plain text.
+    thoughts = [dialect.thought] if dialect.thought and not (bound and thinking is None) else []
+    forms = [dialect.calls] if calls else [] if bound else dialect.forms()
+    begun, words = bool(thinking and thoughts), not request.calls.demanded
+    # A stream cannot take a malformed call back, and clients complete partial JSON. A grammar rules such calls out.
+    streamed = () if request.whole_calls or not request.stream else None if bound else request.calls.eager
+    # Waiting for an end tag delays all text, so a stream does that only where reasoning is expected.
+    # It would also let the model run past a stop string.
+    due = request.variables.get("enable_thinking") is True and vocabulary.has_thinking_switch
+    expect_thought = bool(request.messages) and thinking is False and not request.stop and (due or not request.stream)
+    return Reader(
+        thoughts, begun, forms, request.tools, one=request.one_call, words=words, lenient=not bound, streamed=streamed,
+        expect_thought=expect_thought and not in_text, specials=dialect.tokens, in_text=in_text,
+    )  # fmt: skip
+
+
+def _timing_fields(name: str, tokens: int, seconds: float) -> dict[str, float]:
+    milliseconds = 1000 * seconds
+    return {
+        f"{name}_ms": round(milliseconds, 3),
+        f"{name}_per_token_ms": round(milliseconds / tokens, 3) if tokens else 0.0,
+        f"{name}_per_second": round(tokens / seconds, 3) if seconds else 0.0,
+    }
+
+
+@asynccontextmanager
+async def open_answer(
+    node: Node, target: Target, request: Request, *, leader: bytes | None = None, spare: float | None = FIGURES_SECONDS
+) -> AsyncIterator[Answer]:
+    """Send a request and yield its response. Leaving the block early ends the session.
+
+    :param leader: node ID of the leader to use; None prefers one that runs the target itself.
+    :param spare: seconds to wait for the leader's statistics after a stop string; None waits indefinitely.
+
+    Raises :class:`RequestError` for a prompt that the target cannot accept; NoLeader, SessionFailed.
+    """
+    request = with_model_defaults(request, target.vocabulary)
+    if request.quorum == "auto":
+        # Wait for voters only just after the node starts, so that later messages of a chat are not delayed.
+        possible = not request.receipt and request.logprobs is None
+        request = replace(request, quorum=possible and await gather_voters(node, node.since))
+    begin = time.perf_counter()
+    request = await encode_images(node, target, request)
+    # A long prompt would block the event loop. For a short one, switching threads costs more than it saves.
+    bound = request.shape is not None or request.calls.binds
+    size = size_of_request(request)
+    unenforced: set[str] = set()
+    make = partial(_contract, target, request, unenforced)
+    short = size <= SHORT_CHARACTERS and not bound
+    contract, answering, left_out = make() if short else await in_lane(lane_for(size, bound), make)
+    async with AsyncExitStack() as stack:
+        session = await stack.enter_async_context(_open(node, target, request, leader, contract))
+        if answering is not None:
+            # The budget also holds for a plain completion, whose reasoning stays in its text.
+            parsed = request if request.thoughts == "begun" else replace(request, thoughts="apart")
+            reader = reader_for(parsed, target.vocabulary, contract.prompt)
+            assert reader is not None
+            budget = ReasoningBudget(request, target.vocabulary, reader)
+            # Under quorum, the first leader may have failed by then.
+            opener = partial(_open, node, target, request, None if request.quorum else leader)
+            session = stack.enter_context(BudgetSession(node, session, budget, answering, opener).running())
+        yield Answer(node, session, target, request, begin, left_out, spare, sorted(unenforced))
+
+
+def _open(
+    node: Node, target: Target, request: Request, leader: bytes | None, contract: Contract
+) -> AbstractAsyncContextManager[Session]:
+    return open_session(
+        node,
+        contract,
+        max_drafters=request.drafters if request.drafts else 0,
+        leader=leader or _leader(node, target, voting=bool(request.quorum)),
+        wait=request.wait,
+        patience=request.patience,
+        domain=cache_domain(node, request.cache_salt, request.guest),
+        followers=request.followers,
+        logprobs=request.logprobs,
+        receipt=request.receipt,
+        cut_for=CUT_PATIENCE * request.patience,
+        guest=request.guest,
+        remember=_is_remembered(node.config.remember, request),
+        retention_s=request.retention_s if request.guest is None else None,
+    )
+
+
+def _is_remembered(whose: str, request: Request) -> bool:
+    """Return whether drafters may store the response (``whose`` is ``NodeConfig.remember``). Guests never opt in."""
+    return request.guest is None and (whose == "all" or (whose == "salted" and request.cache_salt is not None))
+
+
+def _contract(target: Target, request: Request, unenforced: set[str]) -> tuple[Contract, Contract | None, int]:
+    """Return the contract, its variant for after a reasoning budget (if any), and the number of dropped messages."""
+    if request.chat_defaults:
+        request = chat_sampling(target.vocabulary.files.path).apply(request)
+    prompt, left_out, images = fitted(target, request)
+    vocabulary = target.vocabulary
+    room = target.max_context - len(prompt)
+    seed = int.from_bytes(os.urandom(8)) if request.seed is None else request.seed
+    ends = dict.fromkeys((*vocabulary.stop_tokens, *(infill_ends(vocabulary) if request.infill else ())))
+    make = partial(
+        make_contract,
+        (vocabulary.size, vocabulary.digest),
+        prompt,
+        max_tokens=min(request.max_tokens or room, room),
+        sampling=request.sampling,
+        seed=seed,
+        stop_tokens=(*(() if request.ignore_eos else ends), *request.stop_tokens),
+        model=target.name if target.offered or images else "",
+        images=images,
+        commit_profile=CommitProfile.QUORUM if request.quorum else CommitProfile.SOLO,
+    )
+    contract = make(parameters=parameters_of(request, target, prompt, unenforced))
+    if request.reasoning_budget is None or vocabulary.dialect.thought is None:
+        return contract, None, left_out
+    if request.receipt:
+        text = "A receipt cannot cover the tokens that a reasoning budget inserts. Omit one of the two."
+        raise RequestError(text, param="reasoning_budget", code="unsupported_value")
+    return contract, make(parameters=parameters_of(request, target, None)), left_out
+
+
+def _leader(node: Node, target: Target, voting: bool) -> bytes | None:
+    """Return a peer leader that runs the target itself, or None to use any leader, preferring this node."""
+    if Role.LEADER in node.host.machine.roles:
+        return None
+    for link in node.nearest(Role.LEADER, Role.VERIFIER, *([Role.VOTER] if voting else [])):
+        if link.peer is not None and any(offer.name == target.name for offer in link.peer.models):
+            return link.peer_id
+    return None

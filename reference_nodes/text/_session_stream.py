@@ -1,0 +1,153 @@
+"""Consume a session's token stream: decode it to text, apply stop strings, and collect statistics."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import trio
+
+from dsdproto.registry import Finish
+from dsdproto.roles.client import Committed, Interrupted, Resumed
+from dsdproto.wire.logprobs import Logprob
+from reference_nodes.client import end_session
+from reference_nodes.running import Node
+from reference_nodes.sessions import Item as SessionItem
+from reference_nodes.sessions import Session, SessionFailed
+from reference_nodes.text._output_decoder import Mute, Part, Piece, Pieces, Stream, pieces_of
+from reference_nodes.text._session_stats import Generation
+from reference_nodes.text.parsing import Reader
+
+
+@dataclass(frozen=True, slots=True)
+class Said:
+    """Newly committed tokens, and the text that they make final. A possible start of a stop string is held back."""
+
+    pieces: tuple[Piece, ...]
+    """(text, drafter number) pairs; 0 is the target."""
+    tokens: tuple[int, ...] = ()
+    origins: bytes = b""
+    """The drafter number of each token."""
+    parts: tuple[Part, ...] = ()
+    """The same text interleaved with reasoning and tool calls, in output order."""
+
+    @property
+    def text(self) -> str:
+        return "".join(text for text, _ in self.pieces)
+
+
+class Judged(NamedTuple):
+    """A token of the text, with the target's log probabilities for it."""
+
+    place: int
+    """Character offset of the token in the text."""
+    token: int
+    said: Logprob
+
+
+Item = Said | Interrupted | Resumed
+
+
+class Reading:
+    """An async iterator over the events of one session.
+
+    :param begin: the :func:`time.perf_counter` value that times are measured from.
+    :param stream: detokenizer; None produces no text.
+    :param stops: strings that end the text and are not part of it. They also end the session.
+    :param spare: seconds to wait for the leader's statistics after a stop string; None waits indefinitely.
+    :param reader: separates reasoning and tool calls from text; None treats everything as text.
+    :param specials: the text of each special token, by ID.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        session: Session,
+        begin: float,
+        stream: Stream | None = None,
+        stops: Sequence[str] = (),
+        spare: float | None = None,
+        reader: Reader | None = None,
+        specials: Mapping[int, str] | None = None,
+    ) -> None:
+        self.begin = begin
+        self.done = Generation()
+        """The results so far."""
+        self.finish: str | None = None
+        """Finish reason, ``stop`` or ``length``, once the response has ended."""
+        self._node, self.session = node, session
+        self._pieces = Pieces(stream or Mute(), stops, reader, specials)
+        """Converts tokens to text, reasoning and tool calls, and detects stop strings."""
+        self._judged: list[tuple[int, Logprob]] = []
+        """Tokens with their log probabilities, if those were requested."""
+        self._spare = spare
+
+    async def begun(self) -> None:
+        """Wait until the cluster has accepted the request; any rejection comes before that. Raises SessionFailed."""
+        while self.session.started is None:
+            self._note(await anext(self.session))
+
+    def __aiter__(self) -> Reading:
+        return self
+
+    async def __anext__(self) -> Item:
+        """Raises :class:`~reference_nodes.sessions.SessionFailed`."""
+        while self.finish is None:
+            if self._pieces.stopped:
+                await self.end_early()
+                break
+            try:
+                item = await anext(self.session)
+            except StopAsyncIteration:
+                return self._end()
+            if isinstance(item, Committed):
+                return self._take(item)
+            self._note(item)
+            if isinstance(item, Interrupted | Resumed):
+                return item
+        raise StopAsyncIteration
+
+    def _note(self, item: SessionItem) -> None:
+        self.done.note(item, time.perf_counter() - self.begin)
+
+    def _take(self, block: Committed) -> Said:
+        before, origins = self._pieces.tokens, block.origins or bytes(len(block.tokens))
+        parts = self._pieces.sort(block.tokens, origins)
+        self._judged += zip(block.tokens, block.logprobs)
+        taken = self._pieces.tokens - before  # up to the end of a stop string
+        said = Said(tuple(pieces_of(parts)), block.tokens[:taken], origins[:taken], tuple(parts))
+        self._note(replace(block, tokens=said.tokens, origins=said.origins))
+        return said
+
+    def judged(self, begin: int = 0) -> list[Judged]:
+        """Return the released tokens with their log probabilities, from index ``begin`` on, if those were requested."""
+        spoken = zip(self._pieces.places[begin:], self._pieces.spoken[begin:])
+        return [Judged(place, *self._judged[number]) for place, number in spoken if number < len(self._judged)]
+
+    def _end(self) -> Said:
+        """Set the finish reason at the end of the stream, and return the text that was held back."""
+        cut = self.done.finish in (Finish.LENGTH, Finish.CONTEXT_FULL)
+        parts = self._pieces.end(cut)
+        self.finish = "length" if cut and not self._pieces.stopped else "stop"
+        self.done.stopped = self._pieces.stopped
+        return Said(tuple(pieces_of(parts)), parts=tuple(parts))
+
+    async def end_early(self) -> None:
+        """End the session because the text is complete, as at a stop string, and collect its statistics."""
+        if self.finish is not None:
+            return
+        self.finish, self.done.stopped = "stop", True
+        if self._spare is None:
+            await self._rest()
+            return
+        with trio.move_on_after(self._spare), suppress(SessionFailed):  # A failure now loses only the statistics.
+            await self._rest()
+
+    async def _rest(self) -> None:
+        await end_session(self._node, self.session)
+        async for item in self.session:
+            if not isinstance(item, Committed):
+                self._note(item)
