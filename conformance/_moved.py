@@ -29,7 +29,34 @@ MOVED: dict[str, str] = {
     "conformance.wording": "conformance._formatting",
 }
 """New import path by old path."""
-OLD_NAMES: dict[str, dict[str, str]] = {}
+OLD_NAMES: dict[str, dict[str, str]] = {
+    "conformance.chaos._node_assignment": {"Casting": "NodeAssignment"},
+    "conformance.chaos.cases_lives": {"TownLife": "ClusterScenario"},
+    "conformance.chaos.cases_restarts": {"RestartLife": "RestartScenario"},
+    "conformance.door.mixed": {"MixedDoor": "MixedAdapter"},
+    "conformance.live._mock_head": {"Seating": "MockHead"},
+    "conformance.live._random_scenario": {"Life": "RandomScenario"},
+    "conformance.live.cases_lives.client": {"ClientLife": "ClientScenario"},
+    "conformance.live.cases_lives.drafter": {"DrafterLife": "DrafterScenario"},
+    "conformance.live.cases_lives.group": {"GroupLife": "GroupScenario"},
+    "conformance.live.cases_lives.leader": {"LeaderLife": "LeaderScenario"},
+    "conformance.live.cases_lives.verifier": {"VerifierLife": "VerifierScenario"},
+    "conformance.live.cases_lives.voter": {"VoterLife": "VoterScenario", "Voting": "VotingScenario"},
+    "conformance.live.cases_state": {"Holding": "CachedSession"},
+    "conformance.live.judge": {"Judge": "ConnectionChecker"},
+    "conformance.mutants.sweep": {"Found": "SiteResult"},
+    "conformance.reach.command": {"Running": "RunningCommand"},
+    "conformance.reach.exec": {"ExecTestee": "ExecClient"},
+    "conformance.referee": {"Debt": "Obligation", "Judge": "ConnectionChecker"},
+    "conformance.referee._channels": {"Seat": "ObservedChannel"},
+    "conformance.referee._leader_state": {"Lead": "LeaderSession"},
+    "conformance.referee.connection": {"Judge": "ConnectionChecker"},
+    "conformance.referee.deliveries": {"ClientSeat": "ClientChannel", "ReaderSeat": "ResumeChannel"},
+    "conformance.referee.drafts": {"DraftSeat": "DraftChannel"},
+    "conformance.referee.history": {"Debt": "Obligation", "SeatView": "ChannelView", "Told": "Observation"},
+    "conformance.referee.verdicts": {"VerifySeat": "VerifyChannel"},
+    "conformance.referee.votes": {"CommitSeat": "CommitChannel"},
+}
 """For each module, the new name by old name."""
 
 

@@ -28,7 +28,22 @@ MOVED: dict[str, str] = {
     "dsdplab.simulator.watched": "dsdplab.simulator._instrumented",
 }
 """New import path by old path."""
-OLD_NAMES: dict[str, dict[str, str]] = {}
+OLD_NAMES: dict[str, dict[str, str]] = {
+    "dsdplab.bench._simulated_cluster": {"Remembering": "HistoryFleet", "Told": "TimedResponse"},
+    "dsdplab.bench.http_client": {"Heard": "TimedResponse"},
+    "dsdplab.bench.llama_rpc": {"Parted": "RpcModel"},
+    "dsdplab.bench.llamacpp": {"Answer": "Response"},
+    "dsdplab.bench.models": {"Found": "ModelResult"},
+    "dsdplab.bench.path_identity": {"Plain": "ReferenceStream"},
+    "dsdplab.bench.receipts": {"Answer": "Response"},
+    "dsdplab.bench.structured": {"Plain": "BaselineResponse"},
+    "dsdplab.bench.vllm_steps": {"Pretended": "SimulatedRequests"},
+    "dsdplab.simulator.plan._deployment_spec": {"Wishes": "DeploymentSpec"},
+    "dsdplab.simulator.plan.contracts": {"Asked": "TextContracts"},
+    "dsdplab.simulator.plan.deploy": {"Wishes": "DeploymentSpec"},
+    "dsdplab.simulator.plan.forwards": {"Drafting": "DraftTimer", "Verifying": "VerifyTimer"},
+    "dsdplab.simulator.plan.rounds.sessions": {"Seat": "DrafterHandle"},
+}
 """For each module, the new name by old name."""
 
 

@@ -44,7 +44,7 @@ class NoRoom(ModelError):
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class ModelToLoad:
     """A model that is to be loaded."""
 
     files: ModelFiles
@@ -101,11 +101,13 @@ class Wanted:
 
 def wanted(
     files: ModelFiles, typed: str, option: str = "--model", compute: Compute = DEFAULT, share: float = 1.0
-) -> Wanted:
-    """Build a `Wanted` from a model's headers. `share`: the fraction of layers to load. Raises UnsupportedModel."""
+) -> ModelToLoad:
+    """Build a `ModelToLoad` from a model's headers. `share`: the fraction of layers to load. Raises
+    UnsupportedModel.
+    """
     weights = {} if files.path is None else mark_of(files.path).get("contents") or contents(files.path)
     counts = {kind: int(share * count) for kind, count in weights.items()}
-    return Wanted(files, counts, typed, option, compute, in_part=share < 1.0)
+    return ModelToLoad(files, counts, typed, option, compute, in_part=share < 1.0)
 
 
 def listed(
@@ -115,8 +117,8 @@ def listed(
     typed: str,
     option: str = "--model",
     compute: Compute = DEFAULT,
-) -> Wanted:
-    """Build a `Wanted` from the hub listing of a model that is not downloaded yet."""
+) -> ModelToLoad:
+    """Build a `ModelToLoad` from the hub listing of a model that is not downloaded yet."""
     gguf = files[-1].endswith(".gguf")
     own = listing.architecture in (*ARCHITECTURES, *MULTIMODAL.values(), *BLOCK_ARCHITECTURES)
     found = ModelFiles(
@@ -127,7 +129,7 @@ def listed(
         refusal="" if own else f"architectures is [{listing.architecture}]",
         architecture=listing.architecture if own else "",
     )
-    return Wanted(found, listing.weights(files[-1]) if listing.architecture else {}, typed, option, compute)
+    return ModelToLoad(found, listing.weights(files[-1]) if listing.architecture else {}, typed, option, compute)
 
 
 def own_bytes(weights: Mapping[str, int], four_bits: bool = False, beside: bool = True) -> int:
@@ -151,7 +153,7 @@ def _unpacked(weights: Mapping[str, int]) -> int:
     return sum(weights.values()) + weights.get("U8", 0)
 
 
-def _torch_bytes(model: Wanted) -> int:
+def _torch_bytes(model: ModelToLoad) -> int:
     import torch
 
     from .pytorch import weight_bytes
@@ -168,7 +170,7 @@ def _torch_bytes(model: Wanted) -> int:
     return int(_unpacked(weights) * held.itemsize * BESIDE)
 
 
-def check_room(models: Sequence[Wanted], say: Say = silent) -> None:
+def check_room(models: Sequence[ModelToLoad], say: Say = silent) -> None:
     """Raise :class:`NoRoom` unless all these models fit in memory together. Warn through `say` if they need swap.
 
     Raises what :func:`~dsdpmodels._engine_selection.choose` raises.
@@ -198,7 +200,7 @@ def check_room(models: Sequence[Wanted], say: Say = silent) -> None:
         say(f"note: {needed(total)}, and {size_text(free)} are free: this machine will be slow{smaller}")
 
 
-def _four_bit_forms(model: Wanted, others: int) -> Iterator[tuple[str, int]]:
+def _four_bit_forms(model: ModelToLoad, others: int) -> Iterator[tuple[str, int]]:
     """Yield (suggestion, bytes needed) for four-bit forms of a model. `others`: the bytes that other models need."""
     files = model.files
     if files.options or not model.weights:
@@ -214,7 +216,7 @@ def _four_bit_forms(model: Wanted, others: int) -> Iterator[tuple[str, int]]:
         yield f"{form} needs about {size_text(less)} in Q4_K_M", less
 
 
-def _smaller(models: Sequence[Wanted], sizes: Sequence[int]) -> Iterator[tuple[str, int]]:
+def _smaller(models: Sequence[ModelToLoad], sizes: Sequence[int]) -> Iterator[tuple[str, int]]:
     """Yield (suggestion, bytes needed) for options that use less memory, smallest change first."""
     total = sum(sizes)
     for model, size in sorted(zip(models, sizes), key=lambda each: -each[1]):

@@ -51,7 +51,16 @@ MOVED: dict[str, str] = {
     "dsdpmodels.tm1_parts": "dsdpmodels._testmodel.pipeline",
 }
 """New import path by old path."""
-OLD_NAMES: dict[str, dict[str, str]] = {}
+OLD_NAMES: dict[str, dict[str, str]] = {
+    "dsdpmodels._memory_check": {"Wanted": "ModelToLoad"},
+    "dsdpmodels._testmodel.latency": {"PretendedTarget": "SimulatedTarget"},
+    "dsdpmodels.own._head_drafting": {"ComputesGuesses": "ComputesDrafts"},
+    "dsdpmodels.own._thread_pool": {"Part": "RangeEmitter", "Team": "ThreadPool"},
+    "dsdpmodels.own._weight_cache": {"Kept": "CachedWeights"},
+    "dsdpmodels.parts": {"Held": "StageInfo"},
+    "dsdpmodels.parts._slots": {"Places": "SlotTable"},
+    "dsdpmodels.pytorch.model": {"Known": "DecoderOutput"},
+}
 """For each module, the new name by old name."""
 
 

@@ -52,7 +52,31 @@ MOVED |= {
     "dsdproto.state.taker": "dsdproto.state._receiver",
 }
 """New import path by old path, for the modules of ``dsdproto``."""
-OLD_NAMES: dict[str, dict[str, str]] = {}
+OLD_NAMES: dict[str, dict[str, str]] = {
+    "dsdproto.policy._batch_delay": {"Gathering": "BatchDelay"},
+    "dsdproto.policy._drafter_backoff": {"Worth": "MarginalGain"},
+    "dsdproto.policy._followers": {"Following": "FollowerPolicy"},
+    "dsdproto.policy._layer_split": {"Holding": "LayerRange"},
+    "dsdproto.policy._prefill_chunking": {"Pieces": "ChunkSizer"},
+    "dsdproto.policy.transfer": {"Transferring": "TransferPolicy"},
+    "dsdproto.roles._external_verifier": {"EngineSeats": "ExternalVerifier"},
+    "dsdproto.roles._pipeline_state": {"Part": "RemoteLayers"},
+    "dsdproto.roles._stage_client": {"Piece": "RowChunk", "StageSeat": "StageClient"},
+    "dsdproto.roles.leader._audit_queue": {"AuditBook": "AuditQueue", "Part": "AuditSpan", "Running": "RunningAudit"},
+    "dsdproto.roles.leader.links": {"Neighbour": "Peer"},
+    "dsdproto.roles.leader.session": {
+        "Answers": "TargetInfo",
+        "DrafterSeat": "DrafterHandle",
+        "Guess": "HeadDraft",
+        "VerifierSeat": "VerifierHandle",
+    },
+    "dsdproto.roles.leader.state": {"Seat": "ChannelOwner"},
+    "dsdproto.roles.verifier._kv_transfer": {"Computing": "TransferSession"},
+    "dsdproto.roles.verifier._prefix_reuse": {"Memory": "PrefixReuse"},
+    "dsdproto.roles.verifier.checks": {"Asked": "SessionView"},
+    "dsdproto.state._receiver": {"Portion": "FetchState", "Taker": "KvReceiver"},
+    "dsdproto.state._sender": {"Holder": "KvSender"},
+}
 """For each module, the new name by old name."""
 CHANGED = frozenset(
     f"dsdproto.roles.leader_{name}" for name in ["balance", "commit", "following", "seats", "waiting", "workers"]

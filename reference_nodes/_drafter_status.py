@@ -9,7 +9,7 @@ from dsdproto._scheduler.estimates import Finding
 from dsdproto._scheduler.planner import Mode, Option
 from dsdproto.registry import Role
 from dsdproto.roles.leader._gains import over_own, planner_for
-from dsdproto.roles.leader.links import Neighbour
+from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.roles.leader.totals import Share, Totals
 
@@ -38,11 +38,11 @@ def unused_drafters(leader: LeaderState, totals: Totals) -> dict[bytes, str]:
     return {node: reason for node, reason in reasons.items() if reason}
 
 
-def _vocabularies(peer: Neighbour, role: Role) -> set[tuple[int, bytes]]:
+def _vocabularies(peer: Peer, role: Role) -> set[tuple[int, bytes]]:
     return {(offer.vocabulary_size, offer.vocabulary_digest) for offer in peer.offers(role)}
 
 
-def _reason(peer: Neighbour, share: Share | None, targets: set[tuple[int, bytes]]) -> str | None:
+def _reason(peer: Peer, share: Share | None, targets: set[tuple[int, bytes]]) -> str | None:
     """Return the reason code for one drafter, or None. ``share`` holds its token counters, if a session used it."""
     offered, paused = _vocabularies(peer, Role.DRAFTER), peer.worth is not None and peer.worth.resting
     if offered and targets and not offered & targets:
@@ -68,7 +68,7 @@ class Contribution(NamedTuple):
     speedup: float
 
 
-def contributions(leader: LeaderState, verifier: Neighbour) -> dict[bytes, Contribution]:
+def contributions(leader: LeaderState, verifier: Peer) -> dict[bytes, Contribution]:
     """Return the measured contribution of each other node to a verifier, where it is known."""
     planner = planner_for(leader, verifier)
     return {
@@ -78,7 +78,7 @@ def contributions(leader: LeaderState, verifier: Neighbour) -> dict[bytes, Contr
     }
 
 
-def speedups_by_node(leader: LeaderState, verifier: Neighbour) -> dict[bytes, float]:
+def speedups_by_node(leader: LeaderState, verifier: Peer) -> dict[bytes, float]:
     """Return, for each linked drafter that has been measured, the expected speedup if only it drafted."""
     planner = planner_for(leader, verifier)
     if planner.forward.single_row < tuning.MIN_PASS_S:

@@ -115,7 +115,40 @@ MOVED |= {
     "reference_nodes.vllm.choice": "reference_nodes.vllm._sampling",
 }
 """Maps old import paths to new ones, for modules and whole packages."""
-OLD_NAMES: dict[str, dict[str, str]] = {}
+OLD_NAMES: dict[str, dict[str, str]] = {
+    "reference_nodes.control._assignment": {"Part": "RoleAssignment"},
+    "reference_nodes.control._draft_results": {"Found": "DraftResults"},
+    "reference_nodes.control._probing": {"Heard": "SampleProgress", "Trial": "RoleProbe"},
+    "reference_nodes.control._saved_state": {"Memory": "SavedState", "keep": "save_state", "recall": "load_state"},
+    "reference_nodes.control.placement": {"Room": "ModelCapacity", "Steward": "PlacementController"},
+    "reference_nodes.draft_models": {"Said": "SampleResponse"},
+    "reference_nodes.draft_models._benchmark": {"Said": "SampleResponse"},
+    "reference_nodes.http._generation": {"Answering": "GenerationEndpoint"},
+    "reference_nodes.http._join_tokens": {"Inviting": "JoinTokenEndpoint"},
+    "reference_nodes.http._model_download": {"Fetching": "DownloadEndpoint"},
+    "reference_nodes.http._output_splitting": {"Sorter": "OutputSplitter"},
+    "reference_nodes.http._status_stream": {"Looking": "StatusEndpoint", "Watching": "PollingEndpoint"},
+    "reference_nodes.http.api": {"Plain": "FunctionApi"},
+    "reference_nodes.http.chat": {"Heard": "ResponseBuffer"},
+    "reference_nodes.http.chat._incremental_markdown": {"Growing": "IncrementalMarkdown"},
+    "reference_nodes.http.chat._response_buffer": {"Heard": "ResponseBuffer", "Seat": "ReadCursor"},
+    "reference_nodes.http.chat._response_store": {"Answers": "ResponseStore"},
+    "reference_nodes.http.chat.api": {"Chatting": "ChatEndpoint", "Reading": "ReplayEndpoint"},
+    "reference_nodes.http.guests": {"Reception": "GuestManager"},
+    "reference_nodes.http.messages": {"Counting": "CountTokensEndpoint"},
+    "reference_nodes.http.messages._count_tokens": {"Counting": "CountTokensEndpoint"},
+    "reference_nodes.http.ollama": {"OllamaAnswering": "OllamaEndpoint"},
+    "reference_nodes.http.ollama.api": {"OllamaAnswering": "OllamaEndpoint"},
+    "reference_nodes.http.server": {"Patient": "SendTimeoutStream"},
+    "reference_nodes.network.presence": {"Heard": "DiscoveredNodes", "Places": "ListenAddresses"},
+    "reference_nodes.text._output_decoder": {"Part": "OutputPart", "Pieces": "OutputDecoder"},
+    "reference_nodes.text._reasoning": {"ThoughtReader": "ReasoningParser"},
+    "reference_nodes.text._response": {"Answer": "ResponseStream", "Said": "TextDelta"},
+    "reference_nodes.text._session_stream": {"Judged": "ScoredToken", "Reading": "SessionStream", "Said": "TextDelta"},
+    "reference_nodes.text._structured_output": {"Shape": "OutputGrammar"},
+    "reference_nodes.text._tool_grammars": {"Wanted": "ToolSettings"},
+    "reference_nodes.text.parsing": {"CallForm": "CallFormat", "ThoughtForm": "ReasoningFormat"},
+}
 """For each module, the new name by old name."""
 
 

@@ -33,7 +33,7 @@ LEADS = (Role.LEADER, Role.VOTER)  # The roles of a commit group member that can
 
 
 @dataclass(frozen=True)
-class Part:
+class NodeSpec:
     """A node that a scenario needs. ``config`` holds extra configuration for the `start` verb."""
 
     name: str
@@ -52,13 +52,13 @@ class PairingRun:
     first_dials: bool
     quorum: bool
 
-    def leaders(self, *, crashes: bool) -> list[Part]:
+    def leaders(self, *, crashes: bool) -> list[NodeSpec]:
         """Return one leader, or a commit group of three whose first member may be killed if ``crashes`` is set."""
         if not self.quorum:
-            return [Part("a", (Role.LEADER,))]
-        return [Part(name, LEADS, crashes and name == "a") for name in "abc"]
+            return [NodeSpec("a", (Role.LEADER,))]
+        return [NodeSpec(name, LEADS, crashes and name == "a") for name in "abc"]
 
-    async def nodes(self, firsts: Sequence[Part], seconds: Sequence[Part]) -> dict[str, Node]:
+    async def nodes(self, firsts: Sequence[NodeSpec], seconds: Sequence[NodeSpec]) -> dict[str, Node]:
         """Start a full mesh of nodes. Clients start isolated, because they open a session on each link at once."""
         made: dict[str, Node] = {}
         sides = [(self.first, firsts), (self.second, seconds)]
@@ -112,7 +112,7 @@ class PairingRun:
 async def _client(meeting: PairingRun, *, loses_leader: bool) -> None:
     t = meeting.t
     session = t.session(quorum=meeting.quorum, max_tokens=TOKENS)
-    part = Part("k", (Role.CLIENT,), config={"session": asked_by(session)})
+    part = NodeSpec("k", (Role.CLIENT,), config={"session": asked_by(session)})
     nodes = await meeting.nodes([part], meeting.leaders(crashes=loses_leader))
     client = nodes.pop("k")
     verifiers = await meeting.verifiers(nodes.values())
@@ -139,7 +139,7 @@ async def client_voter(meeting: PairingRun) -> None:
 
 
 async def leader_drafter(meeting: PairingRun) -> None:
-    nodes = await meeting.nodes(meeting.leaders(crashes=True), [Part("d", (Role.DRAFTER,))])
+    nodes = await meeting.nodes(meeting.leaders(crashes=True), [NodeSpec("d", (Role.DRAFTER,))])
     verifier, *_ = await meeting.verifiers(nodes.values())
     # A leader does not wait for the drafter's link, so the first streams may go without it.
     with trio.move_on_after(meeting.t.trial.seconds(FORMING_SECONDS)) as waited:
@@ -151,7 +151,7 @@ async def leader_drafter(meeting: PairingRun) -> None:
 
 
 async def leader_verifier(meeting: PairingRun) -> None:
-    nodes = await meeting.nodes(meeting.leaders(crashes=True), [Part("v", (Role.VERIFIER,))])
+    nodes = await meeting.nodes(meeting.leaders(crashes=True), [NodeSpec("v", (Role.VERIFIER,))])
     for wire in nodes["v"].around():
         wire.slow(VERDICT_DELAY_S / 2)
     for style in (hands.honest, hands.lying):  # together they make trees
@@ -161,7 +161,9 @@ async def leader_verifier(meeting: PairingRun) -> None:
 
 async def leader_voter(meeting: PairingRun) -> None:
     """Make every majority depend on the voter: the third member is cut off from the leader, then takes over."""
-    nodes = await meeting.nodes([Part("a", LEADS, crashes=True), Part("c", LEADS)], [Part("b", (Role.VOTER,))])
+    nodes = await meeting.nodes(
+        [NodeSpec("a", LEADS, crashes=True), NodeSpec("c", LEADS)], [NodeSpec("b", (Role.VOTER,))]
+    )
     a, b, c = (nodes[name] for name in "abc")
     await meeting.verifiers((a, c))
     reader = await meeting.read(a, max_tokens=TOKENS)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from conformance._matrix.table import DOCUMENTS, FORMAT, LETTERS, Matrix, planned
 from conformance.case import Case
 from conformance.door.exec import ExecDoor
-from conformance.door.mixed import MixedDoor
+from conformance.door.mixed import MixedAdapter
 from conformance.report.make import machine, now, report
 from conformance.report.model import Testee
 from conformance.runner import Options, Progress, Runner
@@ -18,7 +18,7 @@ from conformance.verdict import Conclusion
 from dsdproto.errors import LocalError
 
 
-class _Door(MixedDoor):  # A "door" is the adapter through which the suite starts and drives an implementation.
+class _Door(MixedAdapter):  # A "door" is the adapter through which the suite starts and drives an implementation.
     def lacks(self, case: Case) -> Conclusion | None:
         """Return None, because cases are only planned for implementations that support them."""
         return None

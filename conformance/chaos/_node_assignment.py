@@ -9,7 +9,7 @@ from conformance.chaos.pool import Stock
 from conformance.verdict import Unsupported
 
 
-class Casting:
+class NodeAssignment:
     """Round-robin assignment of nodes to implementations (`Stock`). The order is reshuffled every round, so that across
     cases every role of one implementation meets every role of the others."""
 

@@ -8,7 +8,7 @@ from conformance.case import Rung
 from conformance.chaos import schedule
 from conformance.chaos.reader import Reader
 from conformance.chaos.town import Node, Town
-from conformance.live._random_scenario import Life, act, life_cases
+from conformance.live._random_scenario import RandomScenario, act, life_cases
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
 
@@ -18,7 +18,7 @@ FOUND_OUT = 20.0
 """Seconds that a restarted voter may take to learn that a stream has ended."""
 
 
-class TownLife(Life):
+class ClusterScenario(RandomScenario):
     """A test cluster (`Town`) of three leader-voter nodes, with up to two verifiers, two drafters and several clients.
 
     A run draws ``length`` of the `@act` methods at random, by weight. Each returns a log line, or None if skipped.
@@ -161,7 +161,7 @@ class TownLife(Life):
 
 
 life_cases(
-    TownLife,
+    ClusterScenario,
     "Nodes of all roles are killed, restarted and replaced: every stream is exact and durable",
     "L-13", "Q-40", "Q-50", "Q-53", "Q-60", "S-17",
     role=Role.LEADER, rung=Rung.CHAOS, count=1, name="town",

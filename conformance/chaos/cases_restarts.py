@@ -6,15 +6,16 @@ from conformance.case import Rung
 from conformance.chaos.cases_voter import Road
 from conformance.chaos.town import Node, Town
 from conformance.live._random_scenario import act, life_cases
-from conformance.live.cases_lives.voter import BOTH, Voting
+from conformance.live.cases_lives.voter import BOTH, VotingScenario
 from conformance.live.members import Member
 from conformance.live.peer import Peer
 from conformance.live.voting import Group
 from dsdproto.registry import Finish, Role
 
 
-class RestartLife(Voting):
-    length = 16  # Number of `@act` methods drawn per run. `Voting` adds those for blocks, commits and leader changes.
+class RestartScenario(VotingScenario):
+    # Number of `@act` methods drawn per run. `VotingScenario` adds those for blocks, commits and leader changes.
+    length = 16
 
     def __init__(self, t: Town) -> None:
         super().__init__(t.trial)
@@ -80,7 +81,7 @@ class RestartLife(Voting):
 
 
 life_cases(
-    RestartLife,
+    RestartScenario,
     "A voter that is killed repeatedly keeps its votes and reaches the end of every stream",
     "Q-17", "Q-40", "Q-50", "Q-60", "Q-61",
     role=Role.VOTER, rung=Rung.CHAOS, count=2, name="restarts",

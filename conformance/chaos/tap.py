@@ -33,7 +33,7 @@ class _Node(Protocol):
     def target(self) -> tuple[str, int] | None: ...
 
 
-class _Town(Protocol):
+class _Cluster(Protocol):
     trial: Trial  # The running case. Its referee checks all observed traffic against the specification.
 
     def doubts(self, wire: Wire | None, /) -> Callable[[], bool]:
@@ -43,7 +43,7 @@ class _Town(Protocol):
 class Tap:
     """The proxy for connections that node ``near`` dials to node ``far``."""
 
-    def __init__(self, town: _Town, near: _Node, far: _Node) -> None:
+    def __init__(self, town: _Cluster, near: _Node, far: _Node) -> None:
         self.town, self.near, self.far = town, near, far
         self.wire: Wire | None = None
         """The fault-injecting link in front of this proxy, which may delay or drop data."""

@@ -15,7 +15,7 @@ from conformance.trial import Trial
 from conformance.verdict import Conclusion, Skipped, Unsupported
 
 
-class MixedDoor:
+class MixedAdapter:
     """Adapter over several `--exec` implementations. It runs only level 4 cases, taking nodes from each in turn."""
 
     def __init__(self, doors: Sequence[ExecDoor]) -> None:
@@ -52,7 +52,7 @@ class MixedDoor:
         async with chaos_trial(trial, self._processes) as town:
             yield town
 
-    def __enter__(self) -> MixedDoor:
+    def __enter__(self) -> MixedAdapter:
         return self
 
     def __exit__(self, *error: object) -> None:

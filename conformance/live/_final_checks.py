@@ -1,4 +1,4 @@
-"""Finish a live case: wait for pending obligations (`Debt`), and record the findings of the referee, a passive checker
+"""Finish a live case: wait for pending obligations, and record the findings of the referee, a passive checker
 of all traffic, in the `Trial`, which holds the state of the running case."""
 
 from __future__ import annotations

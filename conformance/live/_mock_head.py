@@ -25,12 +25,12 @@ Place = tuple[int, int, int]
 """(place, parent's place, token), where a place is a slot of the stage's KV cache."""
 
 
-class _Testee(Protocol):
+class _NodeUnderTest(Protocol):
     async def hello(self) -> Hello: ...
     async def connect(self, *roles: Role, features: tuple[int, ...]) -> Peer: ...
 
 
-async def offer_of(t: _Testee) -> ModelOffer:
+async def offer_of(t: _NodeUnderTest) -> ModelOffer:
     """Return the stage's offer of TM-1 layers. Raise Unsupported if it has none."""
     for offer in (await t.hello()).models:
         if offer.role == Role.STAGE:
@@ -43,7 +43,7 @@ async def offer_of(t: _Testee) -> ModelOffer:
 
 
 @dataclass
-class Seating:
+class MockHead:
     """A mock head with a seat at the stage under test."""
 
     peer: Peer
@@ -97,7 +97,7 @@ def seat_of(offer: ModelOffer, **changes: Any) -> Seat:
     return Seat(model=offer.name, **values) if "model" not in values else Seat(**values)
 
 
-async def seat(t: _Testee, peer: Peer | None = None, **changes: Any) -> Seating:
+async def seat(t: _NodeUnderTest, peer: Peer | None = None, **changes: Any) -> MockHead:
     """Take a seat for the stage's layers."""
     offer = await offer_of(t)
     message = seat_of(offer, **changes)
@@ -112,7 +112,7 @@ async def seat(t: _Testee, peer: Peer | None = None, **changes: Any) -> Seating:
     if not isinstance(answer.message, Seated):
         said = "the pipeline stage does not accept a request (SEAT) to run model layers that it offers"
         raise Failed("LY-2", said, "SEATED", answer.message, timed=waited.cancelled_caught)
-    return Seating(peer, channel, offer, message.first, message.last)
+    return MockHead(peer, channel, offer, message.first, message.last)
 
 
 def chain(tokens: Sequence[int], start: int = 0) -> list[Place]:

@@ -22,7 +22,7 @@ from conformance.trial import Trial
 from conformance.verdict import Failed
 from dsdproto.registry import Role
 
-L = TypeVar("L", bound="Life")
+L = TypeVar("L", bound="RandomScenario")
 T = TypeVar("T")
 AGAIN = 0.1
 FEATURES = ((), (1, 3, 5), (1, 3, 5, 7), (1, 3, 5, 7), (1, 7))
@@ -49,7 +49,7 @@ class Step:
     seed: int
 
 
-class Life:
+class RandomScenario:
     """A randomized scenario: the events that can happen to a node and its peers, marked with :func:`act`."""
 
     length: ClassVar[int] = 12
@@ -74,7 +74,7 @@ class Life:
 
 
 def act(weight: int) -> Callable[[Act[L]], Act[L]]:
-    """Mark a method of a :class:`Life` as an act with this relative weight."""
+    """Mark a method of a :class:`RandomScenario` as an act with this relative weight."""
 
     def mark(method: Act[L]) -> Act[L]:
         method.weight = weight  # type: ignore[attr-defined]
@@ -83,16 +83,18 @@ def act(weight: int) -> Callable[[Act[L]], Act[L]]:
     return mark
 
 
-def drawn(kind: type[Life], rng: random.Random) -> tuple[Step, ...]:
+def drawn(kind: type[RandomScenario], rng: random.Random) -> tuple[Step, ...]:
     """Draw a story: a random sequence of acts."""
     names, weights = list(kind.acts), list(kind.acts.values())
     return tuple(Step(name, rng.randrange(1 << 32)) for name in rng.choices(names, weights, k=kind.length))
 
 
-async def tell(t: Any, *, kind: Callable[[Any], Life], life: type[Life], only: Collection[int] | None = None) -> None:
+async def tell(
+    t: Any, *, kind: Callable[[Any], RandomScenario], life: type[RandomScenario], only: Collection[int] | None = None
+) -> None:
     """Run the story that the seed and the case id determine.
 
-    :param kind: builds the :class:`Life` from the case's argument.
+    :param kind: builds the :class:`RandomScenario` from the case's argument.
     :param only: numbers of the acts to run, or None for all.
     """
     trial: Trial = t.trial
@@ -119,7 +121,7 @@ async def tell(t: Any, *, kind: Callable[[Any], Life], life: type[Life], only: C
 
 
 def life_cases(
-    life: type[Life],
+    life: type[RandomScenario],
     title: str,
     *clauses: str,
     role: Role,

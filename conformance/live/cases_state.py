@@ -48,7 +48,7 @@ def blocks_of(session: Session) -> list[bytes]:
 
 
 @dataclass
-class Holding:
+class CachedSession:
     """A session whose prefix the node has computed, and a connection on which to fetch its state."""
 
     taker: Peer
@@ -58,7 +58,7 @@ class Holding:
     blocks: list[bytes]
 
 
-async def holds(t: LiveTestee, length: int, domain: bytes | None = None, **hello: Any) -> Holding:
+async def holds(t: LiveTestee, length: int, domain: bytes | None = None, **hello: Any) -> CachedSession:
     """Have the node compute a prompt of ``length`` tokens, then connect to it as a taker."""
     model = await t.model()
     prompt = tuple(t.rng.randrange(4, model.v) for _ in range(length))
@@ -67,7 +67,7 @@ async def holds(t: LiveTestee, length: int, domain: bytes | None = None, **hello
     names, blocks = names_of(session, scope=domain)[::-1], blocks_of(session)[::-1]
     await work.ask()
     taker = await t.connect(Role.VERIFIER, features=FEATURES, alpn=ALPN_STATE, **hello)
-    return Holding(taker, work, names, blocks)
+    return CachedSession(taker, work, names, blocks)
 
 
 async def ask(taker: Peer, names: list[bytes], until: int, count: int | None = None) -> tuple[int, list[bytes]]:
@@ -184,7 +184,7 @@ async def state_many(t: LiveTestee) -> None:
     await take(at.taker, channel, BYTES * len(at.names))
 
 
-def _refused(name: str, title: str, clause: str, code: ErrorCode, wrong: Callable[[Holding], Any]) -> None:
+def _refused(name: str, title: str, clause: str, code: ErrorCode, wrong: Callable[[CachedSession], Any]) -> None:
     async def check(t: LiveTestee) -> None:
         at = await holds(t, 200)
         channel, digests = await ask(at.taker, at.names, 100)

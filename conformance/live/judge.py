@@ -1,5 +1,5 @@
-"""The former import path of :class:`conformance.referee.Judge`."""
+"""The former import path of :class:`conformance.referee.ConnectionChecker`."""
 
-from conformance.referee import Judge
+from conformance.referee import ConnectionChecker
 
-__all__ = ["Judge"]
+__all__ = ["ConnectionChecker"]

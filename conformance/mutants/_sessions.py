@@ -110,7 +110,7 @@ def _assign_with(contract: str) -> Patch:
 
 def _successor_if(condition: str) -> Patch:
     """Replace the condition under which the ASSIGNED of a replacement verifier is refused."""
-    return Patch(CHOOSING, "if began is not None and not same_target(began, Answers(message.model, message.profile, message.profile_text)):", f"if began is not None and ({condition}):")
+    return Patch(CHOOSING, "if began is not None and not same_target(began, TargetInfo(message.model, message.profile, message.profile_text)):", f"if began is not None and ({condition}):")
 
 
 def _passes_on(error: str) -> Patch:

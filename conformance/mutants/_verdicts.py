@@ -66,7 +66,7 @@ MUTANTS: tuple[Mutant, ...] = (
     broken("refuses-the-last-token", "takes a prefix for ended that has one token left", "V-9", "verifier/ends-every-way", CHECKS,
            "else finish_of(contract, chain, max_context)", "else finish_at(contract, chain.position + bool(assign.committed), chain.last, max_context)"),
     # V-2.1
-    broken("counts-rounds-on", "counts on at a later verifier", "V-2", "leader/bounds-of-a-later-verifier", WORKERS, "VerifierSeat(key, now)", "VerifierSeat(key, now, round=session.rounds)"),
+    broken("counts-rounds-on", "counts on at a later verifier", "V-2", "leader/bounds-of-a-later-verifier", WORKERS, "VerifierHandle(key, now)", "VerifierHandle(key, now, round=session.rounds)"),
     broken("rounds-of-a-byte", "counts rounds modulo 256", "V-2", "leader/rounds-many", ROUNDS, "seat.round += 1", "seat.round = (seat.round + 1) % 256"),
     # V-2.2
     broken("repeats-a-byte", "repeats the lowest byte of the round", "V-2", "verifier/rounds-many", RESULTS, "round=request.round,", "round=request.round % 256,"),

@@ -419,7 +419,7 @@ MUTANTS = (
     _m("enlist-profile-of-view-before", "names in ENLIST the profile of the view before, and goes on with another", "Q-45", "voter/takeover-same-model",
        Patch(OPENING, "_, session.answers = _worker_selection.choose_verifier(leader, session, any_profile=True)", "_worker_selection.choose_verifier(leader, session, any_profile=True)")),
     _m("founder-leaves-profile", "takes an ASSIGNED before OPENED whose profile is not that of ENLIST", "Q-45", "leader/quorum-assigned-otherwise",
-       Patch(CHOOSING, "if began is not None and not same_target(began, Answers(", "if session.opened and not same_target(began, Answers(")),
+       Patch(CHOOSING, "if began is not None and not same_target(began, TargetInfo(", "if session.opened and not same_target(began, TargetInfo(")),
     _m("later-view-leaves-profile", "goes on with another profile than its ENLIST named when that verifier is lost", "Q-45", "voter/takeover-keeps-profile",
        _before(COMMIT, "    if session.verifier is None:\n        workers.assign(leader, session, now)\n",
                "    if session.view:\n        session.answers = workers.choose_verifier(leader, session, any_profile=True)[1]\n")),

@@ -85,7 +85,7 @@ SLOW = 3.0
 
 
 @dataclass(frozen=True)
-class Found:
+class SiteResult:
     """The result for one mutation site. ``killers`` holds the ids of the cases that detected it."""
 
     place: str
@@ -103,14 +103,14 @@ class Found:
     seconds: float = 0.0
 
 
-def try_place(place: Place, seed: int, vectors: bool = False) -> Found:
+def try_place(place: Place, seed: int, vectors: bool = False) -> SiteResult:
     """Run cases until one detects the mutation, starting with those that cite the mutated code's clauses.
 
     :param vectors: run only level 1.
     """
     begin = time.monotonic()
     patch = place.patch
-    found = Found(place.name, place.module, place.function, place.kind, str(patch.old), patch.new, place.clauses)
+    found = SiteResult(place.name, place.module, place.function, place.kind, str(patch.old), patch.new, place.clauses)
     families, roles = WHO[place.module]
     cases = list(load())
     asked: list[tuple[Role, list[Case]]] = [((EXEC, ()), [case for case in cases if case.family in families])]

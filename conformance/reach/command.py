@@ -24,7 +24,7 @@ SHOWN_LINES = 6
 MAX_LINE = 1 << 16
 
 
-class Running:
+class RunningCommand:
     """A started command, with its combined stdout and stderr and its exit status."""
 
     def __init__(self, name: str, trial: Trial, process: trio.Process) -> None:
@@ -98,7 +98,7 @@ class Running:
 
 
 @asynccontextmanager
-async def running(name: str, words: list[str], trial: Trial) -> AsyncIterator[Running]:
+async def running(name: str, words: list[str], trial: Trial) -> AsyncIterator[RunningCommand]:
     """Run the command for the duration of the block. Raise Failed if it cannot be started.
 
     :param name: the name of the command-line option, for failure messages.
@@ -110,7 +110,7 @@ async def running(name: str, words: list[str], trial: Trial) -> AsyncIterator[Ru
     except OSError as error:
         said = f"--{name}: {words[0]} cannot be started: {error.strerror}"
         raise Failed(DOOR, said, "a program", "none") from error
-    command = Running(name, trial, process)
+    command = RunningCommand(name, trial, process)
     trial.wire.event(name, "started")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(command.read)

@@ -9,7 +9,7 @@ from conformance.trial import STEP_SECONDS, Trial
 from conformance.verdict import DOOR, Failed, Unsupported
 
 
-class ExecTestee:
+class ExecClient:
     """The handle through which a level 1 or 2 case calls the implementation under test."""
 
     def __init__(self, process: Process, trial: Trial, seconds: float = STEP_SECONDS) -> None:

@@ -5,9 +5,9 @@ messages to different nodes agree, and nobody waits forever. It follows the stat
 per plane, and does not depend on how the reference nodes implement them.
 """
 
-from conformance.referee.connection import Judge
-from conformance.referee.history import Breach, Debt, Party
+from conformance.referee.connection import ConnectionChecker
+from conformance.referee.history import Breach, Obligation, Party
 from conformance.referee.links import Link
 from conformance.referee.referee import Referee
 
-__all__ = ["Breach", "Debt", "Judge", "Link", "Party", "Referee"]
+__all__ = ["Breach", "ConnectionChecker", "Link", "Obligation", "Party", "Referee"]

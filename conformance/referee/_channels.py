@@ -1,5 +1,5 @@
-"""The base class for the referee's per-channel checkers, which each plane (sub-protocol) subclasses. `Told` is an
-observed message, `Broken` a violation, and `Debt` a pending obligation."""
+"""The base class for the referee's per-channel checkers, which each plane (sub-protocol) subclasses. `Observation` is
+an observed message, `Broken` a violation, and `Obligation` a pending obligation."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from conformance._formatting import name_of
-from conformance.referee._leader_state import Lead
-from conformance.referee.history import Broken, Debt, Party, Told
+from conformance.referee._leader_state import LeaderSession
+from conformance.referee.history import Broken, Obligation, Observation, Party
 from dsdproto.channels import OPENING
 from dsdproto.wire.schema import SPECS
 
@@ -16,7 +16,7 @@ LONG = 5.0
 """Seconds after a channel closes beyond which no message can still be in flight on it."""
 
 
-class Seat:
+class ObservedChannel:
     """One observed channel, which connects two roles for one session.
 
     :param lead: the leader's state for the session, or None for a client that resumes at a voter.
@@ -25,7 +25,7 @@ class Seat:
     closing: type
     """The message type that closes the channel, besides ERROR."""
 
-    def __init__(self, told: Told, lead: Lead | None) -> None:
+    def __init__(self, told: Observation, lead: LeaderSession | None) -> None:
         self.link = told.link
         self.number = told.channel
         self.opener, self.answerer = told.by, told.to
@@ -49,10 +49,10 @@ class Seat:
         """Whether this channel is still checked: no violation has occurred on it, its link or its session."""
         return not (self.void or self.link.spoiled or (self.lead is not None and self.lead.void))
 
-    def begin(self, told: Told) -> None:
+    def begin(self, told: Observation) -> None:
         """Check the opening message. Raises :class:`Broken`."""
 
-    def hear(self, told: Told) -> None:
+    def hear(self, told: Observation) -> None:
         """Check a message from either side. Raises :class:`Broken`."""
         if self.closed:
             self._late(told)
@@ -67,28 +67,28 @@ class Seat:
         else:
             self.take(told)
 
-    def take(self, told: Told) -> None:
+    def take(self, told: Observation) -> None:
         """Apply the plane's rules to a message."""
         raise NotImplementedError
 
-    def close(self, at: float, told: Told | None = None) -> None:
+    def close(self, at: float, told: Observation | None = None) -> None:
         """Close the channel. ``told`` is the closing message or ERROR, or None if the link was lost."""
         if not self.closed:
             self.closed, self.closed_at = True, at
             self.ended(told)
 
-    def ended(self, told: Told | None) -> None:
+    def ended(self, told: Observation | None) -> None:
         """Update the session's state after the channel has closed."""
 
-    def owed(self) -> Iterator[Debt]:
+    def owed(self) -> Iterator[Obligation]:
         """Yield both sides' pending obligations on this channel."""
         yield from ()
 
-    def _late(self, told: Told) -> None:
+    def _late(self, told: Observation) -> None:
         long = told.at > self.closed_at + LONG * self.link.referee.slowness()
         if self.link.sound and (long or self.link.has_read(told.by, self.closed_at, told.at)):
             name, seconds = name_of(type(told.message)), told.at - self.closed_at
             raise Broken("CH-8", told.by, f"{name} on a channel that has been closed for {seconds:.1f} s", timed=True)
 
-    def due(self, clause: str, party: Party, said: str, *about: object, limit: float = 3.0) -> Debt:
-        return Debt(clause, party, f"{said} (channel {self.number} of {self.link.name})", (self, *about), limit)
+    def due(self, clause: str, party: Party, said: str, *about: object, limit: float = 3.0) -> Obligation:
+        return Obligation(clause, party, f"{said} (channel {self.number} of {self.link.name})", (self, *about), limit)

@@ -1,4 +1,6 @@
-"""The referee's per-session state, to check that a leader's traffic is consistent. `Told` is an observed message."""
+"""The referee's per-session state, to check that a leader's traffic is consistent. `Observation` is an observed
+message.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 
 from conformance.referee._vote_tally import Count, members_of
-from conformance.referee.history import SLACK, Broken, Party, SeatView, Told
+from conformance.referee.history import SLACK, Broken, ChannelView, Observation, Party
 from dsdproto.prefix import PrefixChain, contract_digest
 from dsdproto.registry import Finish, Role
 from dsdproto.wire.codec import encode_payload
@@ -55,7 +57,7 @@ class Stream:
     finish: int | None = None
     """The committed finish reason, as reported by a leader or voter."""
 
-    def deliver(self, base: int, tokens: Tokens, told: Told, clause: str) -> None:
+    def deliver(self, base: int, tokens: Tokens, told: Observation, clause: str) -> None:
         """Record a BLOCK. Raise Broken if it contradicts tokens that any client received (clauses K-4, Q-51)."""
         there = self.sent.tokens_from(base)[: len(tokens)] if base <= self.sent.position else ()
         if there != tokens[: len(there)]:
@@ -66,7 +68,7 @@ class Stream:
 
 
 @dataclass(eq=False)
-class Lead:
+class LeaderSession:
     """The state of one session at one leader process, in one view."""
 
     leader: Party
@@ -87,14 +89,14 @@ class Lead:
     """The vote tally, under `quorum`."""
     promises: set[bytes] = field(default_factory=set)
     """Node ids of the voters that have answered ENLIST."""
-    seats: list[SeatView] = field(default_factory=list)
+    seats: list[ChannelView] = field(default_factory=list)
     """All of the leader's channels for the session, open or closed."""
     over: str = ""
     """The reason that the leader must release all of the session's peers, or "" while it is active."""
     over_by: str = "L-13"
     """The clause that requires the release."""
     over_at: float = 0.0
-    over_told: Told | None = None
+    over_told: Observation | None = None
     """The message that informed the leader, if it had no other way to know."""
     void: bool = False
     """Set after a violation, deliberate or not. Nothing that follows in this session is reported."""
@@ -124,7 +126,7 @@ class Lead:
         members = len(members_of(self.stream.group or b""))
         return members > 1 and self.founded and self.count.committed(members) >= max(self.count.blocks, default=0)
 
-    def goes_to(self, told: Told) -> None:
+    def goes_to(self, told: Observation) -> None:
         """Check an ASSIGN or ATTACH. Raise :class:`Broken` if the leader may not send it."""
         if self.is_over(told.at):
             raise Broken(self.over_by, told.by, f"{self.over}, but ASSIGN or ATTACH is still sent", timed=True)
@@ -144,7 +146,7 @@ class Lead:
                 return contract.model in ("", offer.name) and contract.profile in (None, offer.profile)
         return False
 
-    def end(self, at: float, why: str, clause: str = "L-13", told: Told | None = None) -> None:
+    def end(self, at: float, why: str, clause: str = "L-13", told: Observation | None = None) -> None:
         if not self.over:
             self.over, self.over_by, self.over_at, self.over_told = why, clause, at, told
 
@@ -170,7 +172,7 @@ class Lead:
         self.verified.extend(tokens)
         self.finish = finish
 
-    def say(self, base: int, tokens: Iterable[int], told: Told, clause: str, what: str) -> None:
+    def say(self, base: int, tokens: Iterable[int], told: Observation, clause: str, what: str) -> None:
         """Check the leader's claim that ``tokens`` follow the first ``base`` tokens of the verified prefix."""
         tokens = tuple(tokens)
         if base > self.verified.position:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 
 from conformance._formatting import name_of
-from conformance.referee.history import Broken, LinkView, Told
+from conformance.referee.history import Broken, LinkView, Observation
 from dsdproto.channels import OPENING
 from dsdproto.phases import FEATURE_FIELDS, FEATURE_MESSAGES
 from dsdproto.registry import Feature, Role
@@ -17,7 +17,7 @@ from dsdproto.wire.schema import SPECS
 
 @dataclass
 class _Violation:
-    told: Told
+    told: Observation
     broken: Broken
     refused: bool = False
 
@@ -35,7 +35,7 @@ class MockAudit:
         """Declare that the mock peers of this case violate these clauses on purpose."""
         self._allowed.update(clauses)
 
-    def record(self, told: Told, broken: Broken) -> None:
+    def record(self, told: Observation, broken: Broken) -> None:
         if broken.clause not in self._allowed:
             self._violations.append(_Violation(told, broken))
 
@@ -44,7 +44,7 @@ class MockAudit:
         for violation in self._in_scope(link, channel):
             self._violations.remove(violation)
 
-    def observe_error(self, told: Told) -> None:
+    def observe_error(self, told: Observation) -> None:
         for violation in self._in_scope(told.link, told.channel):
             violation.refused |= violation.told.to is told.by
 
@@ -57,7 +57,7 @@ class MockAudit:
         return [each for each in self._violations if each.told.link is link and channel in (0, each.told.channel)]
 
 
-def connection_violations(told: Told, payload_bytes: int) -> Iterator[Broken]:
+def connection_violations(told: Observation, payload_bytes: int) -> Iterator[Broken]:
     """Yield the ways in which a mock peer's message contradicts the two HELLO messages of its link."""
     sender = told.by.hello
     receiver = told.to.hello

@@ -1,11 +1,12 @@
 """The referee's vote tally for a view (a leader's term), and what each voter must remember (clauses Q-34, Q-60).
-`Told` is an observed message, `run[1]` identifies a process instance, and a `sound` link was never cut or held."""
+`Observation` is an observed message, `run[1]` identifies a process instance, and a `sound` link was never cut or held.
+"""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from conformance.referee.history import SLACK, Broken, LinkView, Party, SeatView, Told
+from conformance.referee.history import SLACK, Broken, ChannelView, LinkView, Observation, Party
 from dsdproto.registry import NODE_ID_BYTES
 
 Label = tuple[int, int]
@@ -28,7 +29,7 @@ class Ballot:
     """Time, link and link endpoint at which the voter learned that the end is committed, by process instance."""
     leads: bool = False
     """Whether the voter's own node has led the session. It then knows more than the links show."""
-    seats: list[SeatView] = field(default_factory=list)
+    seats: list[ChannelView] = field(default_factory=list)
     """The voter's commit channels."""
 
     @property
@@ -40,18 +41,18 @@ class Ballot:
         if view > self.promised:
             self.promised, self.promised_at = view, at
 
-    def below(self, view: int, told: Told) -> bool:
+    def below(self, view: int, told: Observation) -> bool:
         """Return whether ``view`` is below the promised view, allowing for reordering between links."""
         slack = SLACK * told.link.referee.slowness()
         return view < self.promised and told.link.sound and told.at > self.promised_at + slack
 
-    def learn(self, told: Told, position: int, ended: bool) -> None:
+    def learn(self, told: Observation, position: int, ended: bool) -> None:
         run = told.to.run[1]
         self.committed[run] = max(self.committed.get(run, 0), position)
         if ended:
             self.over.setdefault(run, (told.at, told.link, told.to))
 
-    def leads_to_the_end(self, told: Told) -> None:
+    def leads_to_the_end(self, told: Observation) -> None:
         """Record that the leader on the voter's own node announced the committed end."""
         self.over.setdefault(told.by.run[1], (told.at, told.link, told.by))
 
@@ -67,7 +68,7 @@ class Ballot:
         late = now is None or now > at + SLACK * link.referee.slowness()
         return link.sound and (late or link.has_read(party, at, now or 0.0))
 
-    def check_served(self, position: int, told: Told) -> None:
+    def check_served(self, position: int, told: Observation) -> None:
         """Raise Broken if the voter sent a BLOCK up to ``position`` without knowing that it is committed."""
         most = max(self.committed.values(), default=0)
         if told.by.whole and self.all_heard and position > most:

@@ -22,7 +22,7 @@ from dsdproto.wire.schema import MESSAGES, SPECS
 HANDSHAKE_MAX = 65536
 
 
-class Judge:
+class ConnectionChecker:
     """Tracks one connection from the receiving side, and records the first violation by the node under test.
 
     :param name: the name of this side, for failure messages.

@@ -1,18 +1,20 @@
-"""Referee rules for the session plane (SPEC.md, section 11), between a client and a leader or voter. A `Seat` checks
-one channel, `Told` is an observed message, and `Lead` is the session's state at its leader. `Broken` reports a
-violation, and `owed` yields pending obligations. A `whole` party has all its links observed."""
+"""Referee rules for the session plane (SPEC.md, section 11), between a client and a leader or voter. A
+`ObservedChannel` checks one channel, `Observation` is an observed message, and `LeaderSession` is the session's state
+at its leader. `Broken` reports a violation, and `owed` yields pending obligations. A `whole` party has all its links
+observed.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from conformance.referee._channels import Seat
-from conformance.referee._leader_state import Lead, Stream, finish_of
+from conformance.referee._channels import ObservedChannel
+from conformance.referee._leader_state import LeaderSession, Stream, finish_of
 from conformance.referee._vote_tally import Ballot, members_of
-from conformance.referee.drafts import DraftSeat
-from conformance.referee.history import Broken, Debt, Party, Told
-from conformance.referee.verdicts import VerifySeat
-from conformance.referee.votes import CommitSeat
+from conformance.referee.drafts import DraftChannel
+from conformance.referee.history import Broken, Obligation, Observation, Party
+from conformance.referee.verdicts import VerifyChannel
+from conformance.referee.votes import CommitChannel
 from dsdproto.registry import CommitProfile, ErrorCode, Finish
 from dsdproto.wire.messages import Block, Close, End, Error, Open, Opened, Resume
 
@@ -20,13 +22,13 @@ RESIGNED = (ErrorCode.VIEW_STALE, ErrorCode.QUORUM_LOST, ErrorCode.QUORUM_UNAVAI
 """Error codes that a resigning leader sends to its client (clause Q-43)."""
 
 
-class ClientSeat(Seat):
+class ClientChannel(ObservedChannel):
     """A session channel between a client and its leader."""
 
     closing = End
     opening: Open
 
-    def __init__(self, told: Told, lead: Lead) -> None:
+    def __init__(self, told: Observation, lead: LeaderSession) -> None:
         self.position = len(told.message.contract.prompt)
         self.wants_end = False
         self.known: dict[int, bytes] = {}
@@ -37,7 +39,7 @@ class ClientSeat(Seat):
     def quorum(self) -> bool:
         return self.opening.contract.commit_profile == CommitProfile.QUORUM
 
-    def take(self, told: Told) -> None:
+    def take(self, told: Observation) -> None:
         match told.message:
             case Opened() as opened:
                 self._opened(opened, told)
@@ -48,7 +50,7 @@ class ClientSeat(Seat):
             case Close():
                 self.wants_end = True
 
-    def _opened(self, opened: Opened, told: Told) -> None:
+    def _opened(self, opened: Opened, told: Observation) -> None:
         lead, contract = self.lead, self.opening.contract
         assert lead is not None
         self.answered = True
@@ -65,7 +67,7 @@ class ClientSeat(Seat):
             if members[0] != told.by.node or len(set(members)) != len(members) or len(members) % 2 == 0:
                 said = "the group is not an odd number of distinct nodes with the leader first"
                 raise Broken("Q-1", told.by, said, "", [each.hex()[:8] for each in members])
-        asked = [seat for seat in lead.seats if isinstance(seat, VerifySeat) and seat.assigned is not None]
+        asked = [seat for seat in lead.seats if isinstance(seat, VerifyChannel) and seat.assigned is not None]
         sources = [(seat.assigned.model, seat.assigned.profile) for seat in asked if seat.assigned is not None]
         if lead.watched and (opened.model, opened.profile) not in sources:
             said = "OPENED names a target model (name and numeric profile) that none of the session's verifiers runs"
@@ -76,7 +78,7 @@ class ClientSeat(Seat):
             raise Broken("S-16", told.by, said, texts, opened.profile_text)
         lead.opened, lead.opened_at, lead.target = opened, told.at, (opened.model, opened.profile)
 
-    def _block(self, block: Block, told: Told) -> None:
+    def _block(self, block: Block, told: Observation) -> None:
         lead, contract = self.lead, self.opening.contract
         assert lead is not None
         if not self.answered:
@@ -91,20 +93,20 @@ class ClientSeat(Seat):
                 raise Broken("S-8", told.by, "a BLOCK continues after the token that ended the stream", "", token)
         self.position += len(block.tokens)
         if self.quorum:
-            CommitSeat.check_committed(lead, self.position, told)
+            CommitChannel.check_committed(lead, self.position, told)
         lead.stream.deliver(block.position, block.tokens, told, "K-4")
         if (block.logprobs is None) != (self.opening.logprobs is None):
             raise Broken("S-23", told.by, "a BLOCK must have `logprobs` if and only if OPEN requested them")
         self._origins(block, lead, told)
 
-    def _origins(self, block: Block, lead: Lead, told: Told) -> None:
+    def _origins(self, block: Block, lead: LeaderSession, told: Observation) -> None:
         """Check that each token was proposed by the drafter that `origins` credits (clauses S-18, TRIE-12)."""
         for entry in block.drafters or ():
             if self.known.setdefault(entry.number, entry.node_id) != entry.node_id:
                 raise Broken("S-18", told.by, f"BLOCK reuses drafter number {entry.number} for another drafter")
         if not lead.leader.whole:
             return
-        seats = [seat for seat in lead.seats if isinstance(seat, DraftSeat | VerifySeat)]
+        seats = [seat for seat in lead.seats if isinstance(seat, DraftChannel | VerifyChannel)]
         for at, number in enumerate(block.origins or b"", block.position):
             if not number:
                 continue
@@ -116,7 +118,7 @@ class ClientSeat(Seat):
                 said = f"BLOCK's `origins` attributes the token at position {at} to a drafter that never proposed it"
                 raise Broken("S-18", told.by, said, "", node.hex()[:8])
 
-    def _end(self, end: End, told: Told) -> None:
+    def _end(self, end: End, told: Observation) -> None:
         lead, contract = self.lead, self.opening.contract
         assert lead is not None
         if end.position != self.position or lead.verified.digest_at(self.position) != end.digest:
@@ -132,7 +134,7 @@ class ClientSeat(Seat):
         if closed:
             return
         last = lead.verified.tokens_from(self.position - 1)[0]
-        assigned = [seat.assigned for seat in lead.seats if isinstance(seat, VerifySeat)]
+        assigned = [seat.assigned for seat in lead.seats if isinstance(seat, VerifyChannel)]
         room = min((each.max_context for each in assigned if each is not None), default=None)
         if room is None and end.finish == Finish.CONTEXT_FULL:
             return  # The verifier's traffic was not observed.
@@ -140,7 +142,7 @@ class ClientSeat(Seat):
         if end.finish != wanted and self.position > len(contract.prompt):
             raise Broken("S-9", told.by, "`finish` of END does not match the last token", wanted, end.finish)
 
-    def ended(self, told: Told | None) -> None:
+    def ended(self, told: Observation | None) -> None:
         lead = self.lead
         assert lead is not None
         message = told.message if told is not None else None
@@ -156,7 +158,7 @@ class ClientSeat(Seat):
 
     # ------------------------------------------------------------ pending obligations
 
-    def owed(self) -> Iterator[Debt]:
+    def owed(self) -> Iterator[Obligation]:
         lead = self.lead
         assert lead is not None
         if self.wants_end:
@@ -166,7 +168,7 @@ class ClientSeat(Seat):
             return
         if self.quorum and self.answered and lead.leader.whole:
             yield from self._voted(lead)
-        seats = [seat for seat in lead.seats if isinstance(seat, VerifySeat) and seat.open]
+        seats = [seat for seat in lead.seats if isinstance(seat, VerifyChannel) and seat.open]
         if not lead.watched or (self.quorum and lead.over) or any(not seat.fair for seat in seats):
             return
         if self.answered and not seats and lead.finish is None and (fresh := self._fresh(lead)) is not None:
@@ -185,7 +187,7 @@ class ClientSeat(Seat):
             said = f"the verifier is idle at position {lead.verified.position}, and VERIFY must be sent"
             yield self.due("L-6", self.answerer, said, lead.verified.position)
 
-    def _voted(self, lead: Lead) -> Iterator[Debt]:
+    def _voted(self, lead: LeaderSession) -> Iterator[Obligation]:
         """Yield the leader's obligations to send the client committed tokens and the end or failure of the stream."""
         members = len(members_of(lead.stream.group or b""))
         if lead.over:
@@ -196,9 +198,9 @@ class ClientSeat(Seat):
         elif members > 1 and lead.count.ended(members):
             yield self.due("Q-37", self.answerer, "a majority has voted for the end, and END must be sent")
 
-    def _fresh(self, lead: Lead) -> Party | None:
+    def _fresh(self, lead: LeaderSession) -> Party | None:
         """Return a suitable connected verifier that has not had this session yet, or None."""
-        had = {seat.link for seat in lead.seats if isinstance(seat, VerifySeat)}
+        had = {seat.link for seat in lead.seats if isinstance(seat, VerifyChannel)}
         for link in self.link.referee.links:
             party = link.parties[link.parties[0].node == lead.leader.node]
             if link.open and link.sound and not link.spoiled and link not in had and lead.suits(party):
@@ -206,20 +208,20 @@ class ClientSeat(Seat):
         return None
 
 
-class ReaderSeat(Seat):
+class ResumeChannel(ObservedChannel):
     """A session channel on which a client resumes its stream at a voter (section 16.9)."""
 
     closing = End
     opening: Resume
 
-    def __init__(self, told: Told, stream: Stream | None, ballot: Ballot | None) -> None:
+    def __init__(self, told: Observation, stream: Stream | None, ballot: Ballot | None) -> None:
         self.position = told.message.position
         self.stream, self.ballot = stream, ballot
         self.wants_end = False
         self.target: tuple[str, bytes] | None = None
         super().__init__(told, None)
 
-    def begin(self, told: Told) -> None:
+    def begin(self, told: Observation) -> None:
         stream, message = self.stream, self.opening
         if stream is None:
             return
@@ -228,7 +230,7 @@ class ReaderSeat(Seat):
         if message.position <= stream.sent.position and not stream.sent.names(message.position, message.digest):
             raise Broken("Q-50", told.by, "the prefix in RESUME differs from what the client was sent")
 
-    def take(self, told: Told) -> None:
+    def take(self, told: Observation) -> None:
         match told.message:
             case Opened() as opened:
                 self._opened(opened, told)
@@ -239,7 +241,7 @@ class ReaderSeat(Seat):
             case Close():
                 self.wants_end = True
 
-    def _opened(self, opened: Opened, told: Told) -> None:
+    def _opened(self, opened: Opened, told: Observation) -> None:
         self.answered = True
         if opened.position != self.position:
             raise Broken("Q-50", told.by, "`position` of OPENED is not that of RESUME", self.position, opened.position)
@@ -252,7 +254,7 @@ class ReaderSeat(Seat):
             raise Broken("Q-50", told.by, said, self.ballot.promised, opened.view, timed=True)
         self.target = opened.model, opened.profile
 
-    def _block(self, block: Block, told: Told) -> None:
+    def _block(self, block: Block, told: Observation) -> None:
         if not self.answered:
             raise Broken("CH-7", told.by, "BLOCK before OPENED")
         if block.position != self.position:
@@ -265,7 +267,7 @@ class ReaderSeat(Seat):
         if self.ballot is not None:
             self.ballot.check_served(self.position, told)
 
-    def _end(self, end: End, told: Told) -> None:
+    def _end(self, end: End, told: Observation) -> None:
         if end.stats is not None:
             raise Broken("Q-54", told.by, "a voter sent END with `stats`")
         if end.position != self.position:
@@ -274,7 +276,7 @@ class ReaderSeat(Seat):
         if known and self.stream is not None and end.digest != self.stream.sent.digest_at(self.position):
             raise Broken("S-10", told.by, "the digest in END does not match the blocks")
 
-    def owed(self) -> Iterator[Debt]:
+    def owed(self) -> Iterator[Obligation]:
         if self.wants_end:
             yield self.due("Q-54", self.answerer, "CLOSE has to be answered with END")
         elif self.ballot is not None and self.link.sound:

@@ -1,15 +1,15 @@
-"""Referee rules for the draft plane (SPEC.md, section 12), between a leader and a drafter. A `Seat` checks one channel,
-`Told` is an observed message, and `Lead` is the session's state at its leader. `Broken` reports a violation, and `owed`
-yields pending obligations. `lead.say` checks tokens against the verified prefix."""
+"""Referee rules for the draft plane (SPEC.md, section 12), between a leader and a drafter. A `ObservedChannel` checks
+one channel, `Observation` is an observed message, and `LeaderSession` is the session's state at its leader. `Broken`
+reports a violation, and `owed` yields pending obligations. `lead.say` checks tokens against the verified prefix."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from conformance.referee._channels import Seat
-from conformance.referee._leader_state import Lead, Tokens, prompt_of
-from conformance.referee.history import SLACK, Broken, Debt, LinkView, Told
+from conformance.referee._channels import ObservedChannel
+from conformance.referee._leader_state import LeaderSession, Tokens, prompt_of
+from conformance.referee.history import SLACK, Broken, LinkView, Obligation, Observation
 from dsdproto.prefix import PrefixChain, extend_digest
 from dsdproto.wire.messages import Advance, Attach, Attached, Detach, Propose
 
@@ -27,13 +27,13 @@ class Node:
     parent: Node | None
 
 
-class DraftSeat(Seat):
+class DraftChannel(ObservedChannel):
     """A draft channel. Draft tree nodes are numbered from 1 (clause D-4)."""
 
     closing = Detach
     opening: Attach
 
-    def __init__(self, told: Told, lead: Lead) -> None:
+    def __init__(self, told: Observation, lead: LeaderSession) -> None:
         self.announced = prompt_of(told.message.contract)
         self.drafted = 0
         self.nodes: dict[int, Node] = {}
@@ -43,16 +43,16 @@ class DraftSeat(Seat):
         self.credits = [(told.at, told.message.credit)]
         super().__init__(told, lead)
 
-    def begin(self, told: Told) -> None:
+    def begin(self, told: Observation) -> None:
         message, lead = self.opening, self.lead
         assert lead is not None
         lead.goes_to(told)
-        others = [seat for seat in lead.seats if isinstance(seat, DraftSeat) and seat.open and seat is not self]
+        others = [seat for seat in lead.seats if isinstance(seat, DraftChannel) and seat.open and seat is not self]
         twice = [seat for seat in others if seat.answerer.node == self.answerer.node]
         if twice:
             broken = Broken("L-12", told.by, "a drafter is attached twice to one session")
             told.link.referee.suspect(told, broken, lambda: self._beside(twice, 0))
-        if any(seat.left_over(self.link) for seat in lead.seats if isinstance(seat, DraftSeat) and seat is not self):
+        if any(seat.left_over(self.link) for seat in lead.seats if isinstance(seat, DraftChannel) and seat is not self):
             raise Broken("D-13", told.by, "a drafter that left the session was reattached over the same link")
         most = lead.stream.max_drafters
         if most is not None and len(others) >= most:
@@ -62,7 +62,7 @@ class DraftSeat(Seat):
         lead.say(len(lead.contract.prompt), message.committed, told, "L-12", "`committed` of ATTACH")
         self.announced.extend(message.committed)
 
-    def _beside(self, others: list[DraftSeat], most: int) -> bool:
+    def _beside(self, others: list[DraftChannel], most: int) -> bool:
         """Return whether more than ``most`` of ``others`` were still attached when this channel opened."""
         until = self.opened_at + SLACK * self.link.referee.slowness()
         there = [seat for seat in others if seat.link.sound and (seat.open or seat.closed_at > until)]
@@ -72,7 +72,7 @@ class DraftSeat(Seat):
         """Return whether the drafter left the session, or was detached, over this link."""
         return self.link is link and self.closed and self.answered and not link.ended
 
-    def take(self, told: Told) -> None:
+    def take(self, told: Observation) -> None:
         match told.message:
             case Attached():
                 self.answered = True
@@ -83,7 +83,7 @@ class DraftSeat(Seat):
 
     # ------------------------------------------------------------ the drafter
 
-    def _propose(self, propose: Propose, told: Told) -> None:
+    def _propose(self, propose: Propose, told: Observation) -> None:
         parents = tuple(range(len(propose.tokens))) if propose.parents is None else tuple(propose.parents)
         base = self._base(propose, told)
         if any(token >= self.opening.contract.vocabulary_size for token in propose.tokens):
@@ -104,7 +104,7 @@ class DraftSeat(Seat):
             said = f"a drafter has {outstanding} unverified draft tokens, more than the leader's limit (credit)"
             raise Broken("D-6", told.by, said, f"{credit} at most, by its credit", outstanding, timed=True)
 
-    def _base(self, propose: Propose, told: Told) -> Node:
+    def _base(self, propose: Propose, told: Observation) -> Node:
         if self.announced.names(propose.position, propose.base):
             return Node(propose.position, self.announced.digest_at(propose.position), 0, None)
         known = self.named.get(propose.base)
@@ -150,7 +150,7 @@ class DraftSeat(Seat):
 
     # ------------------------------------------------------------ the leader
 
-    def _advance(self, advance: Advance, told: Told) -> None:
+    def _advance(self, advance: Advance, told: Observation) -> None:
         path: Tokens = ()
         if advance.ref:
             node = self.nodes.get(advance.ref)
@@ -176,7 +176,7 @@ class DraftSeat(Seat):
 
     # ------------------------------------------------------------ pending obligations
 
-    def owed(self) -> Iterator[Debt]:
+    def owed(self) -> Iterator[Obligation]:
         lead = self.lead
         assert lead is not None
         if lead.over:

@@ -42,8 +42,10 @@ class Party:
         return self.node, self.hello.instance if self.hello is not None else b""
 
 
-class SeatView(Protocol):
-    """The channel interface used by leader and voter records; see :class:`conformance.referee._channels.Seat`."""
+class ChannelView(Protocol):
+    """The channel interface used by leader and voter records; see
+    :class:`conformance.referee._channels.ObservedChannel`.
+    """
 
     @property
     def fair(self) -> bool: ...
@@ -76,12 +78,12 @@ class RefereeView(Protocol):
 
     @property
     def links(self) -> Sequence[LinkView]: ...
-    def suspect(self, told: Told, broken: Broken, holds: Callable[[], bool]) -> None: ...
-    def led_before(self, told: Told) -> bool: ...
+    def suspect(self, told: Observation, broken: Broken, holds: Callable[[], bool]) -> None: ...
+    def led_before(self, told: Observation) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class Observation:
     """One observed message, with its time, link, sender (``by``) and receiver (``to``)."""
 
     at: float
@@ -125,14 +127,14 @@ class Broken(Exception):
         self.clause, self.party, self.said, self.timed = clause, party, said, timed
         self.wanted, self.got = shown(wanted), shown(got)
 
-    def breach(self, told: Told) -> Breach:
+    def breach(self, told: Observation) -> Breach:
         got = self.got or brief(told.message)
         said = f"{self.said} ({told.place})"
         return Breach(self.clause, self.party.name, told.at, said, self.wanted, got, self.timed)
 
 
 @dataclass(frozen=True, slots=True)
-class Debt:
+class Obligation:
     """A pending obligation: something that a party still has to do, given the messages observed so far.
 
     :param about: a key that distinguishes this obligation from earlier and later ones of the same kind.
@@ -157,7 +159,7 @@ class Suspicion:
     :param holds: returns whether it is still unexplained.
     """
 
-    told: Told
+    told: Observation
     broken: Broken
     holds: Callable[[], bool]
 

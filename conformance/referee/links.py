@@ -1,5 +1,7 @@
-"""Referee rules for a whole link: decodes its bytes, checks heartbeats and passes each observed message (`Told`) to its
-channel's checker (`Seat`). A `Debt` is a pending obligation, and a `sound` link was never cut or held."""
+"""Referee rules for a whole link: decodes its bytes, checks heartbeats and passes each observed message (`Observation`)
+to its channel's checker (`ObservedChannel`). A `Obligation` is a pending obligation, and a `sound` link was never cut
+or held.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +9,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any, Protocol
 
-from conformance.referee._channels import Seat
+from conformance.referee._channels import ObservedChannel
 from conformance.referee._mocks import MockAudit, connection_violations
-from conformance.referee.connection import Judge
-from conformance.referee.history import SLACK, Breach, Broken, Debt, Party, RefereeView, Suspicion, Told
+from conformance.referee.connection import ConnectionChecker
+from conformance.referee.history import SLACK, Breach, Broken, Obligation, Observation, Party, RefereeView, Suspicion
 from dsdproto.channels import OPENING
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode
@@ -54,11 +56,11 @@ class _Referee(RefereeView, Protocol):
     breaches: list[Breach]
     mocks: MockAudit
     suspicions: list[Suspicion]
-    left: list[Told]
+    left: list[Observation]
     lawful: bool
 
     def weigh(self, now: float) -> None: ...
-    def open(self, told: Told) -> None: ...
+    def open(self, told: Observation) -> None: ...
 
 
 class Link:
@@ -72,7 +74,7 @@ class Link:
         self.referee = referee
         self.name = name
         self.parties = (acceptor, dialer)
-        self.seats: dict[int, Seat] = {}
+        self.seats: dict[int, ObservedChannel] = {}
         """Channels by number, including closed ones."""
         self.doubts: Callable[[], bool] = lambda: False
         """Returns whether data on this link may be lost or delayed."""
@@ -89,7 +91,9 @@ class Link:
         self.asked: dict[Party, float] = {}
         """The time at which each party last sent PING."""
         self._decoders = (FrameDecoder(1 << 24), FrameDecoder(1 << 24))
-        self._judges = tuple(Judge(name, None, dialer=not by_dialer) for by_dialer in (False, True)) if alone else ()
+        self._judges = (
+            tuple(ConnectionChecker(name, None, dialer=not by_dialer) for by_dialer in (False, True)) if alone else ()
+        )
         """Checkers for the acceptor's frames and for the dialer's."""
         self._hellos = [b"", b""]
         """The HELLO payloads, the acceptor's first."""
@@ -114,7 +118,9 @@ class Link:
             for frame in self._decoders[by_dialer].feed(data):
                 message = self._judged(at, by_dialer, frame) if self._judges else decode_message(frame)
                 if audit and message is not None:
-                    told = Told(at, self, self.parties[by_dialer], self.parties[not by_dialer], frame.channel, message)
+                    told = Observation(
+                        at, self, self.parties[by_dialer], self.parties[not by_dialer], frame.channel, message
+                    )
                     for broken in connection_violations(told, len(frame.payload)):
                         self.referee.mocks.record(told, broken)
                 self._hear(at, by_dialer, frame.channel, message, audit=audit)
@@ -147,7 +153,7 @@ class Link:
             if message.negotiated != judge.negotiated(*self._hellos):
                 party = self.parties[by_dialer]
                 broken = Broken("C-6", party, "the digest in READY does not match the two HELLO messages")
-                self._blame(broken, Told(at, self, party, self.parties[not by_dialer], 0, message))
+                self._blame(broken, Observation(at, self, party, self.parties[not by_dialer], 0, message))
         elif message is not None:
             other.said(frame.channel, message)
         return message
@@ -161,7 +167,7 @@ class Link:
     def _hear(self, at: float, by_dialer: bool, channel: int, message: Any, *, audit: bool = False) -> None:
         if self.ended or self.spoiled or message is None:
             return
-        told = Told(at, self, self.parties[by_dialer], self.parties[not by_dialer], channel, message)
+        told = Observation(at, self, self.parties[by_dialer], self.parties[not by_dialer], channel, message)
         if isinstance(message, Error):
             self.referee.mocks.observe_error(told)
         if self.referee.suspicions:
@@ -188,7 +194,7 @@ class Link:
         before = now - MOMENT * self.referee.slowness()
         return any(sent > at and answered < before for sent, answered in self.read[party])
 
-    def _on(self, seat: Seat, told: Told) -> None:
+    def _on(self, seat: ObservedChannel, told: Observation) -> None:
         if isinstance(told.message, Error):
             fair = seat.open and seat.fair
             seat.close(told.at, told)
@@ -199,13 +205,13 @@ class Link:
         elif type(told.message) is seat.closing:
             seat.close(told.at, told)
 
-    def _refused(self, told: Told) -> None:
+    def _refused(self, told: Observation) -> None:
         """Raise Broken if an ERROR accuses a peer although all peers are known to follow the rules."""
         if self.referee.lawful and self.sound and told.message.code in FAULTS:
             said = f"{told.by.name} refused a message from {told.to.name} that violated no rule"
             raise Broken("E-1", told.by, said)
 
-    def _blame(self, broken: Broken, told: Told) -> None:
+    def _blame(self, broken: Broken, told: Observation) -> None:
         seat = self.seats.get(told.channel)
         if seat is not None:
             seat.void = True
@@ -214,7 +220,7 @@ class Link:
         if broken.party.judged:
             self.referee.breaches.append(broken.breach(told))
 
-    def _of_link(self, told: Told) -> None:
+    def _of_link(self, told: Observation) -> None:
         match told.message:
             case Hello() as hello:
                 told.by.hello = hello
@@ -243,7 +249,7 @@ class Link:
                     raise Broken("H-3", told.by, said, timed=True)
                 self._refused(told)
 
-    def _asked_in_vain(self, told: Told) -> bool:
+    def _asked_in_vain(self, told: Observation) -> bool:
         """Return whether the sender of HEARTBEAT_TIMEOUT had an unanswered PING. A recent PONG counts as having crossed
         the ERROR: had it arrived, the timeout would have restarted."""
         lately = told.at - CROSSES * self.interval
@@ -272,18 +278,18 @@ class Link:
         """Seconds of silence after which a PING is clearly overdue."""
         return QUIET * self.interval
 
-    def beats(self) -> Iterator[Debt]:
+    def beats(self) -> Iterator[Obligation]:
         """Yield each side's obligations to send PING on a silent link, and then to close it (clauses H-1, H-3)."""
         if self.open and self.sound and not self.spoiled:
             for party in self.parties:
                 last = self.heard.get(party, 0.0)
                 if not self.pings[party] and self.asked.get(party, 0.0) <= last:
                     said = f"{party.name} receives nothing on {self.name}, and must send PING"
-                    yield Debt("H-1", party, said, (self, party, last), limit=self.quiet + SLACK)
+                    yield Obligation("H-1", party, said, (self, party, last), limit=self.quiet + SLACK)
                 said = f"{party.name} receives nothing on {self.name}, and must close it"
-                yield Debt("H-3", party, said, (self, party, last), limit=2 * self.quiet + SLACK)
+                yield Obligation("H-3", party, said, (self, party, last), limit=2 * self.quiet + SLACK)
 
-    def _stays(self, told: Told) -> Broken | None:
+    def _stays(self, told: Observation) -> Broken | None:
         """Return a violation if the sender is still active after dropping a restarted peer's link for a stale one."""
         for goodbye in self.referee.left:
             if goodbye.by.run == told.by.run and told.at > goodbye.at + YOUNG * self.referee.slowness():
@@ -292,7 +298,7 @@ class Link:
                 return Broken("C-14", told.by, said, timed=True)
         return None
 
-    def _left(self, told: Told) -> None:
+    def _left(self, told: Observation) -> None:
         """Record a suspicious GOODBYE: a new link is a duplicate only between the same instances (clause C-14)."""
         if not self.open or told.at > max(self.ready.values()) + YOUNG:
             return
@@ -313,14 +319,14 @@ class Link:
             for seat in self.seats.values():
                 seat.close(at)
 
-    def owed(self) -> Iterator[Debt]:
+    def owed(self) -> Iterator[Obligation]:
         """Yield both sides' pending obligations, on the link and on all of its channels."""
         if self.ended or self.spoiled or not self.sound:
             return
         for party, waiting in self.pings.items():
             other = self.parties[party is self.parties[0]]
             for sequence in waiting:
-                yield Debt("H-2", other, f"PING {sequence} of {self.name} has to be answered", (self, sequence))
+                yield Obligation("H-2", other, f"PING {sequence} of {self.name} has to be answered", (self, sequence))
         for seat in self.seats.values():
             if seat.open and seat.fair:
                 yield from seat.owed()

@@ -1,19 +1,21 @@
-"""The referee's entry point: reports violations in observed messages (`Told`), with a checker (`Seat`) per channel."""
+"""The referee's entry point: reports violations in observed messages (`Observation`), with a checker
+(`ObservedChannel`) per channel.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from conformance.referee._channels import Seat
-from conformance.referee._leader_state import Lead, Stream, prompt_of
+from conformance.referee._channels import ObservedChannel
+from conformance.referee._leader_state import LeaderSession, Stream, prompt_of
 from conformance.referee._mocks import MockAudit
 from conformance.referee._vote_tally import Ballot
-from conformance.referee.deliveries import ClientSeat, ReaderSeat
-from conformance.referee.drafts import DraftSeat
-from conformance.referee.history import SLACK, Breach, Broken, Debt, Party, Suspicion, Told
+from conformance.referee.deliveries import ClientChannel, ResumeChannel
+from conformance.referee.drafts import DraftChannel
+from conformance.referee.history import SLACK, Breach, Broken, Obligation, Observation, Party, Suspicion
 from conformance.referee.links import Link
-from conformance.referee.verdicts import VerifySeat
-from conformance.referee.votes import CommitSeat
+from conformance.referee.verdicts import VerifyChannel
+from conformance.referee.votes import CommitChannel
 from dsdproto.wire.messages import Assign, Attach, Contract, Enlist, Open, Resume
 
 
@@ -37,11 +39,11 @@ class Referee:
         self.mocks = MockAudit()
         self.streams: dict[bytes, Stream] = {}
         """Session state by session id."""
-        self.leads: dict[tuple[bytes, bytes, bytes], Lead] = {}
+        self.leads: dict[tuple[bytes, bytes, bytes], LeaderSession] = {}
         """Leader state in the latest view, by (node id, instance, session id)."""
         self.ballots: dict[tuple[bytes, bytes], Ballot] = {}
         """Voter state by (node id, session id)."""
-        self.left: list[Told] = []
+        self.left: list[Observation] = []
         """GOODBYE messages that are legal only if their sender is shutting down."""
         self.lawful = False
         """Whether all mock peers follow the rules, so that any ERROR that accuses one is a violation."""
@@ -58,7 +60,7 @@ class Referee:
         self.links.append(made)
         return made
 
-    def suspect(self, told: Told, broken: Broken, holds: Callable[[], bool]) -> None:
+    def suspect(self, told: Observation, broken: Broken, holds: Callable[[], bool]) -> None:
         """Record a tentative violation, which is reported if ``holds`` is still true a little later."""
         broken.timed = True
         self.suspicions.append(Suspicion(told, broken, holds))
@@ -71,9 +73,9 @@ class Referee:
             if each.holds() and each.broken.party.judged:
                 self.breaches.append(each.broken.breach(each.told))
 
-    def open(self, told: Told) -> None:
+    def open(self, told: Observation) -> None:
         """Start tracking the channel that this opening message creates."""
-        seat: Seat
+        seat: ObservedChannel
         message = told.message
         match message:
             case Open():
@@ -82,24 +84,24 @@ class Referee:
                 lead = self._lead(told, message.session, message.contract, 0, anew=True)
                 lead.stream.asked = message
                 lead.stream.max_drafters, lead.stream.followers = message.max_drafters, message.followers or 0
-                seat = ClientSeat(told, lead)
+                seat = ClientChannel(told, lead)
             case Resume():
-                seat = ReaderSeat(told, self.streams.get(message.session), self._ballot(told.to, message.session))
+                seat = ResumeChannel(told, self.streams.get(message.session), self._ballot(told.to, message.session))
             case Attach():
-                seat = DraftSeat(told, self._lead(told, message.session, message.contract))
+                seat = DraftChannel(told, self._lead(told, message.session, message.contract))
             case Assign():
-                seat = VerifySeat(told, self._lead(told, message.session, message.contract))
+                seat = VerifyChannel(told, self._lead(told, message.session, message.contract))
             case Enlist():
                 lead = self._lead(told, message.session, message.contract, message.view)
                 ballots = self._ballot(told.to, message.session), self._ballot(told.by, message.session)
-                seat = CommitSeat(told, lead, *ballots)
+                seat = CommitChannel(told, lead, *ballots)
             case _:
                 return  # The state plane has no rules that span channels.
         told.link.seats[told.channel] = seat
         if seat.fair:
             seat.begin(told)
 
-    def _again(self, message: Open, told: Told) -> bool:
+    def _again(self, message: Open, told: Observation) -> bool:
         """Return whether OPEN reuses a session id. Leaders must refuse that (S-1); clients must not do it (S-20)."""
         used = message.session in self.opened
         self.opened.add(message.session)
@@ -108,8 +110,8 @@ class Referee:
         return used
 
     def _lead(
-        self, told: Told, session: bytes, contract: Contract, view: int | None = None, *, anew: bool = False
-    ) -> Lead:
+        self, told: Observation, session: bytes, contract: Contract, view: int | None = None, *, anew: bool = False
+    ) -> LeaderSession:
         """Return the leader's state for a session. A higher view or a new takeover attempt starts a new state."""
         stream = self.streams.get(session)
         if stream is None or anew:
@@ -120,12 +122,12 @@ class Referee:
         if lead is None or anew or (view is not None and (view > lead.view or lead.stood_in_vain)):
             if lead is not None:
                 lead.end(told.at, "the leader has moved to a later view")
-            lead = self.leads[key] = Lead(leader, stream, self.slowness, view or 0)
+            lead = self.leads[key] = LeaderSession(leader, stream, self.slowness, view or 0)
             # A link that is no longer checked may also carry messages about this session.
             lead.void = any(link.spoiled and not link.ended and leader.run in link.runs for link in self.links)
         return lead
 
-    def led_before(self, told: Told) -> bool:
+    def led_before(self, told: Observation) -> bool:
         """Return whether an earlier instance of this ENLIST's sender led the same view.
 
         Merely requesting the view does not count: the node's own voter promises last (Q-30), so it may not be stored.
@@ -140,13 +142,13 @@ class Referee:
     def _ballot(self, voter: Party, session: bytes) -> Ballot:
         return self.ballots.setdefault((voter.node, session), Ballot())
 
-    def owed(self, *, going_on: bool = False) -> Iterator[Debt]:
+    def owed(self, *, going_on: bool = False) -> Iterator[Obligation]:
         """Yield the pending obligations of all judged parties.
 
         :param going_on: include the heartbeat obligations, which recur for as long as a link is up.
         """
         suspected = (
-            Debt(each.broken.clause, each.broken.party, each.broken.said, (each,), SLACK)
+            Obligation(each.broken.clause, each.broken.party, each.broken.said, (each,), SLACK)
             for each in self.suspicions
             if each.holds()
         )
@@ -155,10 +157,10 @@ class Referee:
             if debt.party.judged:
                 yield debt
 
-    def _twins(self) -> Iterator[Debt]:
+    def _twins(self) -> Iterator[Obligation]:
         """Yield obligations to close duplicate links, because two nodes keep only one (clause C-14)."""
         up = [link for link in self.links if link.open and link.sound]
         for number, link in enumerate(up):
             if any(link.runs == other.runs for other in up[:number]):
                 for party in link.parties:
-                    yield Debt("C-14", party, f"{link.name} is a second link between two nodes", (link, party))
+                    yield Obligation("C-14", party, f"{link.name} is a second link between two nodes", (link, party))

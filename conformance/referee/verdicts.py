@@ -1,14 +1,14 @@
-"""Referee rules for the verify plane (SPEC.md, section 14), between a leader and a verifier. A `Seat` checks one
-channel, `Told` is an observed message, and `Lead` is the session's state at its leader. `Broken` reports a violation,
-and `owed` yields pending obligations. `lead.say` checks tokens against the verified prefix."""
+"""Referee rules for the verify plane (SPEC.md, section 14), between a leader and a verifier. A `ObservedChannel` checks
+one channel, `Observation` is an observed message, and `LeaderSession` is the session's state at its leader. `Broken`
+reports a violation, and `owed` yields pending obligations. `lead.say` checks tokens against the verified prefix."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from conformance.referee._channels import Seat
-from conformance.referee._leader_state import NO_PROFILE, Lead, Tokens, finish_of, prompt_of
-from conformance.referee.history import SLACK, Broken, Debt, Told
+from conformance.referee._channels import ObservedChannel
+from conformance.referee._leader_state import NO_PROFILE, LeaderSession, Tokens, finish_of, prompt_of
+from conformance.referee.history import SLACK, Broken, Obligation, Observation
 from dsdproto.prefix import PrefixChain, extend_digest, short_digest
 from dsdproto.registry import Role
 from dsdproto.wire.messages import (
@@ -25,13 +25,13 @@ PATIENCE = 10.0
 """Seconds allowed for a verdict. The suite's target model needs only milliseconds."""
 
 
-class VerifySeat(Seat):
+class VerifyChannel(ObservedChannel):
     """A verify channel, in the states of section 14.1."""
 
     closing = Release
     opening: Assign
 
-    def __init__(self, told: Told, lead: Lead) -> None:
+    def __init__(self, told: Observation, lead: LeaderSession) -> None:
         message: Assign = told.message
         self.prefix = prompt_of(message.contract)
         self.prefix.extend(message.committed)
@@ -48,7 +48,7 @@ class VerifySeat(Seat):
         """Short digests of the prefixes that end in a guess of the verifier's draft head."""
         super().__init__(told, lead)
 
-    def begin(self, told: Told) -> None:
+    def begin(self, told: Observation) -> None:
         message, lead = self.opening, self.lead
         assert lead is not None
         if message.audit is not None or message.probe:
@@ -83,10 +83,10 @@ class VerifySeat(Seat):
 
     def _too_many(self) -> bool:
         assert self.lead is not None
-        seats = [seat for seat in self.lead.seats if isinstance(seat, VerifySeat) and seat.open and seat.fair]
+        seats = [seat for seat in self.lead.seats if isinstance(seat, VerifyChannel) and seat.open and seat.fair]
         return sum(seat.follows and seat.link.sound for seat in seats) > self.lead.stream.followers + 1
 
-    def _handed_on(self, lead: Lead, told: Told) -> None:
+    def _handed_on(self, lead: LeaderSession, told: Observation) -> None:
         """Check that ASSIGN forwards the options requested in OPEN (clauses S-23, S-24)."""
         asked = lead.stream.asked
         if asked is None or lead.view > 0:
@@ -96,7 +96,7 @@ class VerifySeat(Seat):
             if (wanted or None) != (got or None) and (clause, wanted, got) != ("S-23", 0, 0):
                 raise Broken(clause, told.by, f"`{name}` of ASSIGN differs from that of OPEN", wanted, got)
 
-    def take(self, told: Told) -> None:
+    def take(self, told: Observation) -> None:
         if told.by is self.answerer:
             self.told_at = told.at
         match told.message:
@@ -116,7 +116,7 @@ class VerifySeat(Seat):
 
     # ------------------------------------------------------------ the leader
 
-    def _verify(self, verify: Verify, told: Told) -> None:
+    def _verify(self, verify: Verify, told: Observation) -> None:
         lead, assigned = self.lead, self.assigned
         assert lead is not None
         if self.waiting is not None:
@@ -139,7 +139,7 @@ class VerifySeat(Seat):
         self.waiting, self.follows, self.behind = verify, False, 0
         lead.told = max(lead.told, verify.position)
 
-    def _of_target(self, assigned: Assigned, lead: Lead, told: Told) -> None:
+    def _of_target(self, assigned: Assigned, lead: LeaderSession, told: Observation) -> None:
         """Check that the verifier has the target announced in OPENED or ENLIST (clause L-5)."""
         if lead.target is None:
             return
@@ -149,7 +149,7 @@ class VerifySeat(Seat):
             said = "VERIFY was sent to a verifier whose model or numeric profile differs from the session's"
             raise Broken("L-5", told.by, said, lead.target, (assigned.model, assigned.profile))
 
-    def _tree(self, verify: Verify, assigned: Assigned, told: Told) -> None:
+    def _tree(self, verify: Verify, assigned: Assigned, told: Observation) -> None:
         parents = tuple(range(len(verify.tokens))) if verify.parents is None else tuple(verify.parents)
         depths = [0]
         for parent in parents:
@@ -163,7 +163,7 @@ class VerifySeat(Seat):
             if not right:
                 raise Broken("V-5", told.by, f"VERIFY has {said}")
 
-    def _follow(self, follow: Follow, told: Told) -> None:
+    def _follow(self, follow: Follow, told: Observation) -> None:
         if (follow.position, follow.base) != (self.prefix.position, self.prefix.short):
             said = "FOLLOW's `position` or prefix hash (`base`) does not match the tokens that the verifier has"
             raise Broken("V-14", told.by, said, self.prefix.position, follow.position)
@@ -177,13 +177,13 @@ class VerifySeat(Seat):
 
     # ------------------------------------------------------------ the verifier
 
-    def _followed(self, followed: Followed, told: Told) -> None:
+    def _followed(self, followed: Followed, told: Observation) -> None:
         if followed.position > self.prefix.position:
             said = "a standby verifier acknowledges (FOLLOWED) more tokens than it was sent"
             raise Broken("V-15", told.by, said, self.prefix.position, followed.position)
         self.behind = max(self.behind - 1, 0)
 
-    def _verdict(self, verdict: Verdict, told: Told) -> None:
+    def _verdict(self, verdict: Verdict, told: Observation) -> None:
         verify, lead = self.waiting, self.lead
         assert lead is not None
         if verify is None or verdict.round != verify.round:
@@ -219,7 +219,7 @@ class VerifySeat(Seat):
         """Return whether this verifier's draft head guessed the token at ``position`` of a prefix (clause GS-3)."""
         return position < prefix.position and prefix.short_at(position + 1) in self.guessed
 
-    def _said(self, verify: Verify, verdict: Verdict, told: Told) -> Tokens:
+    def _said(self, verify: Verify, verdict: Verdict, told: Observation) -> Tokens:
         if verdict.accepted > len(verify.tokens):
             said = "VERDICT's `accepted` is not an index into the draft tree of the VERIFY"
             raise Broken("V-6", told.by, said, len(verify.tokens), verdict.accepted)
@@ -233,7 +233,7 @@ class VerifySeat(Seat):
 
     # ------------------------------------------------------------ pending obligations
 
-    def owed(self) -> Iterator[Debt]:
+    def owed(self) -> Iterator[Obligation]:
         lead = self.lead
         assert lead is not None
         if lead.over:
@@ -242,7 +242,7 @@ class VerifySeat(Seat):
         if not self.answered:
             yield self.due("CH-7", self.answerer, "ASSIGN has to be answered", self.told_at, limit=PATIENCE)
         elif self.waiting is not None and any(
-            isinstance(seat, VerifySeat) and seat is not self and seat.open and seat.waiting and seat.fair
+            isinstance(seat, VerifyChannel) and seat is not self and seat.open and seat.waiting and seat.fair
             for seat in lead.seats
         ):
             yield self.due("L-10", self.opener, "two verifiers have a VERIFY in flight for one session", self.rounds)

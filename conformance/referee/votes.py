@@ -1,27 +1,29 @@
-"""Referee rules for the commit plane (spec/quorum.md): proposals, promises, votes and their durability. A `Seat` checks
-one channel, `Told` is an observed message, and `Lead` is the session's state at its leader. `Broken` reports a
-violation, and `owed` yields pending obligations. A `Ballot` is a voter's record; `own` is the leader's."""
+"""Referee rules for the commit plane (spec/quorum.md): proposals, promises, votes and their durability. A
+`ObservedChannel` checks one channel, `Observation` is an observed message, and `LeaderSession` is the session's state
+at its leader. `Broken` reports a violation, and `owed` yields pending obligations. A `Ballot` is a voter's record;
+`own` is the leader's.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from conformance.referee._channels import Seat
-from conformance.referee._leader_state import Lead
+from conformance.referee._channels import ObservedChannel
+from conformance.referee._leader_state import LeaderSession
 from conformance.referee._vote_tally import Ballot, Count, Proposed, members_of
-from conformance.referee.history import SLACK, Broken, Debt, Told
+from conformance.referee.history import SLACK, Broken, Obligation, Observation
 from dsdproto.prefix import extend_digest
 from dsdproto.registry import DismissReason, ErrorCode
 from dsdproto.wire.messages import Commit, Dismiss, Enlist, Enlisted, Error, Prepare, Vote
 
 
-class CommitSeat(Seat):
+class CommitChannel(ObservedChannel):
     """A commit channel between a leader and one voter."""
 
     closing = Dismiss
     opening: Enlist
 
-    def __init__(self, told: Told, lead: Lead, voter: Ballot, leader: Ballot) -> None:
+    def __init__(self, told: Observation, lead: LeaderSession, voter: Ballot, leader: Ballot) -> None:
         self.members = members_of(told.message.group)
         self.voter, self.own = voter, leader
         self.report: Enlisted | None = None
@@ -39,7 +41,7 @@ class CommitSeat(Seat):
         assert self.lead is not None
         return self.lead.count
 
-    def begin(self, told: Told) -> None:
+    def begin(self, told: Observation) -> None:
         message, lead = self.opening, self.lead
         assert lead is not None
         stream = lead.stream
@@ -73,12 +75,12 @@ class CommitSeat(Seat):
             raise Broken("Q-45", told.by, said, lead.target, target)
         lead.target = target
 
-    def _may_be_a_new_try(self, lead: Lead) -> bool:
+    def _may_be_a_new_try(self, lead: LeaderSession) -> bool:
         """Return whether this may be a new attempt: a candidate without channels gives up silently (clause Q-30)."""
-        others = (seat for seat in lead.seats if isinstance(seat, Seat) and seat is not self)
+        others = (seat for seat in lead.seats if isinstance(seat, ObservedChannel) and seat is not self)
         return lead.view > 0 and not lead.count.blocks and not any(seat.open for seat in others)
 
-    def _first_time(self, told: Told, lead: Lead) -> None:
+    def _first_time(self, told: Observation, lead: LeaderSession) -> None:
         """Check that no view is led twice (clause Q-15)."""
         if lead.is_over(told.at):
             raise Broken("Q-15", told.by, f"{lead.over}, but the leader reuses an election term", timed=True)
@@ -86,7 +88,7 @@ class CommitSeat(Seat):
             said = f"a restarted node tried to lead election term (view) {self.opening.view} again; reuse is forbidden"
             raise Broken("Q-15", told.by, said)
 
-    def take(self, told: Told) -> None:
+    def take(self, told: Observation) -> None:
         match told.message:
             case Enlisted() as enlisted:
                 self._enlisted(enlisted, told)
@@ -101,7 +103,7 @@ class CommitSeat(Seat):
 
     # ------------------------------------------------------------ the voter
 
-    def _enlisted(self, enlisted: Enlisted, told: Told) -> None:
+    def _enlisted(self, enlisted: Enlisted, told: Observation) -> None:
         voter, view = self.voter, self.opening.view
         self.answered = True
         if voter.below(view, told):
@@ -131,7 +133,7 @@ class CommitSeat(Seat):
         assert self.lead is not None
         self.lead.promises.add(told.by.node)
 
-    def _vote(self, vote: Vote, told: Told) -> None:
+    def _vote(self, vote: Vote, told: Observation) -> None:
         if vote.view != self.opening.view or self.sent.get(vote.height) != vote.digest:
             raise Broken("Q-24", told.by, "VOTE for a block not proposed on this channel", sorted(self.sent))
         self.voted, self.voted_at = max(self.voted, vote.height), told.at
@@ -141,7 +143,7 @@ class CommitSeat(Seat):
 
     # ------------------------------------------------------------ the leader
 
-    def _prepare(self, prepare: Prepare, told: Told) -> None:
+    def _prepare(self, prepare: Prepare, told: Observation) -> None:
         report, lead = self.report, self.lead
         assert lead is not None
         if report is None or not lead.founded:
@@ -175,11 +177,11 @@ class CommitSeat(Seat):
             said = f"two voters were sent different blocks as block {prepare.height} of election term {prepare.view}"
             raise Broken("Q-33", told.by, said, self.count.blocks[prepare.height], block)
 
-    def _height(self, prepare: Prepare, lead: Lead, told: Told) -> None:
+    def _height(self, prepare: Prepare, lead: LeaderSession, told: Observation) -> None:
         """Check that a view's first height is above that of the best reported log (clause Q-32)."""
         if self.count.blocks:
             return
-        seats = [seat for seat in lead.seats if isinstance(seat, CommitSeat) and seat.report is not None]
+        seats = [seat for seat in lead.seats if isinstance(seat, CommitChannel) and seat.report is not None]
         reports = sorted((seat.report.view, seat.report.height) for seat in seats if seat.report is not None)
         heard = len(self.members) // 2
         if not heard or len(reports) < heard or self.own.label[0] > reports[heard - 1][0]:
@@ -188,7 +190,7 @@ class CommitSeat(Seat):
             said = "the block number (`height`) of a new leader's first PREPARE is not above the log that it adopted"
             raise Broken("Q-32", told.by, said, f"above {reports[heard - 1][1]}", prepare.height)
 
-    def _commit(self, commit: Commit, told: Told) -> None:
+    def _commit(self, commit: Commit, told: Observation) -> None:
         block = self.count.blocks.get(commit.height)
         if commit.view != self.opening.view or block is None:
             raise Broken("Q-39", told.by, "COMMIT names a block that was never proposed", sorted(self.count.blocks))
@@ -203,7 +205,7 @@ class CommitSeat(Seat):
         if block.finish is not None:
             self.own.leads_to_the_end(told)
 
-    def _dismiss(self, dismiss: Dismiss, told: Told) -> None:
+    def _dismiss(self, dismiss: Dismiss, told: Observation) -> None:
         lead = self.lead
         assert lead is not None
         ends = [height for height, block in self.count.blocks.items() if block.finish is not None]
@@ -217,7 +219,7 @@ class CommitSeat(Seat):
             said = "the leader dismissed a voter with reason RESIGNED, though a majority voted for the stream's end"
             raise Broken("Q-37", told.by, said, "reason SESSION_ENDED", timed=True)
 
-    def ended(self, told: Told | None) -> None:
+    def ended(self, told: Observation | None) -> None:
         lead = self.lead
         assert lead is not None
         if told is None:
@@ -228,7 +230,7 @@ class CommitSeat(Seat):
             lead.end(told.at, "a higher view was promised", "Q-43", told)
 
     @staticmethod
-    def check_committed(lead: Lead, position: int, told: Told) -> None:
+    def check_committed(lead: LeaderSession, position: int, told: Observation) -> None:
         """Check that a BLOCK sent to a client, ending at ``position``, has a majority (clause Q-35)."""
         members = len(members_of(lead.stream.group or b""))
         if members < 2 or not lead.leader.whole:
@@ -240,7 +242,7 @@ class CommitSeat(Seat):
 
     # ------------------------------------------------------------ pending obligations
 
-    def owed(self) -> Iterator[Debt]:
+    def owed(self) -> Iterator[Obligation]:
         lead = self.lead
         assert lead is not None
         if lead.over:

@@ -1,8 +1,8 @@
 """``dsdp bench speed --apart``: simulate the target and drafters on separate machines, using only one.
 
 Real models run inside a simulated cluster (`Stage`), whose clock advances by their measured forward pass times. It
-takes its prompts from `Asked`, and returns each response, with its timing, as a `Told`. Each prompt runs without drafts
-(`alone`) and with them (`drafted`). The speedup is the ratio of the two times per token.
+takes its prompts from `TextContracts`, and returns each response, with its timing, as a `TimedResponse`. Each prompt
+runs without drafts (`alone`) and with them (`drafted`). The speedup is the ratio of the two times per token.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dsdplab.bench._cached_prefill import CachedPrefillExecutor
-from dsdplab.bench._simulated_cluster import Machines, Nodes, Remembering, Stage, Told
+from dsdplab.bench._simulated_cluster import HistoryFleet, Machines, Nodes, Stage, TimedResponse
 from dsdplab.bench.alone import decode_side_by_side
 from dsdplab.bench.llamacpp import MODES, Chosen, context_for, missing, open_llamacpp
 from dsdplab.bench.spread import by_class, over, over_classes, spread
-from dsdplab.simulator.plan.contracts import Asked
+from dsdplab.simulator.plan.contracts import TextContracts
 from dsdplab.simulator.plan.live import Clock, LiveModels
 from dsdplab.simulator.plan.run import seldom_collected
 from dsdplab.simulator.plan.scenario import Live
@@ -98,8 +98,8 @@ class Cell:
     rtt: float
     kinds: list[str]
     """The class of each prompt."""
-    alone: list[Told] = field(default_factory=list)
-    drafted: list[Told] = field(default_factory=list)
+    alone: list[TimedResponse] = field(default_factory=list)
+    drafted: list[TimedResponse] = field(default_factory=list)
     same: list[bool] = field(default_factory=list)
     temperature: float = 0.0
 
@@ -194,9 +194,9 @@ class Bench:
         self._texts: dict[tuple[int, float], tuple[int, ...]] = {}
         """The plain target's output, by prompt and temperature."""
 
-    def _asked(self, temperature: float) -> Asked:
+    def _asked(self, temperature: float) -> TextContracts:
         words = self.vocabulary
-        return Asked((words.size, words.digest), words.stop_tokens, self.ids, temperature=temperature)
+        return TextContracts((words.size, words.digest), words.stop_tokens, self.ids, temperature=temperature)
 
     def measure(self, times: int) -> None:
         """Measure one target size at all round-trip times, interleaved per prompt. Raises ScenarioError, StageError."""
@@ -230,7 +230,7 @@ class Bench:
         """Measure a drafter that reuses past responses. It starts empty and sees no prompt twice, which would cheat."""
         plan, drafters = self.plan, len(self.plan.drafters)
         machines = Machines(plan.model, plan.drafters, 1, without.rtt / 1e3, plan.nodes)
-        stage = Stage(machines, models, self.asked, Remembering)
+        stage = Stage(machines, models, self.asked, HistoryFleet)
         earlier, tokens = range(len(self.kinds), len(self.ids)), 0
         for prompt in earlier:
             self.progress("earlier answers", prompt - earlier.start, len(earlier))

@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 import trio
 
 from dsdplab.bench._machine_load import sample_load
-from dsdplab.bench.http_client import Heard, Line, NoAnswer
+from dsdplab.bench.http_client import Line, NoAnswer, TimedResponse
 from reference_nodes.cli.output import say, table
 from reference_nodes.errors import UsageError
 
@@ -61,7 +61,7 @@ def parse_server(text: str) -> Server:
     return Server(name or parts.netloc, url.rstrip("/").removesuffix("/v1"), model or None)
 
 
-def scaled_seconds(response: Heard, num_tokens: int) -> float:
+def scaled_seconds(response: TimedResponse, num_tokens: int) -> float:
     """Return the time of a response with the same latency and decoding speed, but ``num_tokens`` tokens."""
     return response.first + (response.seconds - response.first) * (num_tokens - 1) / (response.num_tokens - 1)
 
@@ -74,11 +74,11 @@ class Runner:
     max_tokens: int
     system: str | None = None
     seconds: dict[str, list[float]] = field(default_factory=dict)
-    responses: dict[str, list[Heard]] = field(default_factory=dict)
+    responses: dict[str, list[TimedResponse]] = field(default_factory=dict)
     options: dict[str, Any] = field(default_factory=dict)
     """Further fields of each request."""
 
-    async def ask(self, *turns: Content, temperature: float = 0.0) -> Heard:
+    async def ask(self, *turns: Content, temperature: float = 0.0) -> TimedResponse:
         """Send a chat whose turns alternate between user and assistant. Raises NoAnswer."""
         name = self.server.name
         roles = ("user", "assistant")
@@ -136,7 +136,7 @@ class Runner:
         per_token = (time.perf_counter() - began) / sum(each.num_tokens for each in responses)
         self._record("users", per_token * NUM_USERS * self.max_tokens, responses)
 
-    def _record(self, workload: str, seconds: float, responses: list[Heard]) -> None:
+    def _record(self, workload: str, seconds: float, responses: list[TimedResponse]) -> None:
         self.seconds.setdefault(workload, []).append(seconds)
         self.responses.setdefault(workload, []).extend(responses)
         say(f"{workload}, {self.server.name}: {seconds:.2f} s")

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from dsdplab.profile.overhead import PairCosts
-from dsdplab.simulator.plan.contracts import Asked
+from dsdplab.simulator.plan.contracts import TextContracts
 from dsdplab.simulator.plan.driver import Drive
 from dsdplab.simulator.plan.fleet import Fleet
 from dsdplab.simulator.plan.live import LiveModels
@@ -75,7 +75,7 @@ class Machines:
 
 
 @dataclass(slots=True)
-class Told:
+class TimedResponse:
     """One response, with its timing."""
 
     tokens: list[int] = field(default_factory=list)
@@ -111,17 +111,17 @@ class AsNodes(Fleet):
         return LeaderConfig()
 
 
-class _Agreeing(Clients):
+class _OptInClients(Clients):
     def open(self, client: Client, link: int, channel: int, features: frozenset[int] = frozenset()) -> list[Effect]:
         client.remember = True
         return super().open(client, link, channel, features)
 
 
-class Remembering(AsNodes):
+class HistoryFleet(AsNodes):
     """A fleet whose clients allow drafters to store and reuse their responses."""
 
     def _role(self, role: Role, machine: NodeMachine, group: Group, name: str) -> Any:
-        return _Agreeing() if role is Role.CLIENT else super()._role(role, machine, group, name)
+        return _OptInClients() if role is Role.CLIENT else super()._role(role, machine, group, name)
 
 
 def drafting_as_nodes() -> dict[str, int]:
@@ -138,7 +138,7 @@ class Stage:
     """
 
     def __init__(
-        self, machines: Machines | Scenario, models: LiveModels, prompts: Asked, fleet: type[Fleet] = AsNodes
+        self, machines: Machines | Scenario, models: LiveModels, prompts: TextContracts, fleet: type[Fleet] = AsNodes
     ) -> None:
         scenario = scenario_of(machines) if isinstance(machines, Machines) else machines
         self._meter = Meter(scenario.slo)
@@ -146,9 +146,9 @@ class Stage:
         self._fleet.build()
         self._asked = 0
 
-    def ask(self, prompt: int, max_tokens: int, drafters: int) -> Told:
+    def ask(self, prompt: int, max_tokens: int, drafters: int) -> TimedResponse:
         """Run one request with at most `drafters` drafters. Raises StageError if it does not complete."""
-        world, told = self._fleet.world, Told()
+        world, told = self._fleet.world, TimedResponse()
         rows: list[Row] = []
         self._meter.begin(world.now)
         world.begin_counting()

@@ -2,7 +2,7 @@
 
 vLLM runs forward passes back to back and never waits for drafts: each pass takes those available when it starts.
 Drafters learn the new tokens when the pass ends, and learn of a new request after its prefill. The leader, the drafter
-and the plugin's verifier adapter (`EngineSeats`) are the same state machines as in live nodes. The `Sharing*` and
+and the plugin's verifier adapter (`ExternalVerifier`) are the same state machines as in live nodes. The `Sharing*` and
 `Shared*` base classes model nodes that run on one machine and slow each other down.
 """
 
@@ -22,7 +22,7 @@ from dsdplab.simulator.plan.world import PlanNode
 from dsdproto.effects import LOCAL_NEAR, Compute, Computed, Effect, Event
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
-from dsdproto.roles._external_verifier import EngineSeats, drafts_after
+from dsdproto.roles._external_verifier import ExternalVerifier, drafts_after
 from dsdproto.roles.client import Client, Clients
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.roles.work import ScoreItem, VerifyDone, VerifyWork, Walked
@@ -112,7 +112,7 @@ class EngineFleet(SharingFleet):
 
     def _role(self, role: Role, machine: NodeMachine, group: Group, name: str) -> Any:
         if role is Role.VERIFIER:
-            return EngineSeats(self._offer(role, group), self.drafts)
+            return ExternalVerifier(self._offer(role, group), self.drafts)
         return SharingFleet._role(self, role, machine, group, name)
 
     def _leader_config(self) -> LeaderConfig:
@@ -158,7 +158,7 @@ class Engine:
         node.on_forward = self._said
         self._node, roles = node, node.machine.roles
         clients, leader, seats = roles[Role.CLIENT], roles[Role.LEADER], roles[Role.VERIFIER]
-        assert isinstance(clients, Clients) and isinstance(leader, Leader) and isinstance(seats, EngineSeats)
+        assert isinstance(clients, Clients) and isinstance(leader, Leader) and isinstance(seats, ExternalVerifier)
         self._clients, self._leader, self._seats = clients, leader, seats
         self._running: list[_Stream] = []
         self._over: list[bytes] = []

@@ -3,8 +3,8 @@
 Overhead is measured on one node: each prompt alternates between the native client and the HTTP API, and the fastest
 run of each counts. The concurrent chats use the target node's own HTTP API.
 
-A `Line` is one user's keep-alive HTTP connection. Each response is recorded as a `Heard`: its text, and the seconds
-until its first text (`first`) and its last (`seconds`).
+A `Line` is one user's keep-alive HTTP connection. Each response is recorded as a `TimedResponse`: its text, and the
+seconds until its first text (`first`) and its last (`seconds`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Any
 
 import trio
 
-from dsdplab.bench.http_client import Heard, Line
+from dsdplab.bench.http_client import Line, TimedResponse
 from dsdplab.bench.llama_server import open_llama_server
 from dsdplab.bench.llamacpp import missing
 from dsdplab.bench.spread import spread, spread_text
@@ -47,7 +47,7 @@ class Load:
     server: str
     chats: int
     seconds: float
-    answers: Sequence[Heard]
+    answers: Sequence[TimedResponse]
 
     @property
     def rate(self) -> float:
@@ -117,12 +117,12 @@ async def _measure_overhead(
 ) -> dict[str, Any]:
     """Run each prompt natively and over HTTP, alternating the order. Keep the fastest, least disturbed run of each."""
 
-    async def native(prompt: Prompt) -> Heard:
+    async def native(prompt: Prompt) -> TimedResponse:
         return await _native(cluster, vocabulary, prompt, args.max_tokens)
 
     salts = itertools.count(1)
 
-    async def http(prompt: Prompt) -> Heard:
+    async def http(prompt: Prompt) -> TimedResponse:
         # A unique salt bypasses the prefix cache, which the native requests do not use either.
         return await line.ask(**_fields(prompt, args.max_tokens), cache_salt=str(next(salts)))
 
@@ -132,7 +132,7 @@ async def _measure_overhead(
         await way(prompts[0])
     same = 0
     for prompt in prompts:
-        runs: dict[Any, list[Heard]] = {native: [], http: []}
+        runs: dict[Any, list[TimedResponse]] = {native: [], http: []}
         for number in range(args.pairs):
             for way in (native, http) if number % 2 else (http, native):
                 runs[way].append(await way(prompt))
@@ -152,7 +152,7 @@ async def _measure_overhead(
     return found
 
 
-async def _native(cluster: LocalCluster, vocabulary: Vocabulary, prompt: Prompt, max_tokens: int) -> Heard:
+async def _native(cluster: LocalCluster, vocabulary: Vocabulary, prompt: Prompt, max_tokens: int) -> TimedResponse:
     """Tokenize, generate and detokenize, as ``dsdp run`` does."""
     begin = time.perf_counter()
     contract = make_contract(
@@ -172,7 +172,7 @@ async def _native(cluster: LocalCluster, vocabulary: Vocabulary, prompt: Prompt,
             parts.append(text)
 
     await generate(cluster.node, contract, leader=cluster.leader, show=show, domain=NOBODY)
-    return Heard("".join([*parts, stream.finish()]), first, last)
+    return TimedResponse("".join([*parts, stream.finish()]), first, last)
 
 
 # ---------------------------------------------------------------- concurrent chats
@@ -182,7 +182,7 @@ async def _load(
     name: str, address: str, chats: int, again: int, prompts: Sequence[Prompt], args: argparse.Namespace
 ) -> Load:
     """Run ``chats`` users who send requests back to back. Every prompt is unique, to avoid cache hits."""
-    answers: list[Heard] = []
+    answers: list[TimedResponse] = []
 
     async def person(number: int) -> None:
         async with Line(address) as line:

@@ -24,7 +24,7 @@ class NoAnswer(NodeError):
 
 
 @dataclass(frozen=True, slots=True)
-class Heard:
+class TimedResponse:
     """One response. Times are in seconds since the request."""
 
     text: str
@@ -52,7 +52,7 @@ class Line:
     async def __aexit__(self, *ended: object) -> None:
         await self._hang_up()
 
-    async def ask(self, **fields: Any) -> Heard:
+    async def ask(self, **fields: Any) -> TimedResponse:
         """Stream one response; ``fields`` are as in OpenAI's API. Raises :class:`NoAnswer`."""
         begin, kept = time.perf_counter(), self._open is not None
         try:
@@ -64,7 +64,7 @@ class Line:
         # Some servers close a keep-alive connection, which only shows when it is reused. Retry on a new one.
         return await self._ask(begin, fields)
 
-    async def _ask(self, begin: float, fields: Mapping[str, Any]) -> Heard:
+    async def _ask(self, begin: float, fields: Mapping[str, Any]) -> TimedResponse:
         if self._open is None:
             place = self._place
             try:
@@ -99,7 +99,7 @@ class Line:
             raise NoAnswer(f"{self._place.netloc} answered with status {status}: {held.decode(errors='replace')!r}")
         if not text:
             raise NoAnswer(f"{self._place.netloc} sent an empty response.")
-        return Heard(text, first, last, num_tokens)
+        return TimedResponse(text, first, last, num_tokens)
 
     async def _hang_up(self) -> None:
         if self._open is not None:

@@ -55,7 +55,7 @@ class Programs:
 
 
 @dataclass(slots=True)
-class Parted:
+class RpcModel:
     """A running model, split across one or more servers."""
 
     address: str
@@ -82,7 +82,7 @@ class Parted:
 
 
 @contextmanager
-def open_parted(programs: Programs, files: ModelFiles, cuts: Sequence[Sequence[range]]) -> Iterator[list[Parted]]:
+def open_parted(programs: Programs, files: ModelFiles, cuts: Sequence[Sequence[range]]) -> Iterator[list[RpcModel]]:
     """Start one deployment per entry of `cuts`, which gives the layers of each machine.
 
     The weights have the same precision as DSDP's. llama.cpp places the output head with the last layers.
@@ -107,7 +107,7 @@ def _trial_rate(programs: Programs, model: Path, flash: str, folder: Path) -> fl
 
 def _start(
     programs: Programs, model: Path, parts: Sequence[range], flash: str, folder: Path, stack: ExitStack
-) -> Parted:
+) -> RpcModel:
     relays: list[SlowRelay] = []
     for _ in parts[1:]:
         port = _free_port()
@@ -124,7 +124,7 @@ def _start(
         command += ["--rpc", ",".join(f"{LOOPBACK}:{relay.port}" for relay in relays)]
         command += ["--tensor-split", ",".join(map(str, shares))]
     _run(command, folder / f"server-{port}.log", port, stack)
-    found = Parted(f"http://{LOOPBACK}:{port}", relays)
+    found = RpcModel(f"http://{LOOPBACK}:{port}", relays)
     _await_model(found.address, folder / f"server-{port}.log")
     return found
 

@@ -39,7 +39,7 @@ DRAFT_TYPE = "Q4_0"
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Response:
     tokens: tuple[int, ...]
     seconds: float
     """Seconds from the request to the last token."""
@@ -93,7 +93,7 @@ class Engine:
         except RuntimeError as error:
             raise BackendError(f"llama.cpp cannot load {model.name}: {error}") from error
 
-    def answer(self, prompt: Sequence[int], max_tokens: int, cached: bool = False) -> Answer:
+    def answer(self, prompt: Sequence[int], max_tokens: int, cached: bool = False) -> Response:
         """Decode greedily from token ids. Blocks, but lets other threads run. Raises BackendError.
 
         :param cached: reuse the KV cache for any prefix shared with the previous prompt.
@@ -107,7 +107,7 @@ class Engine:
             raise BackendError(f"{self.name} did not answer: {found}")
         timings, choice = found["timings"], found["choices"][0]
         said = timings["predicted_n"]
-        return Answer(
+        return Response(
             self._ids(choice, said), seconds, timings["predicted_ms"] / 1e3 / max(1, said - 1), spent / seconds
         )
 

@@ -38,7 +38,7 @@ LEGEND = (
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class ModelResult:
     """The result for one model on one engine. Counts are positions, summed over all sessions."""
 
     model: str
@@ -63,7 +63,7 @@ def bench_models(names: Sequence[str], tokens: int, compute: Compute) -> dict[st
     :param compute: the device for all engines. If it names an engine, only that one is run.
     """
     engines = (OWN, LLAMA_CPP, TORCH) if compute.engine == "auto" else (compute.engine,)
-    found: list[Found] = []
+    found: list[ModelResult] = []
     progress = Progress()
     for number, name in enumerate(names):
         with tempfile.TemporaryDirectory(prefix="dsdp-models-") as scratch:
@@ -116,18 +116,18 @@ def _reference_streams(files: ModelFiles, tokens: int) -> list[list[int]]:
     return [model.generate(torch.tensor([prompt]), do_sample=False, **length)[0].tolist() for prompt in prompts]
 
 
-def _try(name: str, files: ModelFiles | str, compute: Compute, streams: list[list[int]], tokens: int) -> Found:
+def _try(name: str, files: ModelFiles | str, compute: Compute, streams: list[list[int]], tokens: int) -> ModelResult:
     if isinstance(files, str):
-        return Found(name, compute.engine, files)
+        return ModelResult(name, compute.engine, files)
     try:
         target = load_target(files, compute=compute)
     except (BackendError, ModelError) as error:
-        return Found(name, compute.engine, str(error))
+        return ModelResult(name, compute.engine, str(error))
     agreed = sum(_agreeing(target, stream, tokens) for stream in streams)
     alone = [decode(target, stream[:PROMPT], tokens) for stream in streams]
     same = identical_positions(target, alone)
     profile = target.profile
-    return Found(name, compute.engine, "", SESSIONS * tokens, agreed, same, profile.identical, profile.text)
+    return ModelResult(name, compute.engine, "", SESSIONS * tokens, agreed, same, profile.identical, profile.text)
 
 
 def _agreeing(target: TargetBackend, stream: list[int], tokens: int) -> int:

@@ -3,8 +3,8 @@
 The real web UI is loaded from a stub server that streams canned text one word at a time, as a cluster would. Times are
 the browser's own measurements of its main thread's CPU time, so other load on the machine does not count.
 
-The stub reuses the real chat endpoint's streaming code: `Heard` buffers a response as it is generated, and `tell` sends
-it to the browser as server-sent events.
+The stub reuses the real chat endpoint's streaming code: `ResponseBuffer` buffers a response as it is generated, and
+`tell` sends it to the browser as server-sent events.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from dsdplab.bench.chromium import Browser, needed
 from dsdplab.bench.spread import spread, spread_text
 from reference_nodes.cli.output import say, table
 from reference_nodes.http._asgi import Sender
-from reference_nodes.http.chat import Heard, markdown, tell
+from reference_nodes.http.chat import ResponseBuffer, markdown, tell
 from reference_nodes.http.options import LOOPBACK
 from reference_nodes.http.server import open_listeners, serve_app
 from reference_nodes.http.static import page_routes
@@ -83,12 +83,12 @@ class Speaker:
         """Set this to start the word-by-word stream."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        heard = Heard()
+        heard = ResponseBuffer()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._speak, heard)
             await tell(heard, Sender(send))
 
-    async def _speak(self, heard: Heard) -> None:
+    async def _speak(self, heard: ResponseBuffer) -> None:
         before = self.tokens // SECTION_TOKENS
         text = "".join(SECTION.format(number) for number in range(before))
         await heard.say([(text or "Well.\n\n", None)], 1, 0)

@@ -15,7 +15,7 @@ CHUNK = 7  # prompt tokens per prefill chunk
 
 
 @dataclass(slots=True)
-class Plain:
+class ReferenceStream:
     """A greedy stream decoded one token at a time, with the logits of each step."""
 
     stream: list[int]
@@ -24,9 +24,9 @@ class Plain:
     logits: list[bytes] = field(default_factory=list)
 
 
-def decode(target: TargetBackend, prompt: Sequence[int], count: int) -> Plain:
+def decode(target: TargetBackend, prompt: Sequence[int], count: int) -> ReferenceStream:
     """Decode `count` tokens greedily, without drafts."""
-    plain = Plain(list(prompt), len(prompt))
+    plain = ReferenceStream(list(prompt), len(prompt))
     while len(plain.logits) < count:
         row = target.score([TreeRequest("plain", plain.stream)])[0].row(0)
         plain.logits.append(row.tobytes())
@@ -35,7 +35,7 @@ def decode(target: TargetBackend, prompt: Sequence[int], count: int) -> Plain:
     return plain
 
 
-def identical_positions(target: TargetBackend, alone: Sequence[Plain], seed: int = 3) -> int:
+def identical_positions(target: TargetBackend, alone: Sequence[ReferenceStream], seed: int = 3) -> int:
     """Decode all streams together with drafts, and count the positions whose logits are bit-identical to `alone`.
 
     Prompts are prefilled in odd-sized chunks. Chains may be right or wrong, and precede or follow their wrong siblings.

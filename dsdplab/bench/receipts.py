@@ -48,7 +48,7 @@ WEIGHTS_EVERY = 25
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Response:
     way: str
     receipt: Receipt
 
@@ -79,7 +79,7 @@ async def bench_receipts(args: argparse.Namespace, logs: Path) -> dict[str, Any]
             answers = []
             for contract in asked(vocabulary, target, args.answers, args):
                 text = await trio.to_thread.run_sync(plain, target.executor, contract)
-                answers.append(Answer("target alone", _local_receipt(contract, text.tokens, target, notary)))
+                answers.append(Response("target alone", _local_receipt(contract, text.tokens, target, notary)))
         else:
             answers = await _collect_receipts(args, logs, asked(vocabulary, target, each, args))
         report = await trio.to_thread.run_sync(_time_checks, answers, target)
@@ -100,14 +100,14 @@ def _local_receipt(contract: Contract, tokens: tuple[int, ...], target: LoadedTa
     return signed(made, notary)
 
 
-async def _collect_receipts(args: argparse.Namespace, logs: Path, wanted: Sequence[Contract]) -> list[Answer]:
+async def _collect_receipts(args: argparse.Namespace, logs: Path, wanted: Sequence[Contract]) -> list[Response]:
     """Run every request in each of `WAYS`, and return the receipts."""
     drafters = draft_names(args.drafters, args.model)
     leaders = [
         Member(CHAINS, ("--roles", "leader", "--width", "1")),
         Member(SECOND, ("--roles", "leader,verifier", "--model", args.model)),
     ]
-    found: list[Answer] = []
+    found: list[Response] = []
     async with open_bench(args.model, drafters, logs, leaders) as cluster:
         chains = next(child for child in cluster.leaders if child.name == CHAINS)
         progress = Progress()
@@ -116,17 +116,17 @@ async def _collect_receipts(args: argparse.Namespace, logs: Path, wanted: Sequen
                 progress(way, number, len(wanted))
                 done = await generate(cluster.node, contract, leader=leader, domain=NOBODY, receipt=True)
                 assert done.receipt is not None
-                found.append(Answer(way, done.receipt))
+                found.append(Response(way, done.receipt))
         progress.finish()
         found += await _killed(cluster, wanted)
     return found
 
 
-async def _killed(cluster: LocalCluster, wanted: Sequence[Contract]) -> list[Answer]:
+async def _killed(cluster: LocalCluster, wanted: Sequence[Contract]) -> list[Response]:
     """Run all requests concurrently on two verifiers, and kill one after a quarter of the maximum tokens."""
     say("running all requests concurrently, and killing a verifier")
     second = next(child for child in cluster.leaders if child.name == SECOND)
-    total, came, found = sum(contract.max_tokens for contract in wanted), 0, list[Answer]()
+    total, came, found = sum(contract.max_tokens for contract in wanted), 0, list[Response]()
 
     async def one(contract: Contract) -> None:
         def count(tokens: tuple[int, ...], origins: bytes) -> None:
@@ -138,7 +138,7 @@ async def _killed(cluster: LocalCluster, wanted: Sequence[Contract]) -> list[Ans
         leader = cluster.leader
         done = await generate(cluster.node, contract, leader=leader, domain=NOBODY, receipt=True, show=count)
         assert done.receipt is not None
-        found.append(Answer(WAYS[-1], done.receipt))
+        found.append(Response(WAYS[-1], done.receipt))
 
     async with trio.open_nursery() as nursery:
         for contract in wanted:
@@ -149,7 +149,7 @@ async def _killed(cluster: LocalCluster, wanted: Sequence[Contract]) -> list[Ans
     return found
 
 
-def _time_checks(answers: Sequence[Answer], target: LoadedTarget) -> dict[str, Any]:
+def _time_checks(answers: Sequence[Response], target: LoadedTarget) -> dict[str, Any]:
     """Time decoding and checking for each response, alternately. `behind` sums the two times without the prefill."""
     progress, same, several = Progress(), Counter[str](), 0
     decoding, checking, behind = list[float](), list[float](), [0.0, 0.0]
@@ -184,7 +184,7 @@ def _time_checks(answers: Sequence[Answer], target: LoadedTarget) -> dict[str, A
 
 
 def _try_tampering(
-    answers: Sequence[Answer], target: LoadedTarget, notary: NodeNotary, args: argparse.Namespace, room: Path
+    answers: Sequence[Response], target: LoadedTarget, notary: NodeNotary, args: argparse.Namespace, room: Path
 ) -> dict[str, dict[str, int]]:
     """Tamper with receipts, and return the attempts and detections for each kind of change."""
     rng, progress, found = random.Random(args.seed), Progress(), dict[str, dict[str, int]]()

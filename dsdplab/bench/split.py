@@ -4,8 +4,8 @@ As in ``dsdp bench speed --apart``, real models take turns in this process, and 
 its duration. The target is loaded once, as *pieces*: layer ranges from which every split can be assembled. Activations
 pay a round trip wherever two pieces are on different machines. This lets all splits be interleaved on each prompt.
 
-The `Stage` class is a whole simulated cluster, not a pipeline stage. Its `ask` runs one request and returns a `Told`:
-the response's tokens and their arrival times.
+The `Stage` class is a whole simulated cluster, not a pipeline stage. Its `ask` runs one request and returns a
+`TimedResponse`: the response's tokens and their arrival times.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from dsdplab.bench._simulated_cluster import Machines, Nodes, Stage, Told
+from dsdplab.bench._simulated_cluster import Machines, Nodes, Stage, TimedResponse
 from dsdplab.bench._stage_memory import measured
 from dsdplab.bench.alone import decode_alone
-from dsdplab.bench.llama_rpc import Parted, Programs, open_parted
+from dsdplab.bench.llama_rpc import Programs, RpcModel, open_parted
 from dsdplab.bench.spread import spread
-from dsdplab.simulator.plan.contracts import Asked
+from dsdplab.simulator.plan.contracts import TextContracts
 from dsdplab.simulator.plan.live import Clock, LiveModels
 from dsdplab.simulator.plan.run import seldom_collected
 from dsdplab.simulator.plan.workload import Request
@@ -99,9 +99,9 @@ class Cell:
 
     parts: int
     rtt: float
-    alone: list[Told] = field(default_factory=list)
+    alone: list[TimedResponse] = field(default_factory=list)
     """Responses generated without drafts."""
-    drafted: list[Told] = field(default_factory=list)
+    drafted: list[TimedResponse] = field(default_factory=list)
     same: list[bool] = field(default_factory=list)
     """Whether both responses matched the unsplit target's output."""
     theirs: list[float] = field(default_factory=list)
@@ -110,7 +110,7 @@ class Cell:
     def document(self, whole: Cell) -> dict[str, Any]:
         """Return this cell's entry in the report. ``whole`` is the corresponding cell for the unsplit target."""
 
-        def rates(answers: Sequence[Told]) -> list[float]:
+        def rates(answers: Sequence[TimedResponse]) -> list[float]:
             return [1 / told.seconds_per_token for told in answers]
 
         alone, drafted = rates(self.alone), rates(self.drafted)
@@ -182,7 +182,7 @@ class Bench:
         self.files, self.layers = vocabulary.files, layers_of(vocabulary.files)
         self.machines = sorted({1, *plan.parts})  # one machine is the baseline
         self._prompts = [vocabulary.encode(prompt) for prompt in prompts]
-        self.asked = Asked((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, self._prompts)
+        self.asked = TextContracts((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, self._prompts)
         self._wires = Wires(clock, rate=plan.gigabits * 1.25e8)
 
     def texts(self) -> list[tuple[int, ...]]:
@@ -196,7 +196,7 @@ class Bench:
         return found
 
     def measure(
-        self, texts: Sequence[tuple[int, ...]], others: Mapping[int, Parted]
+        self, texts: Sequence[tuple[int, ...]], others: Mapping[int, RpcModel]
     ) -> tuple[list[Cell], list[dict[str, Any]]]:
         """Measure all splits and round-trip times, interleaved per prompt, and then the pauses after a failure.
 
@@ -226,7 +226,7 @@ class Bench:
         return cells, [self._pause(loaded.backend, last, length) for length in plan.lost if last > 1]
 
     @contextmanager
-    def beside(self) -> Iterator[Mapping[int, Parted]]:
+    def beside(self) -> Iterator[Mapping[int, RpcModel]]:
         """Yield llama.cpp deployments by number of machines, if requested. Raises UsageError, BackendError."""
         if self.plan.llamacpp is None:
             yield {}

@@ -64,7 +64,7 @@ class Way:
     whole: float = 0.0
     """Total seconds including prefill, in this configuration."""
 
-    def add(self, wanted: Plain, done: Generation) -> None:
+    def add(self, wanted: BaselineResponse, done: Generation) -> None:
         self.streams += 1
         self.identical += tuple(done.tokens) == wanted.tokens
         self.tokens += len(done.tokens)
@@ -91,7 +91,7 @@ class Way:
 
 
 @dataclass(frozen=True, slots=True)
-class Plain:
+class BaselineResponse:
     """A response from the target alone."""
 
     tokens: tuple[int, ...]
@@ -100,7 +100,7 @@ class Plain:
     """Seconds to the first token."""
 
 
-def plain(executor: VerifyExecutor, contract: Contract) -> Plain:
+def plain(executor: VerifyExecutor, contract: Contract) -> BaselineResponse:
     """Decode one token per forward pass, reusing the prefix shared with the previous prompt.
 
     Raises BackendError.
@@ -120,7 +120,7 @@ def plain(executor: VerifyExecutor, contract: Contract) -> Plain:
             raise BackendError(walked)
         text += walked.tokens
         first = first or time.perf_counter() - begin
-    return Plain(text[start:], time.perf_counter() - begin, first)
+    return BaselineResponse(text[start:], time.perf_counter() - begin, first)
 
 
 async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, Any]:
@@ -158,7 +158,7 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
                     for way in ways[:3]:
                         way.add(alone, done[way.name])
 
-            progress, wanted = Progress(), list[tuple[Question, Plain]]()
+            progress, wanted = Progress(), list[tuple[Question, BaselineResponse]]()
             await ask(asked[0.0][0], 0.0, counts=False)  # warm-up: an engine's first grammar takes a second
             for temperature, some in asked.items():
                 for number, question in enumerate(some):
@@ -194,13 +194,13 @@ def _leader(cluster: LocalCluster, way: Way) -> Child | None:
     return next((child for child in cluster.leaders if child.name == way.leader), None)
 
 
-async def _killed(cluster: LocalCluster, way: Way, asked: Sequence[tuple[Question, Plain]]) -> None:
+async def _killed(cluster: LocalCluster, way: Way, asked: Sequence[tuple[Question, BaselineResponse]]) -> None:
     """Run all requests concurrently on two verifiers, and kill one after a quarter of the tokens."""
     say("running all requests concurrently, and killing a verifier")
     second = next(child for child in cluster.leaders if child.name == SECOND)
     total, came = sum(len(alone.tokens) for _, alone in asked), 0
 
-    async def one(question: Question, alone: Plain) -> None:
+    async def one(question: Question, alone: BaselineResponse) -> None:
         def count(tokens: tuple[int, ...], origins: bytes) -> None:
             nonlocal came
             came += len(tokens)

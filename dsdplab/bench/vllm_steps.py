@@ -29,7 +29,7 @@ PERIOD = 24
 PROMPT = 2 * PERIOD
 
 
-class Pretended:
+class SimulatedRequests:
     """Simulated requests, in the form in which vLLM 0.32 passes them to the plugin."""
 
     def __init__(self, proposer: Any, requests: int, seed: int, max_context: int) -> None:
@@ -99,7 +99,7 @@ def bench_steps(
     proposer = Proposer(config)
     found = {}
     for load in loads:
-        pretended = Pretended(proposer, load, seed + load, max_context)
+        pretended = SimulatedRequests(proposer, load, seed + load, max_context)
         waited = []
         for number in range(WARM + STEPS):
             if number == WARM:

@@ -41,7 +41,7 @@ class Device:
         return cls(*map(float, found.groups()))
 
 
-class PretendedTarget(Tm1Target):
+class SimulatedTarget(Tm1Target):
     """TM-1 on a simulated device (see `TargetBackend`).
 
     It does not transfer its state, because the cost of a transfer depends on the size of a real model's state.
@@ -92,6 +92,6 @@ class PretendedTarget(Tm1Target):
 
 def pretended_target(
     options: str, device: str, capacity: int | None = None, max_context: int | None = None
-) -> PretendedTarget:
+) -> SimulatedTarget:
     """Create a target from the name's `options` (after "tm-1:") and `device` (after "@"). Raises BadRequest."""
-    return PretendedTarget(parse_options(options), Device.parse(device), capacity, max_context)
+    return SimulatedTarget(parse_options(options), Device.parse(device), capacity, max_context)

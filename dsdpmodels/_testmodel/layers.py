@@ -12,8 +12,8 @@ from itertools import repeat
 import numpy as np
 
 from dsdpmodels.base import BadRequest, ModelError
-from dsdpmodels.parts import Held
-from dsdpmodels.parts._slots import Places
+from dsdpmodels.parts import StageInfo
+from dsdpmodels.parts._slots import SlotTable
 from dsdproto.policy._layer_split import offered
 from dsdproto.testmodel import CONTEXT_START, LAYERS, TestModel, through
 
@@ -49,25 +49,25 @@ class Layers:
             self._contexts[slot] = context
 
 
-def held_of(model: TestModel, part: range, slots: int | None, max_context: int) -> Held:
+def held_of(model: TestModel, part: range, slots: int | None, max_context: int) -> StageInfo:
     """Describe some layers to other machines. Raises ModelError if the model lacks them."""
     if not 0 <= part.start < part.stop <= LAYERS:
         raise ModelError(f"invalid layer range: {model.name} has layers 0 to {LAYERS}, not {part.start} to {part.stop}")
     digests = tuple(repeat(bytes(32), len(part)))
     slots = offered(slots or SLOTS) if part.start else slots or SLOTS
-    return Held(model.name, part, LAYERS, digests, f"tm-1 {model.name}\n", slots, max_context)
+    return StageInfo(model.name, part, LAYERS, digests, f"tm-1 {model.name}\n", slots, max_context)
 
 
 class LayersStage:
     """A pipeline stage (`ComputesPart`) that runs the TM-1 layers described by `held` for a remote head."""
 
-    def __init__(self, held: Held) -> None:
+    def __init__(self, held: StageInfo) -> None:
         self.held = held
         self.make_room(held.slots, held.max_context)
 
     def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
         """Replace the cache with an empty one of `slots` positions. `part` selects the layers to run (None: all)."""
-        self._places, self._layers = Places(slots, max_context), Layers(part or self.held.part, slots)
+        self._places, self._layers = SlotTable(slots, max_context), Layers(part or self.held.part, slots)
 
     def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes, coordinates: bytes = b"") -> bytes:
         """Run the layers on encoded rows, and return the output rows. Raises BadRequest or ContextFull."""

@@ -22,7 +22,7 @@ from functools import reduce
 from llvmlite import ir
 
 from ._compilation_units import compile_separately
-from ._thread_pool import Part, share, thread_count
+from ._thread_pool import RangeEmitter, share, thread_count
 from .jit import LANES, Emitter, f32, f32p, f32x8, i16, i16p, i32, i32p, i64, i64p
 from .panels import least, parts
 from .shape import Shape
@@ -356,7 +356,7 @@ class Attention:
         """
         module, shape, together = self._e.module, self._shape, self._shape.together
         kinds = [i64, i64p, i64p, f32p, i64, i32p, i32p, i64, cell, cell, i64, f32p, i64]
-        e = Part(module, "attend", kinds + [f32p] * shape.sinks + [i32p] * len(self._anchors))
+        e = RangeEmitter(module, "attend", kinds + [f32p] * shape.sinks + [i32p] * len(self._anchors))
         compile_separately(e.fn)
         bundles, tops, all_shared, wide, ldw, positions, all_paths, ldp, *room = e.given
         anchors = room.pop() if shape.window else positions

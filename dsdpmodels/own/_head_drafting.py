@@ -16,7 +16,7 @@ from dsdpmodels.base import MAX_GUESSES, Choose
 from .engine import Engine
 
 
-class ComputesGuesses(Protocol):
+class ComputesDrafts(Protocol):
     """A draft head with `MAX_GUESSES` more cache slots than its target."""
 
     def forward(
@@ -29,7 +29,7 @@ class ComputesGuesses(Protocol):
 class DraftHeadRunner:
     """Runs a draft head alongside its target's engine."""
 
-    def __init__(self, engine: Engine, head: ComputesGuesses, logits: Callable[[np.ndarray], np.ndarray]) -> None:
+    def __init__(self, engine: Engine, head: ComputesDrafts, logits: Callable[[np.ndarray], np.ndarray]) -> None:
         """`logits` is the target's output head."""
         self._engine, self._head, self._logits = engine, head, logits
 

@@ -1,6 +1,6 @@
 """Pipeline parallelism for the built-in engine: describe a machine's layer range, and build the first stage.
 
-Machines exchange a `Held` record (layer range, weight digests, cache size) to check that they run the same model.
+Machines exchange a `StageInfo` record (layer range, weight digests, cache size) to check that they run the same model.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from dsdpmodels.files.hf_files import function_digest
 from dsdpmodels.files.layer_digests import joined
-from dsdpmodels.parts import Held
+from dsdpmodels.parts import StageInfo
 from dsdpmodels.parts.split import Ask, SplitModel
 
 from ._blocks import open_draft_head
@@ -23,13 +23,13 @@ MAX_ROWS = 256
 """Maximum token positions in one forward pass."""
 
 
-def held(name: str, model: Llama, opened: Opened) -> Held:
+def held(name: str, model: Llama, opened: Opened) -> StageInfo:
     """Return the description of this machine's layers that it sends to other pipeline stages."""
     c, bits = model.config, [packing.kernel for packing in model.packings]
     kernels = " ".join([*(KERNEL_CLASSES[kind] for kind in bits), *model.more_kernels])
     text = f"config={function_digest(c, {}, 'none')}\nlayers={bits}\nkernels={kernels}\n"
     digests = tuple(bytes.fromhex(opened.digests[str(layer)]) for layer in model.part)
-    return Held(name, model.part, c.layers, digests, text, model.slots, model.max_context)
+    return StageInfo(name, model.part, c.layers, digests, text, model.slots, model.max_context)
 
 
 class LlamaHead:

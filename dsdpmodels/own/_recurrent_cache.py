@@ -23,7 +23,9 @@ START = -1
 """Pseudo-slot for the state before the first position."""
 STAYING, FOLLOWING, PASSED, SPACED = "staying", "following", "passed", "spaced"
 MARKS = {STAYING: 2, FOLLOWING: 2, PASSED: 1, SPACED: 2}
-"""Marks per session, by kind (see `Trail`). The cache is not told when a session ends, so this includes spares."""
+"""Marks per session, by kind (see `RecurrentCache`). The cache is not told when a session ends, so this includes
+spares.
+"""
 TAPE = 64
 """Tape rows per session, equal to the largest draft tree of a request."""
 GRID = 64
@@ -109,7 +111,7 @@ class Route:
                 yield row, output
 
 
-class Trail:
+class RecurrentCache:
     """Tracks which slots have a mark (state checkpoint) and which are on the tape.
 
     Each kind of mark has its own limit, so that a long prompt cannot evict the other kinds:
@@ -262,7 +264,7 @@ class Trail:
 class Recurs(Protocol):
     """A model that may have recurrent layers."""
 
-    trail: Trail | None
+    trail: RecurrentCache | None
 
 
 def session_bytes(mark: int, step: int) -> int:

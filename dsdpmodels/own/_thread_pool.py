@@ -1,4 +1,5 @@
-"""A thread pool (`Team`) for compiled kernels. Any free thread takes the next part, so a late thread delays nothing.
+"""A thread pool (`ThreadPool`) for compiled kernels. Any free thread takes the next part, so a late thread delays
+nothing.
 
 The calling thread distributes work between its own steps. Worker threads spin while a call is running and sleep between
 calls. They stay in compiled code throughout, so they never compete for the GIL. A part consists of whole output
@@ -33,7 +34,7 @@ _STOPPED = -2  # the ticket value that ends them
 _part = ir.FunctionType(ir.VoidType(), [i64p, i64, i64, i64])
 
 
-class Part(Emitter):
+class RangeEmitter(Emitter):
     """Emits a function that processes the range `first` up to `last` of a job, on thread number `worker`.
 
     `given` holds the arguments passed to :func:`share`: addresses and i64 values.
@@ -51,7 +52,7 @@ class Part(Emitter):
 def share(
     e: Emitter, team: ir.Value, work: ir.Function, given: Sequence[ir.Value], count: ir.Value, least: int = 2
 ) -> None:
-    """Emit a parallel loop that runs `work`, a `Part`, over 0 up to `count`.
+    """Emit a parallel loop that runs `work`, a `RangeEmitter`, over 0 up to `count`.
 
     It runs on the calling thread alone if `team` is null or `count` is below `least`.
     """
@@ -189,7 +190,7 @@ def _helper() -> Library:
 llvm.add_symbol("dsdp_offer", yield_address())
 
 
-class Team:
+class ThreadPool:
     """Worker threads for compiled functions. Supports one caller at a time."""
 
     def __init__(self, threads: int) -> None:

@@ -46,7 +46,7 @@ Plan = Sequence[tuple[Packing, Sequence[Matrix]]]
 
 
 @dataclass
-class Kept:
+class CachedWeights:
     """A mapped cache file, which hands out its packed matrices in order as the model loads. Implements `Place`."""
 
     layers: np.ndarray
@@ -92,7 +92,7 @@ class Form:
     def _layers(self) -> str:
         return ALL if self.part is None else f"{self.part.start}:{self.part.stop}"
 
-    def open(self, plan: Plan, say: Say = silent) -> Kept | None:
+    def open(self, plan: Plan, say: Say = silent) -> CachedWeights | None:
         """Map the packed weights, packing them first if needed. Logs why and returns None if they cannot be cached.
 
         Raises UnsupportedModel.
@@ -144,14 +144,14 @@ class Form:
             seen.keep(sha256)
         return bool(sha256 == mark.get("sha256"))
 
-    def _map(self) -> Kept:
+    def _map(self) -> CachedWeights:
         mark = mark_of(self.folder)
         before = str(mark["packed_of"]).removesuffix(Q4)
         if Path(before).is_absolute() and not Path(before).exists():
             with suppress(OSError):
                 set_mark(self.folder, mark | {"packed_of": self.name})  # the model was moved
         data = map_file(self.folder / FILE)
-        return Kept(data[: mark["head"]], data[mark["head"] :])
+        return CachedWeights(data[: mark["head"]], data[mark["head"] :])
 
     def _make(self, plan: Plan, say: Say) -> None:
         """Write the file, and remove cache entries for other weights that had the same name."""

@@ -12,7 +12,7 @@ import numpy as np
 
 from dsdpmodels.base import CacheLayout, Choose, NumericProfile, Rows, TreeRequest
 
-from ._head_drafting import ComputesGuesses, DraftHeadRunner
+from ._head_drafting import ComputesDrafts, DraftHeadRunner
 from .engine import Engine, Tree
 from .rows import ComputesRows, TakesRows
 
@@ -89,7 +89,7 @@ class TreeTarget:
         vocab_size: int,
         profile: NumericProfile,
         max_rows: int,
-        draft_head: ComputesGuesses | None = None,
+        draft_head: ComputesDrafts | None = None,
     ) -> None:
         """`head` must cover at least `vocab_size` ids. `draft_head` is the model's built-in draft head, if any."""
         self.name, self.vocab_size, self.max_context, self.max_rows = name, vocab_size, model.max_context, max_rows

@@ -1,8 +1,8 @@
 """A later pipeline stage: runs a range of a model's layers for a first stage on another machine.
 
 The first stage sends *rows* (hidden states), each with its KV cache slot and the slot of the preceding position, its
-*parent*. `Places` records these links, from which the slots that a row attends to (its *path*) are rebuilt. `Held`
-describes this stage's layers to other machines.
+*parent*. `SlotTable` records these links, from which the slots that a row attends to (its *path*) are rebuilt.
+`StageInfo` describes this stage's layers to other machines.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ import numpy as np
 from llvmlite import ir
 
 from dsdpmodels.base import BadRequest
-from dsdpmodels.parts import Held
-from dsdpmodels.parts._slots import Places
+from dsdpmodels.parts import StageInfo
+from dsdpmodels.parts._slots import SlotTable
 
 from .jit import Emitter, Library, i32p, i64
 from .llama import Llama
@@ -42,7 +42,7 @@ def _library() -> Library:
     return Library(module)
 
 
-def paths_of(places: Places, slots: np.ndarray, positions: np.ndarray) -> np.ndarray:
+def paths_of(places: SlotTable, slots: np.ndarray, positions: np.ndarray) -> np.ndarray:
     """Return each row's path, ending in its own slot: int32 [rows, longest]. Both inputs are int32 [rows]."""
     paths = np.zeros((len(slots), int(positions.max()) + 1), np.int32)
     _library().function("paths")(
@@ -55,14 +55,14 @@ def paths_of(places: Places, slots: np.ndarray, positions: np.ndarray) -> np.nda
 class LlamaStage:
     """Runs rows through a `Llama` whose layer range starts after layer 0. Implements `ComputesPart`."""
 
-    def __init__(self, model: Llama, held: Held) -> None:
+    def __init__(self, model: Llama, held: StageInfo) -> None:
         self._model, self.held = model, held
-        self._places = Places(model.slots, model.max_context)
+        self._places = SlotTable(model.slots, model.max_context)
 
     def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
         """Replace the KV cache with an empty one of `slots` positions, for the layers in `part` (None: all)."""
         self._model.make_room(slots, max_context, part)
-        self._places = Places(slots, self._model.max_context)
+        self._places = SlotTable(slots, self._model.max_context)
 
     def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes, coordinates: bytes = b"") -> bytes:
         """Run the layers on float32 `rows`, and return their output rows. Raises BadRequest or ContextFull."""

@@ -17,7 +17,7 @@ from .split import Ask
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class StageInfo:
     """The description of its layers that a machine advertises to others."""
 
     name: str
@@ -37,7 +37,7 @@ class Held:
 class ComputesPart(Protocol):
     """A stage: consecutive layers of a target, run for a remote head. Synchronous; one call at a time."""
 
-    held: Held
+    held: StageInfo
 
     def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
         """Replace the KV cache with an empty one of `slots` positions, for contexts of up to `max_context` tokens.
@@ -61,7 +61,7 @@ class ComputesPart(Protocol):
 class ComputesHead(Protocol):
     """A head: the first layers of a target, with its embeddings and output head."""
 
-    held: Held
+    held: StageInfo
 
     def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TargetBackend:
         """Return the complete target, whose remaining layers run in `parts` stages that `ask` reaches.
@@ -108,7 +108,7 @@ class Assists(Protocol):
 class TakesHelp(Protocol):
     """A fully loaded target that stages can help with prefill. Such a prompt has its own `key` until `hand_over`."""
 
-    def all_layers(self) -> tuple[Held, int, int] | None:
+    def all_layers(self) -> tuple[StageInfo, int, int] | None:
         """Return its layers as a stage would describe them, the bytes per row, and the KV bytes per layer and position.
 
         Return None if no stage can reproduce its computation.

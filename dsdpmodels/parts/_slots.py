@@ -11,7 +11,7 @@ from dsdpmodels.base import BadRequest, ContextFull
 NOBODY = -1
 
 
-class Places:
+class SlotTable:
     """The token position and the parent of each slot."""
 
     def __init__(self, slots: int, max_context: int) -> None:

@@ -26,8 +26,8 @@ from dsdpmodels.memory import MOST_CONTEXTS
 from dsdpmodels.own._recurrent_cache import Advice, Route
 from dsdpmodels.own.scoring import TreeTarget
 from dsdpmodels.own.stage import paths_of
-from dsdpmodels.parts import Held
-from dsdpmodels.parts._slots import Places
+from dsdpmodels.parts import StageInfo
+from dsdpmodels.parts._slots import SlotTable
 from dsdpmodels.parts.split import Ask, SplitModel
 
 from .identity import tensors_digest, tensors_of
@@ -256,7 +256,7 @@ def digests_of(whole: Any, part: range) -> tuple[tuple[bytes, ...], bytes]:
 class TorchHead:
     """The first machine of a pipeline (`ComputesHead`). `held` describes its layers to the other machines."""
 
-    def __init__(self, model: PartModel, held: Held, profile: NumericProfile, rows: int) -> None:
+    def __init__(self, model: PartModel, held: StageInfo, profile: NumericProfile, rows: int) -> None:
         """`profile`: this part's profile, with the digest of the non-layer tensors. `rows`: maximum batch size."""
         self._model, self.held, self._profile, self._rows = model, held, profile, rows
 
@@ -279,7 +279,7 @@ class TorchHead:
 class TorchStage:
     """A later machine of a pipeline (`ComputesPart`), which runs its layers on the rows that the head sends."""
 
-    def __init__(self, model: PartModel, held: Held, rows: int) -> None:
+    def __init__(self, model: PartModel, held: StageInfo, rows: int) -> None:
         """`rows`: maximum batch size."""
         self._model, self.held, self._rows = model, held, rows
         self.make_room(held.slots, held.max_context)
@@ -288,7 +288,7 @@ class TorchStage:
         """Replace the KV cache with an empty one of `slots` positions, for the layers in `part` (None: all)."""
         self._model.take(part or self.held.part)
         self._model.reserve(slots)
-        self._places = Places(slots, max_context)
+        self._places = SlotTable(slots, max_context)
 
     def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes, coordinates: bytes = b"") -> bytes:
         """Run the layers on float32 `rows`. Each has a cache slot, and `parents` gives the preceding position's."""

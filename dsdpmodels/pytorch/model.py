@@ -1,7 +1,7 @@
 """Adapt a causal language model in transformers to compute draft tree rows, and logits from hidden states.
 
 A *row* is one token position, a *slot* is its KV cache entry, and its *path* lists the slots that it attends to. For
-models with recurrent layers, a `Trail` caches state checkpoints and plans each pass's `Route` from them.
+models with recurrent layers, a `RecurrentCache` caches state checkpoints and plans each pass's `Route` from them.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.own._recurrent_cache import Compute, Route, Trail, session_bytes
+from dsdpmodels.own._recurrent_cache import Compute, RecurrentCache, Route, session_bytes
 
 from ._lookback import patch_lookback_modules
 from ._recurrent import Recurrence
@@ -25,7 +25,7 @@ from .families import recurs, shallow
 FIRST = 256  # initial cache slots, used until the size of a slot is known
 
 
-class Known:
+class DecoderOutput:
     """A minimal decoder output: only the hidden states, [1, rows, hidden]. All other fields are None."""
 
     def __init__(self, hidden: torch.Tensor) -> None:
@@ -51,9 +51,9 @@ class StandIn(torch.nn.Module):  # type: ignore[misc]  # torch's types are not r
             if isinstance(value, float):
                 setattr(self, name, value)
 
-    def forward(self, *_: Any, **__: Any) -> Known:
+    def forward(self, *_: Any, **__: Any) -> DecoderOutput:
         """Return the stored hidden states, ignoring all arguments."""
-        return Known(self.hidden)
+        return DecoderOutput(self.hidden)
 
 
 class PathModel:
@@ -90,7 +90,7 @@ class PathModel:
     def reserve(self, slots: int, sessions: int = 1) -> None:
         """Replace the cache with an empty one that has `slots` slots and recurrent states for `sessions` sessions."""
         self.slots, self._cache = slots, Cache(slots, self.in_place)
-        self.trail = Trail(sessions) if self._recurs else None
+        self.trail = RecurrentCache(sessions) if self._recurs else None
 
     @property
     def attention_bytes(self) -> int:

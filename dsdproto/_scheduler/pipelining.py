@@ -1,7 +1,8 @@
 """Plan a pipelined prefill: which machine computes which layers, in chunks of what size, and how long that takes.
 
 Chunks pass through the machines in sequence, so the slowest machine or link determines the throughput. *Helpers* are
-other machines that assist the session's verifier. A ``Holding`` is one machine's layer range, with its time per layer.
+other machines that assist the session's verifier. A ``LayerRange`` is one machine's layer range, with its time per
+layer.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from math import inf
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.estimates import Ratio
 from dsdproto._scheduler.forward_time import ChunkTime
-from dsdproto.policy._layer_split import Holding
+from dsdproto.policy._layer_split import LayerRange
 from dsdproto.registry import UNANSWERED_ROWS
 
 
@@ -52,7 +53,7 @@ class Helper:
 class PrefillPlan:
     seconds: float
     chunk: int
-    holdings: Sequence[Holding]
+    holdings: Sequence[LayerRange]
     """the helpers' assignments, in layer order"""
 
 
@@ -109,7 +110,7 @@ class PrefillCosts:
         for each in helpers:
             upload_s = each.costs.transfer_seconds(cached * self.state_bytes)
             seconds = self.interval(each.costs, chunk, share) / share + upload_s / chunks
-            offered.append(Holding(each.machine, each.first, each.last, seconds / layer_s))
+            offered.append(LayerRange(each.machine, each.first, each.last, seconds / layer_s))
         slowest, holdings = balance_layers(self.layers, offered)
         seconds = chunks * (slowest * layer_s + tuning.CHUNK_OVERHEAD_S) + self.forward.seconds(1 + tuning.TAIL_ROWS)
         costs = {each.machine: each.costs for each in helpers}
@@ -119,7 +120,7 @@ class PrefillCosts:
         return PrefillPlan(seconds, chunk, holdings)
 
 
-def balance_layers(layers: int, holdings: Sequence[Holding]) -> tuple[float, list[Holding]]:
+def balance_layers(layers: int, holdings: Sequence[LayerRange]) -> tuple[float, list[LayerRange]]:
     """Split the last layers among helpers so that the slowest machine is as fast as possible.
 
     The verifier holds all layers and computes the remaining first ones, at least one.
@@ -129,7 +130,7 @@ def balance_layers(layers: int, holdings: Sequence[Holding]) -> tuple[float, lis
     """
     paces = {1.0, *[each.seconds for each in holdings]}
     for limit in sorted({count * pace for count in range(1, layers + 1) for pace in paces}):
-        found: list[Holding] = []
+        found: list[LayerRange] = []
         at, free = layers, list(holdings)
         while at > limit:
             # Prefer the helper that holds the fewest earlier layers, because the others can still take those.
@@ -138,7 +139,7 @@ def balance_layers(layers: int, holdings: Sequence[Holding]) -> tuple[float, lis
                 break
             best = max(able, key=lambda each: each.first)
             first = max(best.first, at - int(limit / best.seconds + 1e-9), 1)
-            found.insert(0, Holding(best.machine, first, at, best.seconds))
+            found.insert(0, LayerRange(best.machine, first, at, best.seconds))
             free.remove(best)
             at = first
         if at <= limit:

@@ -15,7 +15,7 @@ SLACK = 1.5
 
 
 @dataclass(slots=True)
-class Gathering:
+class BatchDelay:
     """State of the batching delay: whether the next forward pass is held back, and for which sessions."""
 
     open: bool = False

@@ -14,7 +14,7 @@ TRIAL, LITTLE, LEAST_REST, LONGEST_REST = 12, 0.1, 48, 768
 
 
 @dataclass(slots=True)
-class Worth:
+class MarginalGain:
     """Tracks how many accepted tokens one drafter adds to those of the others, and whether it is paused (``resting``).
 
     Call :meth:`observe` for each round in which it runs beside others, and :meth:`rested` for each while it is paused.

@@ -20,7 +20,7 @@ class Place:
 
 
 @dataclass(frozen=True, slots=True)
-class Following:
+class FollowerPolicy:
     """The policy for when a session gets a follower, and which verifier that is."""
 
     least_seconds: float = 0.5

@@ -10,7 +10,7 @@ SPARE = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Holding:
+class LayerRange:
     """A range of layers that a machine can compute."""
 
     machine: int
@@ -21,14 +21,14 @@ class Holding:
     """seconds per layer on that machine; 0 if unknown or equal on all machines"""
 
 
-def chain(first: int, last: int, holdings: Sequence[Holding]) -> list[Holding] | None:
+def chain(first: int, last: int, holdings: Sequence[LayerRange]) -> list[LayerRange] | None:
     """Assign layers ``first`` to ``last`` (exclusive) to machines, in order. Return None if a layer is unavailable.
 
     Prefer the fewest machines, then the shortest time, then the order of ``holdings``.
     """
     # Only the boundaries of the offered ranges can be optimal split points.
     cuts = sorted({last, *[cut for each in holdings for cut in (each.first, each.last) if first < cut < last]})
-    best: dict[int, tuple[int, float, list[Holding]]] = {first: (0, 0.0, [])}
+    best: dict[int, tuple[int, float, list[LayerRange]]] = {first: (0, 0.0, [])}
     for at in (first, *cuts[:-1]):
         if at not in best:
             continue
@@ -39,7 +39,7 @@ def chain(first: int, last: int, holdings: Sequence[Holding]) -> list[Holding] |
                     continue
                 cost = (count + 1, seconds + each.seconds * (cut - at))
                 if cut not in best or cost < best[cut][:2]:
-                    best[cut] = (*cost, [*so_far, Holding(each.machine, at, cut, each.seconds)])
+                    best[cut] = (*cost, [*so_far, LayerRange(each.machine, at, cut, each.seconds)])
     return best[last][2] if last in best else None
 
 

@@ -20,7 +20,7 @@ LEAST = 8
 
 
 @dataclass(slots=True)
-class Pieces:
+class ChunkSizer:
     """Adaptive prefill chunk size. Call ``observe`` after each chunk; ``most`` returns the next size, in positions."""
 
     size: int = PREFILL_CHUNK

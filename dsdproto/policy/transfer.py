@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Transferring:
+class TransferPolicy:
     """The download policy. Local prefill continues from the start of the prefix while its last blocks are fetched."""
 
     least: int = 256

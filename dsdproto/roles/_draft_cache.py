@@ -1,7 +1,7 @@
 """A drafter's prefix cache: the verifier's policy, applied to the draft model (clause RM-6).
 
-Only sessions in the same *cache domain* may reuse each other's prefixes. ``Memory`` indexes the cached prefixes, and
-queues the KV cache operations (*errands*) for the model's next job.
+Only sessions in the same *cache domain* may reuse each other's prefixes. ``PrefixReuse`` indexes the cached prefixes,
+and queues the KV cache operations (*errands*) for the model's next job.
 
 A cached prefix is *behind* if the model has not computed all of it, for example because the drafter was paused, or if
 its context window is due to move. It catches up in place, so it expires and is evicted like any other.
@@ -16,7 +16,7 @@ from typing import NamedTuple
 from dsdproto.effects import Key
 from dsdproto.policy._draft_context import positions_to_skip_when_idle
 from dsdproto.roles._draft_session import DraftSession
-from dsdproto.roles.verifier._prefix_reuse import Memory
+from dsdproto.roles.verifier._prefix_reuse import PrefixReuse
 from dsdproto.roles.verifier.cache import LEAST, Left, common
 from dsdproto.roles.work import CacheLayout, DraftWork, ExpandItem
 
@@ -35,7 +35,7 @@ class _Window(NamedTuple):
 class DraftCache:
     """Decides which KV caches the draft model keeps, forks and releases. The model applies this with its next job."""
 
-    memory: Memory = field(default_factory=Memory)
+    memory: PrefixReuse = field(default_factory=PrefixReuse)
     _ended: list[Key] = field(default_factory=list)
     """sessions whose KV cache was retained since the last job"""
     _windows: dict[Key, _Window] = field(default_factory=dict)

@@ -46,7 +46,7 @@ class _EngineSession:
 
 
 @dataclass(slots=True)
-class EngineSeats:
+class ExternalVerifier:
     """Adapter that gives one engine a verifier's ``handle(event, now) -> effects`` interface.
 
     :param offer: the engine's model. A name that is unique in the cluster keeps its sessions on this node.

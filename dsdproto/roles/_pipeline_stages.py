@@ -34,10 +34,10 @@ from dsdproto.effects import (
 )
 from dsdproto.errors import PeerError
 from dsdproto.identity import node_id_text
-from dsdproto.policy._layer_split import Holding, chain, gaps
+from dsdproto.policy._layer_split import LayerRange, chain, gaps
 from dsdproto.registry import MAX_PAYLOAD, Feature, Role
-from dsdproto.roles._pipeline_state import Forward, Part
-from dsdproto.roles._stage_client import LEAST, Piece, StageSeat, cut
+from dsdproto.roles._pipeline_state import Forward, RemoteLayers
+from dsdproto.roles._stage_client import LEAST, RowChunk, StageClient, cut
 from dsdproto.roles.layout import Layout, about_other_files, fits, of_other_files, unlike
 from dsdproto.roles.layout import cut as cut_target
 from dsdproto.roles.stage import said
@@ -77,8 +77,8 @@ class Group(Speaker):
     open_channel: Callable[[int], int]
     layout: Layout | None = None
     """the model's split; None until every layer has been offered by some machine"""
-    parts: list[Part] = field(default_factory=list)
-    seats: dict[Key, tuple[Part, StageSeat]] = field(default_factory=dict)
+    parts: list[RemoteLayers] = field(default_factory=list)
+    seats: dict[Key, tuple[RemoteLayers, StageClient]] = field(default_factory=dict)
     given_up: bool = False
     """whether some layers have been unavailable for so long that sessions should stop waiting"""
     losses: int = 0
@@ -144,7 +144,7 @@ class Group(Speaker):
         return self._forwards.keys()
 
     @property
-    def stages(self) -> list[StageSeat]:
+    def stages(self) -> list[StageClient]:
         """The stages assigned to this head, in layer order."""
         return [seat for part in self.parts for seat in part.seats]
 
@@ -202,7 +202,7 @@ class Group(Speaker):
 
     # ------------------------------------------------------------ layer assignment
 
-    def _offers(self, now: float) -> dict[Holding, ModelOffer]:
+    def _offers(self, now: float) -> dict[LayerRange, ModelOffer]:
         """Return the compatible layer ranges offered by stages that have no seat yet."""
         taken, found = {key[0] for key in self.seats}, {}
         for link, up in self._links.items():
@@ -211,7 +211,7 @@ class Group(Speaker):
                 continue
             for offer in up.peer.models:
                 if offer.layers is not None and fits(self.config.own, offer, self.layout):
-                    found[Holding(link, *offer.layers)] = offer
+                    found[LayerRange(link, *offer.layers)] = offer
         return found
 
     def _look(self, now: float) -> None:
@@ -231,21 +231,21 @@ class Group(Speaker):
             for holding in holdings or ():
                 self._seat(part, holding, now)
 
-    def _form(self, offers: dict[Holding, ModelOffer]) -> None:
+    def _form(self, offers: dict[LayerRange, ModelOffer]) -> None:
         """Fix the model's layout, if the offers cover every layer."""
         found = chain(*self._others, list(offers))
         if found is None:
             return
         whole = {holding: next(each for each in offers if covers(each, holding)) for holding in found}
         self.layout = cut_target(self.config.own, [(holding, offers[whole[holding]]) for holding in found])
-        self.parts = [Part(first, last, lost=float("-inf")) for first, last in self.layout.parts]
+        self.parts = [RemoteLayers(first, last, lost=float("-inf")) for first, last in self.layout.parts]
 
-    def _seat(self, part: Part, holding: Holding, now: float) -> None:
+    def _seat(self, part: RemoteLayers, holding: LayerRange, now: float) -> None:
         assert self.layout is not None
         link, first, last = holding.machine, holding.first, holding.last
         up = self._links[link]
         most = min(PIECE, up.peer.limits.max_payload // 2, self.config.payload // 2)
-        seat = StageSeat((link, self.open_channel(link)), _peer_name(up), first, last, most, now)
+        seat = StageClient((link, self.open_channel(link)), _peer_name(up), first, last, most, now)
         self.seats[seat.key] = part, seat
         part.seats = sorted([*part.seats, seat], key=lambda each: each.first)
         slots, context = self.layout.slots, self.layout.max_context
@@ -315,11 +315,11 @@ class Group(Speaker):
             pieces = cut(forward.work, min([seat.most for seat in part.seats]))
             forward.results = [None] * len(pieces)
             queue = part.seats[0].queue
-            queue.extend([Piece(forward.results, n, work, part.turn) for n, work in enumerate(pieces)])
+            queue.extend([RowChunk(forward.results, n, work, part.turn) for n, work in enumerate(pieces)])
             self._next(part, part.seats[0], now)
             self._go_ahead()
 
-    def _without_images(self, part: Part) -> str:
+    def _without_images(self, part: RemoteLayers) -> str:
         """Return the name of a stage of ``part`` that cannot be sent coordinates, or an empty string."""
         return next((seat.name for seat in part.seats if Feature.IMAGES not in self._links[seat.key[0]].features), "")
 
@@ -329,7 +329,7 @@ class Group(Speaker):
             if forward.results and not forward.work.wanted and not forward.part.seats[0].busy:
                 self._give(forward, RowsGiven(b""))
 
-    def _next(self, part: Part, seat: StageSeat, now: float) -> None:
+    def _next(self, part: RemoteLayers, seat: StageClient, now: float) -> None:
         """Send a stage its next message, if allowed. Only one message at a time is queued on the link."""
         message = seat.next(now, back=seat is not part.seats[-1])
         if message is not None:
@@ -337,7 +337,7 @@ class Group(Speaker):
             if seat.queue:
                 self.out.append(AfterSent(seat.key[0], (GROUP, seat.key)))
 
-    def _took(self, part: Part, seat: StageSeat, piece: Piece, rows: bytes, now: float) -> None:
+    def _took(self, part: RemoteLayers, seat: StageClient, piece: RowChunk, rows: bytes, now: float) -> None:
         """Pass a chunk that a stage has computed to the next stage, or back to the model."""
         work = piece.work
         if piece.turn != part.turn:
@@ -345,7 +345,7 @@ class Group(Speaker):
         if seat is not part.seats[-1]:
             after = part.seats[part.seats.index(seat) + 1]
             work = replace(work, rows=rows)
-            after.queue.append(Piece(piece.of, piece.number, work, piece.turn))
+            after.queue.append(RowChunk(piece.of, piece.number, work, piece.turn))
             self._next(part, after, now)
             return
         piece.of[piece.number] = rows
@@ -407,6 +407,6 @@ def _peer_name(up: LinkUp) -> str:
     return node_id_text(up.peer.node_id)[:13] + (f" at {up.place}" if up.place else "")
 
 
-def covers(one: Holding, other: Holding) -> bool:
+def covers(one: LayerRange, other: LayerRange) -> bool:
     """Return whether ``other`` is a subrange of ``one`` on the same machine."""
     return one.machine == other.machine and one.first <= other.first and other.last <= one.last

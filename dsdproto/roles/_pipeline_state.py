@@ -9,17 +9,17 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dsdproto.policy._layer_split import gaps
-from dsdproto.roles._stage_client import StageSeat
+from dsdproto.roles._stage_client import StageClient
 from dsdproto.roles.work import LayersWork
 
 
 @dataclass(slots=True, eq=False)
-class Part:
+class RemoteLayers:
     """A range of layers, ``first`` to ``last`` (exclusive), that remote stages compute."""
 
     first: int
     last: int
-    seats: list[StageSeat] = field(default_factory=list)
+    seats: list[StageClient] = field(default_factory=list)
     """the assigned stages, in layer order"""
     lost: float | None = None
     """time since which some of its layers have been unavailable; None if all are available"""
@@ -43,7 +43,7 @@ class Forward:
     """A forward pass that is waiting for a part to compute its rows."""
 
     job: Any
-    part: Part
+    part: RemoteLayers
     work: LayersWork
     number: int
     """id of the forward pass in the model's executor"""

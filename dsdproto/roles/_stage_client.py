@@ -1,6 +1,6 @@
 """Client-side state of one pipeline stage: its queue of rows and its response times (SPEC.md, LY-5, LY-7 and LY-8).
 
-The *head*, the verifier that owns the model, keeps one :class:`StageSeat` for each stage that it has reserved. The
+The *head*, the verifier that owns the model, keeps one :class:`StageClient` for each stage that it has reserved. The
 stage confirms with SEATED. The head then sends hidden states, one *row* per token, in ROWS, and PASSED returns them.
 """
 
@@ -32,7 +32,7 @@ FIXED = 8
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Piece:
+class RowChunk:
     """A chunk of the rows of one forward pass."""
 
     of: list[bytes | None]
@@ -44,7 +44,7 @@ class Piece:
 
 
 @dataclass(slots=True, eq=False)
-class StageSeat:
+class StageClient:
     """One reserved stage, which computes layers ``first`` to ``last``."""
 
     key: Key
@@ -58,8 +58,8 @@ class StageSeat:
     since: float
     seated: bool = False
     job: int = 0
-    queue: deque[Piece] = field(default_factory=deque)
-    _unanswered: deque[tuple[Piece, bool, float]] = field(default_factory=deque)
+    queue: deque[RowChunk] = field(default_factory=deque)
+    _unanswered: deque[tuple[RowChunk, bool, float]] = field(default_factory=deque)
     """chunks in flight, each with whether output rows are expected, and its send time"""
     _answered: float = 0.0
     """time of the last response"""
@@ -97,7 +97,7 @@ class StageSeat:
             coordinates=work.coordinates or None,
         )
 
-    def passed(self, passed: Passed, now: float) -> Piece:
+    def passed(self, passed: Passed, now: float) -> RowChunk:
         """Return the chunk that a PASSED belongs to. Raises PeerError if it is out of order or has the wrong size."""
         due = self.job - len(self._unanswered) + 1
         if not self._unanswered or passed.job != due:

@@ -1,7 +1,7 @@
 """Layout of a split model, and checks that a stage's layers belong to that model (SPEC.md, LY-1 and LY-9).
 
 The *head* is the verifier that holds the first layers. In this module, ``own`` is the offer that describes them.
-*Stages* are the machines that compute the later layers, and a ``Holding`` is the range assigned to one of them.
+*Stages* are the machines that compute the later layers, and a ``LayerRange`` is the range assigned to one of them.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from dsdproto.policy._layer_split import Holding, usable
+from dsdproto.policy._layer_split import LayerRange, usable
 from dsdproto.registry import DIGEST_BYTES, MAX_VOCABULARY, Role
 from dsdproto.wire.messages import ModelOffer
 
@@ -80,7 +80,7 @@ def about_other_files(name: str, machines: Sequence[str]) -> str:
     return f"{' and '.join(machines)} has a different revision of the model than the head: {advice}, then restart them"
 
 
-def cut(own: ModelOffer, found: Iterable[tuple[Holding, ModelOffer]]) -> Layout:
+def cut(own: ModelOffer, found: Iterable[tuple[LayerRange, ModelOffer]]) -> Layout:
     """Return the layout in which the machines in ``found``, in order, compute the layers after the head's."""
     digests, parts = digests_of(own), []
     slots, context = own.slots or MAX_VOCABULARY, own.max_context

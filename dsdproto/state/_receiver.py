@@ -1,7 +1,7 @@
 """Receiving side (*taker*) of a KV cache transfer: download blocks, last first, and check digests (ST-3, ST-4, ST-7).
 
-A :class:`Taker` collects the blocks of one prefix. It requests them in batches, so that the sender (*holder*) can
-report the first digests quickly. Each batch is a :class:`Portion` with its own channel.
+A :class:`KvReceiver` collects the blocks of one prefix. It requests them in batches, so that the sender (*holder*) can
+report the first digests quickly. Each batch is a :class:`FetchState` with its own channel.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ ABSENT = bytes(DIGEST_BYTES)
 
 
 @dataclass(slots=True)
-class Portion:
+class FetchState:
     """State of the download for one FETCH."""
 
     names: tuple[bytes, ...]
@@ -95,7 +95,7 @@ class Portion:
 
 
 @dataclass(slots=True)
-class Taker:
+class KvReceiver:
     """Download state of the KV blocks of one prefix.
 
     :param names: the block names, in order (:func:`~dsdproto.state.names.block_names`).
@@ -125,7 +125,7 @@ class Taker:
         """Number of blocks that are buffered or may still arrive."""
         return min(self.most, len(self.names) - self.front)
 
-    def next(self) -> Portion | None:
+    def next(self) -> FetchState | None:
         """Return the next portion, last blocks first, or None if nothing is missing or the buffer is fully booked."""
         missing = [number for number in range(self.front, self._asked) if number not in self.blocks]
         count = min(self._stride * max(1, PORTION // self.size), MAX_BLOCKS, self._room)
@@ -134,9 +134,9 @@ class Taker:
             return None
         self._asked = numbers[-1]
         self._room -= len(numbers)
-        return Portion(tuple([self.names[number] for number in numbers]), numbers, self.size)
+        return FetchState(tuple([self.names[number] for number in numbers]), numbers, self.size)
 
-    def lacks(self, portion: Portion) -> None:
+    def lacks(self, portion: FetchState) -> None:
         """Handle a portion's HELD: blocks that the holder lacks free up buffer space for earlier ones.
 
         A holder that shares only the start of the prefix has none of the last blocks. To reach its blocks quickly, each

@@ -108,7 +108,7 @@ class Transfer:
 
 
 @dataclass(slots=True)
-class Holder:
+class KvSender:
     """All of a verifier's uploads."""
 
     transfers: dict[Key, Transfer] = field(default_factory=dict)

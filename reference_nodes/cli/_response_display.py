@@ -9,7 +9,7 @@ from reference_nodes._display.overview import share_text
 from reference_nodes._local.terminal_output import one_line
 from reference_nodes.cli._details import without_clauses
 from reference_nodes.cli.output import Painter, figures, say
-from reference_nodes.text._output_decoder import Piece, Pieces
+from reference_nodes.text._output_decoder import OutputDecoder, Piece
 
 if TYPE_CHECKING:
     from reference_nodes.node import Node
@@ -49,7 +49,7 @@ class Shower:
 
     def __init__(self, vocabulary: Vocabulary, painter: Painter | None, stops: Sequence[str] = ()) -> None:
         self.text = ""
-        self._pieces = Pieces(vocabulary.stream(), stops)
+        self._pieces = OutputDecoder(vocabulary.stream(), stops)
         self._painter = painter
 
     def __call__(self, tokens: tuple[int, ...], origins: bytes) -> None:

@@ -23,7 +23,7 @@ from reference_nodes.control._events import Source
 from reference_nodes.control._local_models import identify
 from reference_nodes.control._model_request import REQUEST_FILE, take_refusal, write_request
 from reference_nodes.control._probing import asking_identity
-from reference_nodes.control._saved_state import recall
+from reference_nodes.control._saved_state import load_state
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control.placement import Machine, answers
 from reference_nodes.errors import NodeError
@@ -72,7 +72,7 @@ async def _request(settings: UpSettings, directory: Path, limited: bool) -> Sour
     """Request a model through a file that the node deletes on acceptance. Return the model's name and location."""
     if limited:
         raise NotChanged(f"{LIMITED_ROLES_ERROR}.")
-    compute = settings.compute if recall(directory).keeps else None
+    compute = settings.compute if load_state(directory).keeps else None
     source = await trio.to_thread.run_sync(identify, settings.model or "", compute, abandon_on_cancel=True)
     write_request(directory, source.location)
     with trio.move_on_after(ACCEPT_TIMEOUT_S):

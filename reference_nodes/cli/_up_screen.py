@@ -15,7 +15,7 @@ from reference_nodes.cli._context import context_text
 from reference_nodes.cli._engine_report import determinism_warning
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line, json_ready
-from reference_nodes.control._assignment import Part
+from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._membership import Place
 from reference_nodes.control._model_advice import Advice
 from reference_nodes.http import HttpSide
@@ -47,7 +47,7 @@ def print_row(label: str, text: str) -> None:
 def tell_ready(
     node: Node,
     side: HttpSide | None,
-    part: Part,
+    part: RoleAssignment,
     place: Place,
     args: argparse.Namespace,
     advice: Advice | None,
@@ -124,7 +124,7 @@ def tell_ready(
         echo(stop_hint(args))
 
 
-def print_update(news: str | Part | tuple[bool, str], as_json: bool) -> None:
+def print_update(news: str | RoleAssignment | tuple[bool, str], as_json: bool) -> None:
     """Print a message, the machine's new roles and models, or whether responses survive the loss of a machine."""
     if isinstance(news, str):
         say(one_line(news))

@@ -2,7 +2,7 @@
 
 A :class:`Place` is this machine's membership in the cluster. Its ``cluster`` is set only on the *first* machine, which
 holds the certificate authority. A ``part`` is the roles and models that the :class:`Controller` assigns to this
-machine. ``recall`` and ``keep`` load and save the state that persists between starts.
+machine. ``load_state`` and ``save_state`` load and save the state that persists between starts.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from reference_nodes.control._initial_roles import Preparation, prefetch
 from reference_nodes.control._local_models import absolute_name
 from reference_nodes.control._membership import Place, enter
 from reference_nodes.control._model_advice import Advice, advise
-from reference_nodes.control._saved_state import Memory, is_damaged, keep, recall
+from reference_nodes.control._saved_state import SavedState, is_damaged, load_state, save_state
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._sharing import Sharing, save_consent
 from reference_nodes.control._startup import LOAD_ERRORS
@@ -61,7 +61,7 @@ def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[],
     if not settings.joining and _is_running(directory):
         if args.token is not None:  # A valid token renews the certificate.
             run_trio(enter, home_of(args), args.name, args.token)
-        save_consent(directory, settings, Memory())  # Unlike a restart, this is always the user's own action.
+        save_consent(directory, settings, SavedState())  # Unlike a restart, this is always the user's own action.
         run_trio(talk_to_node, args, settings, directory)
         took()
         return 0
@@ -76,7 +76,7 @@ def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[],
         return run_trio(_up, args, settings, sharing, http, took)
 
     with use_peers(sharing.find_sources):
-        prefetch(settings, recall(directory), settings.joining or (directory.exists() and not settings.first))
+        prefetch(settings, load_state(directory), settings.joining or (directory.exists() and not settings.first))
         return supervise(run)
 
 
@@ -125,7 +125,7 @@ async def _up(
         say(note)
     if place.how != "known":
         say(f"{'created' if place.how == 'founded' else place.how} cluster {place.identity.cluster_id.hex()[:8]}")
-    save_consent(place.identity.directory, settings, recall(place.identity.directory))
+    save_consent(place.identity.directory, settings, load_state(place.identity.directory))
     if args.advertise and place.cluster is None:
         say("note: --advertise has no effect here: only the first machine creates join tokens")
     settings = replace(settings, first=place.cluster is not None, primary=settings.primary or place.how == "founded")
@@ -225,10 +225,10 @@ async def _network(args: argparse.Namespace, place: Place, settings: UpSettings)
         say(f"note: {missing} has no address yet; the node will listen once it has one")
     if fault := "" if args.no_mdns or not present else await multicast_fault(present):
         say(f"note: {fault} Other nodes reach this one with --peer.")
-    saved = recall(place.identity.directory)
+    saved = load_state(place.identity.directory)
     if (reached := tuple(dict.fromkeys((*place.peers, *saved.peers)))) != saved.peers:
         with suppress(OSError):  # Even if this start fails, the next should find them.
-            keep(place.identity.directory, replace(saved, peers=reached))
+            save_state(place.identity.directory, replace(saved, peers=reached))
     return NodeConfig(
         roles=place.identity.asking_roles,
         identity=place.identity,

@@ -9,7 +9,7 @@ from math import inf
 from dsdproto.registry import Role
 from reference_nodes.control._draft_results import WORTH as WORTH
 from reference_nodes.control._roles import assign_roles
-from reference_nodes.control.placement import Machine, Reason, Room, plan
+from reference_nodes.control.placement import Machine, ModelCapacity, Reason, plan
 from reference_nodes.control.placement._speed import MIN_FORWARD_S
 from reference_nodes.draft_models import MOST_DRAFTS as MOST_DRAFTS
 from reference_nodes.draft_models import DraftCost as DraftCost
@@ -27,7 +27,7 @@ FOUNDER = assign_roles([Role.DRAFTER, Role.VERIFIER], first=True, pinned=None)
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class RoleAssignment:
     """A node's role assignment: its roles, models and layers."""
 
     roles: tuple[Role, ...]
@@ -72,7 +72,7 @@ def gains_of(costs: Costs) -> Mapping[str, float]:
     return costs.added or {name: speedup(cost, costs.there, costs.row) for name, cost in costs.drafts.items()}
 
 
-def decide(model: str, costs: Costs) -> Part:
+def decide(model: str, costs: Costs) -> RoleAssignment:
     """Return the models that a joining machine starts with, according to :func:`~.placement.plan`.
 
     It drafts for a speedup of at least `WORTH`. If it should also hold a standby copy of the target, it drafts first
@@ -80,12 +80,12 @@ def decide(model: str, costs: Costs) -> Part:
     """
     forward_s = costs.here if costs.here < inf else None
     holder = Machine("cluster", (0, 1), keeps=True, seconds=max(costs.there, MIN_FORWARD_S))
-    joining = Machine("joining", room=Room(whole=forward_s is not None), seconds=forward_s)
+    joining = Machine("joining", room=ModelCapacity(whole=forward_s is not None), seconds=forward_s)
     share = plan([holder, joining], 1).get(joining.id)
     return replace(_first_assignment(model, costs, share.reason if share else None), forward_s=forward_s)
 
 
-def _first_assignment(model: str, costs: Costs, reason: Reason | None) -> Part:
+def _first_assignment(model: str, costs: Costs, reason: Reason | None) -> RoleAssignment:
     """``reason`` is why the plan gives this machine the target, or None if it does not."""
     there = f"{_ms(costs.there)} in the cluster"
     verifier = (Role.VERIFIER, Role.VOTER)
@@ -93,9 +93,11 @@ def _first_assignment(model: str, costs: Costs, reason: Reason | None) -> Part:
     if costs.here == inf:
         own = f"the target cannot run here, and takes {there}"
     if reason is Reason.FASTER:
-        return Part(verifier, model, None, f"{own}: this machine verifies")
+        return RoleAssignment(verifier, model, None, f"{own}: this machine verifies")
     if reason and costs.added and costs.crowd > CROWD:
-        return Part(verifier, model, None, f"there are concurrent users, and {own}: this machine shares the load")
+        return RoleAssignment(
+            verifier, model, None, f"there are concurrent users, and {own}: this machine shares the load"
+        )
     gains = gains_of(costs)
     best = max(gains, key=lambda name: gains[name], default=None)
     if best is not None and gains[best] >= WORTH:
@@ -106,11 +108,11 @@ def _first_assignment(model: str, costs: Costs, reason: Reason | None) -> Part:
             f"{_ms(costs.there)}: about {gains[best]:.1f} times as fast with these drafts"
             f"{' as with the current drafters' if costs.added else ' as without any'}"
         )
-        return Part((Role.DRAFTER, Role.VOTER), model, best, why)
+        return RoleAssignment((Role.DRAFTER, Role.VOTER), model, best, why)
     tried = f"{_listed(list(costs.drafts))} would give no speedup" if costs.drafts else "no draft model runs here"
     if reason:
-        return Part(verifier, model, None, f"{tried}, and {own}: this machine shares the load")
-    return Part((Role.VOTER,), None, None, f"{tried}, and {own}: this machine only votes")
+        return RoleAssignment(verifier, model, None, f"{tried}, and {own}: this machine shares the load")
+    return RoleAssignment((Role.VOTER,), None, None, f"{tried}, and {own}: this machine only votes")
 
 
 def _listed(names: Sequence[str]) -> str:
@@ -118,9 +120,9 @@ def _listed(names: Sequence[str]) -> str:
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
-def chosen(roles: Sequence[Role], model: str | None, draft_model: str | None) -> Part:
+def chosen(roles: Sequence[Role], model: str | None, draft_model: str | None) -> RoleAssignment:
     """Return the assignment for roles that the user chose."""
-    return Part(tuple(sorted(roles)), model, draft_model if Role.DRAFTER in roles else None, AS_ASKED)
+    return RoleAssignment(tuple(sorted(roles)), model, draft_model if Role.DRAFTER in roles else None, AS_ASKED)
 
 
 def _ms(seconds: float) -> str:

@@ -21,7 +21,7 @@ from reference_nodes.control._cluster_load import Cluster
 from reference_nodes.draft_models import (
     DraftCost,
     Forward,
-    Said,
+    SampleResponse,
     Tried,
     forecast,
     size_of,
@@ -56,7 +56,7 @@ def measure(
     :param contract: the sample request, which the cluster ran without drafters.
     :param done: the cluster's response to it.
     """
-    tried = try_all(draft_models, model, Said(contract, tuple(done.tokens)), compute, say)
+    tried = try_all(draft_models, model, SampleResponse(contract, tuple(done.tokens)), compute, say)
     return weigh(seconds_per_token(done), forward_here(model, compute, say), tried, Cluster())
 
 

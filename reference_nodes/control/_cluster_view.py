@@ -16,7 +16,7 @@ from dsdproto.registry import Role
 from dsdproto.wire import messages as m
 from reference_nodes.control._events import ALL
 from reference_nodes.control._model_register import UNKNOWN, DesiredModel, ModelRegister
-from reference_nodes.control.placement import Machine, Room, Span
+from reference_nodes.control.placement import Machine, ModelCapacity, Span
 from reference_nodes.network._peer_reports import Peer
 
 id_text = lru_cache(maxsize=1024)(node_id_text)
@@ -73,17 +73,17 @@ def _machine(peer: Peer, desired: DesiredModel) -> tuple[Machine, int]:
     name, node = id_text(peer.hello.node_id), peer.report and peer.report.node
     theirs = node and desired_of(node)
     if node and theirs and theirs.stamp < desired.stamp <= (node.abandoned or 0):
-        return Machine(name, room=Room(), fixed=True, seconds=0.0), 1  # It has given up on this change.
+        return Machine(name, room=ModelCapacity(), fixed=True, seconds=0.0), 1  # It has given up on this change.
     if not node or not theirs or theirs.model != desired.model:
         # A member that is about to adopt the model will report its capacity soon. The others wait for that.
         unknown = not peer.limited and (peer.report is None or bool(node and node.follows and desired.stamp))
         holds, layers = _offered(peer, desired.model)
-        return Machine(name, holds, room=None if unknown else Room(), fixed=True, seconds=0.0), layers
+        return Machine(name, holds, room=None if unknown else ModelCapacity(), fixed=True, seconds=0.0), layers
     if theirs.stamp != desired.stamp and theirs.weights != desired.weights and desired.stamp:
         return Machine(name, fixed=True, seconds=0.0), 1  # Its weights differ, and it is about to adopt ours.
     span = node.holds or ()
     holds = (span[0], span[1]) if len(span) == 2 and (span[0] < span[1] or span == ALL) else None
-    room = Room(bool(node.room.whole), node.room.head, node.room.stage) if node.room else None
+    room = ModelCapacity(bool(node.room.whole), node.room.head, node.room.stage) if node.room else None
     flags = bool(node.keeps), bool(node.pinned), bool(node.drafts), bool(node.stored)
     seconds = None if node.forward_us is None else node.forward_us / 1e6
     return Machine(name, holds, bool(node.ready), room, *flags, seconds), max(node.layers, *(holds or ALL))

@@ -1,7 +1,8 @@
 """Connect the Reconciler to a real node: turn observations into events, and carry out the resulting actions.
 
 The Reconciler is the I/O-free state machine of ``dsdp up`` that decides which models and roles the node should have.
-A `Part` is such a role assignment. `Memory` is the state that survives a restart: `recall` loads it, `keep` saves it.
+A `RoleAssignment` is such a role assignment. `SavedState` is the state that survives a restart: `load_state` loads it,
+`save_state` saves it.
 """
 
 from __future__ import annotations
@@ -32,14 +33,14 @@ from reference_nodes._problems import Problem, backoff
 from reference_nodes.config import NodeConfig
 from reference_nodes.control import _events as e
 from reference_nodes.control import _status
-from reference_nodes.control._assignment import Part
+from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._loaded_models import is_needed, role_of
 from reference_nodes.control._local_models import identify, on_disk
 from reference_nodes.control._model_request import REQUEST_FILE, read_request, write_refusal
 from reference_nodes.control._options import change_options
 from reference_nodes.control._reconciler import ROLE_LINGER_S, Reconciler
 from reference_nodes.control._runner import Runner, in_thread
-from reference_nodes.control._saved_state import Memory, keep, recall
+from reference_nodes.control._saved_state import SavedState, load_state, save_state
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._startup import CLUSTER_ERRORS, LOAD_ERRORS
 from reference_nodes.control._state_writer import StateWriter
@@ -61,11 +62,11 @@ DOCUMENT_TTL_S = 0.2
 """Seconds for which the status section is cached, since every HTTP response reads it."""
 LIMITED_ROLES_ERROR = "this machine joined with limited roles; change the model on one that has all roles"
 
-Tell = Callable[[str | Part | tuple[bool, str]], None]
+Tell = Callable[[str | RoleAssignment | tuple[bool, str]], None]
 """Displays a line of text, a new role assignment, or (whether sessions survive a machine failure, an explanation)."""
 
 
-def with_part(config: NodeConfig, part: Part) -> NodeConfig:
+def with_part(config: NodeConfig, part: RoleAssignment) -> NodeConfig:
     """Return the configuration with the roles and models of the assignment ``part`` added."""
     target = part.model if {Role.VERIFIER, Role.STAGE} & set(part.roles) else None
     roles = tuple(dict.fromkeys((*config.roles, *part.roles)))
@@ -81,14 +82,14 @@ class Controller:
         self._writer = StateWriter(settings, self._write_state, self._write_option)
         self._save_problem: Problem | None = None
         self._running = False
-        self._reconciler = Reconciler(node_id_text(identity.node_id), settings, recall(identity.directory))
+        self._reconciler = Reconciler(node_id_text(identity.node_id), settings, load_state(identity.directory))
         self.state = self._reconciler.state
         self._scopes: dict[e.Request, trio.CancelScope] = {}
         self._preferred: tuple[bytes, ...] = ()
         self._forwards: dict[str, int] = {}
         self._document: tuple[dict[str, Any], float] | None = None
 
-    async def prepare(self, run: Callable[[e.Request], Awaitable[Any]]) -> Part:
+    async def prepare(self, run: Callable[[e.Request], Awaitable[Any]]) -> RoleAssignment:
         """Return the role assignment to open the node with. ``run`` carries out requests. Raises fatal errors."""
         actions = self._reconciler.handle(e.Start(time.time()), trio.current_time())
         while actions:
@@ -102,7 +103,7 @@ class Controller:
             actions += self._reconciler.handle(done, trio.current_time())
         return self.state.opening
 
-    def open_failed(self, error: Exception) -> Part:
+    def open_failed(self, error: Exception) -> RoleAssignment:
         """Return an assignment without models, or raise ``error`` if new options may have caused it."""
         for action in self._reconciler.handle(e.OpenFailed(error), trio.current_time()):
             self._perform(action)
@@ -192,8 +193,8 @@ class Controller:
 
     def _perform(self, action: e.Action) -> None:
         match action:
-            case e.Say(news):
-                if isinstance(news, Part):
+            case e.Notify(news):
+                if isinstance(news, RoleAssignment):
                     self._node.config = with_part(self._node.config, news)
                 self._tell(news)
             case e.Save(memory):
@@ -224,7 +225,7 @@ class Controller:
             if self._scopes.pop(request, None):
                 self._dispatch(done)
 
-    def _save(self, memory: Memory) -> None:
+    def _save(self, memory: SavedState) -> None:
         try:
             self._writer.write(memory, running=self._running)
         except (OSError, UsageError, ValueError) as error:
@@ -235,8 +236,8 @@ class Controller:
         else:
             self._save_problem = None
 
-    def _write_state(self, memory: Memory) -> None:
-        keep(self._directory, replace(memory, peers=recall(self._directory).peers))
+    def _write_state(self, memory: SavedState) -> None:
+        save_state(self._directory, replace(memory, peers=load_state(self._directory).peers))
 
     def _write_option(self, model: str) -> None:
         change_options(self._directory, {"model": model})

@@ -2,7 +2,8 @@
 
 No model is loaded just to try it, and none during a response. Only models on this machine's disk are considered.
 
-`Found` lists the candidate draft models, each with its expected speedup and the one measured in use (``brought``).
+`DraftResults` lists the candidate draft models, each with its expected speedup and the one measured in use
+(``brought``).
 An `Account` is one leader's statistics on this machine's drafts. It is *resting* if that leader has paused them.
 """
 
@@ -26,7 +27,7 @@ from dsdproto.roles.leader import Leader
 from reference_nodes._lifecycle.draft_swap import draft_with
 from reference_nodes._local.text_files import from_json
 from reference_nodes.control._cluster_load import Account, account_of
-from reference_nodes.control._draft_results import Draft, Found
+from reference_nodes.control._draft_results import Draft, DraftResults
 from reference_nodes.draft_models import Candidate, candidates
 from reference_nodes.draft_models._comparing import remote_planner, speedups
 from reference_nodes.running import Node
@@ -48,7 +49,7 @@ ANSWER_SECONDS = 5.0
 
 
 async def keep_looking(
-    node: Node, found: Found, drafts: str, compute: Compute, say: Say, keep: Callable[[Found, str], None]
+    node: Node, found: DraftResults, drafts: str, compute: Compute, say: Say, keep: Callable[[DraftResults, str], None]
 ) -> None:
     """Run until cancelled, comparing the models in ``found`` while the node is idle.
 
@@ -67,7 +68,7 @@ async def keep_looking(
             keep(found, drafts)
 
 
-async def _better_drafter(node: Node, found: Found, drafts: str) -> tuple[Found, str | None, str]:
+async def _better_drafter(node: Node, found: DraftResults, drafts: str) -> tuple[DraftResults, str | None, str]:
     """Return the updated results, a model that should be clearly faster if any, and a message for after the swap."""
     if computes(node) or not _speedups(node, drafts, ()):
         return found, None, ""

@@ -23,7 +23,7 @@ class Draft:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class DraftResults:
     """The candidate draft models for the model ``target``, with their speedups on this machine."""
 
     target: str
@@ -31,10 +31,10 @@ class Found:
     """at most one entry per name"""
 
     @classmethod
-    def of(cls, target: str, expected: Iterable[tuple[str, float]], tried: bool) -> Found:
+    def of(cls, target: str, expected: Iterable[tuple[str, float]], tried: bool) -> DraftResults:
         return cls(target, tuple(Draft(name, round(gain, 2), tried) for name, gain in dict(expected).items()))
 
-    def noted(self, name: str, brought: float) -> Found:
+    def noted(self, name: str, brought: float) -> DraftResults:
         """Return a copy that records the leader's measured speedup for the model ``name``."""
         drafts = [replace(each, brought=round(brought, 1)) if each.name == name else each for each in self.drafts]
         return replace(self, drafts=tuple(drafts))

@@ -1,8 +1,8 @@
 """The events that the Reconciler takes, and the actions that it returns.
 
 The Reconciler is the I/O-free state machine of ``dsdp up`` that decides which models and roles a node should have.
-A `Part` is such a role assignment, and a `Span` is a half-open range of layers. `Found` holds the speedups of the draft
-models for one target, and `Memory` is the state that is saved for the next start.
+A `RoleAssignment` is such a role assignment, and a `Span` is a half-open range of layers. `DraftResults` holds the
+speedups of the draft models for one target, and `SavedState` is the state that is saved for the next start.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 
 from dsdproto.registry import Role
 from dsdproto.wire.messages import HeadReport, Hello, KeepAlive, ModelOffer, NodeReport
-from reference_nodes.control._assignment import Part
-from reference_nodes.control._draft_results import Found
-from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._assignment import RoleAssignment
+from reference_nodes.control._draft_results import DraftResults
+from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control.placement import Span
 from reference_nodes.network._peer_reports import Peer
 
@@ -63,11 +63,11 @@ class Identify:
 class Restore:
     """Download and check the models of the saved role assignment."""
 
-    part: Part
+    part: RoleAssignment
 
 
 @dataclass(frozen=True, eq=False)
-class ChoosePart:
+class ChooseRoles:
     """Benchmark the machine and download what it needs. Result: its initial role assignment and draft model results."""
 
     default_model: str
@@ -145,7 +145,7 @@ class LoadDrafter:
 class CompareDrafters:
     """Result: the updated results, a draft model that should be clearly faster if any, and a message about it."""
 
-    found: Found
+    found: DraftResults
     current: str
 
 
@@ -162,7 +162,7 @@ class Switch:
 
 
 Request = (
-    Identify | Restore | ChoosePart | ProbeMemory | ForecastSpeed | Fetch | EstimateSize | Load | ChooseDrafter
+    Identify | Restore | ChooseRoles | ProbeMemory | ForecastSpeed | Fetch | EstimateSize | Load | ChooseDrafter
     | LoadDrafter | CompareDrafters | Switch
 )  # fmt: skip
 
@@ -192,17 +192,17 @@ class Publish:
 
 @dataclass(frozen=True, slots=True)
 class Save:
-    memory: Memory
+    memory: SavedState
 
 
 @dataclass(frozen=True, slots=True)
-class Say:
+class Notify:
     """Show the operator a line of text, or the machine's new role assignment."""
 
-    news: str | Part
+    news: str | RoleAssignment
 
 
-Action = Request | Cancel | Discard | Publish | Save | Say
+Action = Request | Cancel | Discard | Publish | Save | Notify
 
 # ---------------------------------------------------------------- events
 

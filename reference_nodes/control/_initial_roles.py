@@ -1,6 +1,7 @@
 """Carry out the Reconciler's requests before the node opens: choose its initial roles, and download its models.
 
-A `Part` is a role assignment: roles, models and layers. `Found` holds the speedups of the candidate draft models.
+A `RoleAssignment` is a role assignment: roles, models and layers. `DraftResults` holds the speedups of the candidate
+draft models.
 `FOUNDER` is the set of roles of the machine that creates a cluster. ``settings.read_prompts`` is ``--assist-prefill``.
 """
 
@@ -22,15 +23,15 @@ from dsdproto.registry import Role
 from reference_nodes._display.fetching import ensure_model, ensure_models
 from reference_nodes._display.progress import say
 from reference_nodes.control import _events as e
-from reference_nodes.control._assignment import FOUNDER, Part, chosen
+from reference_nodes.control._assignment import FOUNDER, RoleAssignment, chosen
 from reference_nodes.control._benchmark import forward_here
-from reference_nodes.control._draft_results import Found
+from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._layer_assignment import missing_part, spare_part, told, whole_or_first
 from reference_nodes.control._local_models import is_portable_name, source_at
 from reference_nodes.control._prefill_assist import helping, offer
 from reference_nodes.control._probing import _peers_in_reach, drafts_for, explore, first_draft, served_by_cluster
 from reference_nodes.control._runner import in_thread
-from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import DEFAULT_MODEL, UpSettings
 from reference_nodes.control._startup import LOAD_ERRORS, changed_options
 from reference_nodes.errors import UsageError
@@ -41,7 +42,7 @@ from reference_nodes.trust._limits import check_roles
 T = TypeVar("T")
 
 
-def prefetch(settings: UpSettings, saved: Memory, joined: bool) -> None:
+def prefetch(settings: UpSettings, saved: SavedState, joined: bool) -> None:
     """Check and download the models that a new node is known to need, before a cluster is created or a token is spent.
 
     :param joined: the machine belongs to a cluster that was created elsewhere, or is about to join one.
@@ -92,14 +93,14 @@ class Preparation:
             case e.Restore(part):
                 models = part.roles, part.model, part.draft_model, self.settings.compute
                 return await _blocking(ensure_models, *models, layers=part.layers)
-            case e.ChoosePart(_, model) if model not in (None, self.settings.model):
+            case e.ChooseRoles(_, model) if model not in (None, self.settings.model):
                 return await replace(self, settings=replace(self.settings, model=model)).run(request)
-            case e.ChoosePart(default_model):
+            case e.ChooseRoles(default_model):
                 joined = self.settings.roles is None and not self.settings.first
                 part, found = await (self._by_trial() if joined else self._as_asked(default_model))
                 return await self._with_prefill(part), found
 
-    async def _by_trial(self) -> tuple[Part, Found | None]:
+    async def _by_trial(self) -> tuple[RoleAssignment, DraftResults | None]:
         """Choose a joining machine's roles: take layers that the cluster lacks, or else decide by benchmark."""
         settings, reach = self.settings, (self.identity, self.peers, self.interfaces)
         nodes = await _peers_in_reach(*reach)
@@ -117,7 +118,7 @@ class Preparation:
                 part = replace(part, roles=(), why="it could not download the model")
         return part, found
 
-    async def _as_asked(self, default_model: str) -> tuple[Part, Found | None]:
+    async def _as_asked(self, default_model: str) -> tuple[RoleAssignment, DraftResults | None]:
         """Use the roles from ``--roles``, or those of a cluster's first machine, and choose models for them."""
         settings, compute, reach = self.settings, self.settings.compute, (self.identity, self.peers, self.interfaces)
         roles, model = FOUNDER if settings.roles is None else settings.roles, settings.model or default_model
@@ -139,9 +140,9 @@ class Preparation:
         if settings.roles is not None:
             return chosen(roles, model, draft), found
         if layers is None:
-            return Part(FOUNDER, model, draft, "the first machine does everything"), found
+            return RoleAssignment(FOUNDER, model, draft, "the first machine does everything"), found
         why = f"it can hold only {told(layers, files)}; the model is available once other machines load the rest"
-        return Part(FOUNDER, model, draft, why, layers), found
+        return RoleAssignment(FOUNDER, model, draft, why, layers), found
 
     async def _cluster_model(self, default_model: str) -> str:
         """Return the cluster's model. A machine that may lead uses the default if no leader names one."""
@@ -153,7 +154,7 @@ class Preparation:
             say(f"note: {error} Starting with {default_model}.")
             return default_model
 
-    async def _with_prefill(self, part: Part) -> Part:
+    async def _with_prefill(self, part: RoleAssignment) -> RoleAssignment:
         """Add the layers that ``--assist-prefill`` requests. Without that option, suggest it if it would help."""
         settings, reach = self.settings, (self.identity, self.peers, self.interfaces)
         if settings.read_prompts and Role.STAGE not in part.roles:

@@ -1,7 +1,8 @@
 """Choose the layers of a split model for this machine: as many of the cluster's missing layers as fit in memory.
 
 The *head* holds the first layers, and *stages* hold the rest. The head reports the number of its ``own`` layers, and
-the ranges of its stages (``others``) as a flat list of bounds. A `Part` is a machine's roles, models and layers.
+the ranges of its stages (``others``) as a flat list of bounds. A `RoleAssignment` is a machine's roles, models and
+layers.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from dsdproto.roles.stage import said
 from dsdproto.wire.messages import HeadReport
 from reference_nodes._display.fetching import ensure_layers, ensure_model
 from reference_nodes._display.status_view import StatusView
-from reference_nodes.control._assignment import Part
+from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._local_models import find_on_peers, is_portable_name
 from reference_nodes.network._legacy_reports import from_status
 from reference_nodes.network._peer_reports import Peer
@@ -121,7 +122,7 @@ def whole_or_first(model: str, compute: Compute) -> tuple[ModelFiles, str | None
         return ensure_layers(model, layers, compute), layers
 
 
-def missing_part(nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say) -> Part | None:
+def missing_part(nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say) -> RoleAssignment | None:
     """Return the role assignment for joining a cluster whose model lacks layers, or None if it lacks none.
 
     :param model: the location of the model's files, if they are not available under the cluster's name for it.
@@ -136,13 +137,19 @@ def missing_part(nodes: Sequence[_Report], model: str | None, compute: Compute, 
             ensure_layers(model or lacking, layers, compute)
     except ModelError as error:
         say(f"note: {error}")
-        return Part((Role.VOTER,), None, None, f"{lacking} lacks layers, but none can be loaded here: it only votes")
+        return RoleAssignment(
+            (Role.VOTER,), None, None, f"{lacking} lacks layers, but none can be loaded here: it only votes"
+        )
     if layers is None:  # these files are a different model, of which no node holds any layers
         return None
-    return Part((Role.VOTER, Role.STAGE), model or lacking, None, f"the cluster lacked {told(layers, files)}", layers)
+    return RoleAssignment(
+        (Role.VOTER, Role.STAGE), model or lacking, None, f"the cluster lacked {told(layers, files)}", layers
+    )
 
 
-def spare_part(part: Part, nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say) -> Part:
+def spare_part(
+    part: RoleAssignment, nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say
+) -> RoleAssignment:
     """Add standby layers to a voter-only ``part`` if the cluster's model is split.
 
     The machine takes over those layers when their holder leaves. See :func:`missing_part` for the arguments.
@@ -160,7 +167,7 @@ def spare_part(part: Part, nodes: Sequence[_Report], model: str | None, compute:
         say(f"note: this machine cannot hold standby layers for failover: {error}")
         return part
     why = f"{part.why}, and holds {told(layers, files)} on standby in case their machine leaves"
-    return Part((Role.VOTER, Role.STAGE), model or shared, None, why, layers)
+    return RoleAssignment((Role.VOTER, Role.STAGE), model or shared, None, why, layers)
 
 
 def told(layers: str, files: ModelFiles) -> str:

@@ -24,7 +24,7 @@ from dsdpmodels.own._stage_memory import PROGRAM
 from dsdproto._weights import DIGESTED_TEXT
 from reference_nodes.control._benchmark import memory_for
 from reference_nodes.control._events import Source
-from reference_nodes.control.placement import Room
+from reference_nodes.control.placement import ModelCapacity
 from reference_nodes.draft_models import is_here
 from reference_nodes.runtime.offers import short
 
@@ -137,7 +137,7 @@ def bytes_of(files: ModelFiles, compute: Compute, share: float = 1.0) -> int:
     return model.bytes() + model.mapped()
 
 
-def room_for(model: str, compute: Compute) -> tuple[Room, int]:
+def room_for(model: str, compute: Compute) -> tuple[ModelCapacity, int]:
     """Return this machine's capacity for a model, and the model's layer count (1 unless it would be split here).
 
     Downloads configuration and headers, never weights. Raises one of :data:`MODEL_ERRORS` if the model cannot run here.
@@ -146,13 +146,13 @@ def room_for(model: str, compute: Compute) -> tuple[Room, int]:
         served_by(locate(model), compute)
     needed = bytes_of(locate(model), compute) if is_here(model) else memory_for(model, compute)
     if not needed or needed <= capacity():
-        return Room(whole=True), 1
+        return ModelCapacity(whole=True), 1
     try:
         files = _headers(model)
         layers = layers_of(files)
-        return Room(False, fitting(files, 0, compute), fitting(files, 1, compute) - 1), layers
+        return ModelCapacity(False, fitting(files, 0, compute), fitting(files, 1, compute) - 1), layers
     except MODEL_ERRORS:
-        return Room(), 1
+        return ModelCapacity(), 1
 
 
 def _headers(model: str) -> ModelFiles:

@@ -10,7 +10,7 @@ from reference_nodes.control._cluster_view import machines_of, register_of
 from reference_nodes.control._events import ModelRequested
 from reference_nodes.control._model_register import DesiredModel, ModelRegister
 from reference_nodes.control._state import NodeState
-from reference_nodes.control.placement import AGREE, SETTLE, Machine, Room, answers
+from reference_nodes.control.placement import AGREE, SETTLE, Machine, ModelCapacity, answers
 
 
 def request(state: NodeState, event: ModelRequested) -> None:
@@ -20,7 +20,7 @@ def request(state: NodeState, event: ModelRequested) -> None:
     _update(state, state.saved.register.propose(source.name, source.weights, event.unix_time))
     if source.available:
         state.save(replace(state.saved, sources={**state.saved.sources, source.name: source.location}))
-    if state.holds != state.loaded_span() or state.room == Room():  # The location may be new.
+    if state.holds != state.loaded_span() or state.room == ModelCapacity():  # The location may be new.
         state.reset()
 
 

@@ -1,6 +1,6 @@
 """``--assist-prefill``: a machine with spare memory loads some layers of the model to help prefill long prompts.
 
-It serves them as a pipeline *stage*. A `Part` is a machine's role assignment: its roles, models and layers.
+It serves them as a pipeline *stage*. A `RoleAssignment` is a machine's role assignment: its roles, models and layers.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dsdpmodels.files.models_store import Q4, ModelFiles
 from dsdpmodels.loading import fitting, layers_of, name_of
 from dsdproto.registry import Role
 from reference_nodes._display.fetching import ensure_layers
-from reference_nodes.control._assignment import AS_ASKED, Part
+from reference_nodes.control._assignment import AS_ASKED, RoleAssignment
 from reference_nodes.control._layer_assignment import layers_held
 from reference_nodes.draft_models import is_here, judged, size_of, text_of
 from reference_nodes.network._peer_reports import Peer
@@ -38,7 +38,7 @@ def share(total: int, held: Sequence[tuple[int, int]]) -> tuple[int, int]:
     return max(total // machines, 1), max(begun, 2 * total // machines)
 
 
-def _is_free(part: Part) -> bool:
+def _is_free(part: RoleAssignment) -> bool:
     """Return whether the machine runs no layers of the target yet."""
     return not {Role.VERIFIER, Role.STAGE} & set(part.roles)
 
@@ -51,7 +51,7 @@ def _unsupported_reason(files: ModelFiles) -> str:
     return f"{files.name} has {stack.why_no_transfer}" if stack and stack.why_no_transfer else ""
 
 
-def helping(part: Part, model: str, nodes: Sequence[Peer], compute: Compute) -> Part:
+def helping(part: RoleAssignment, model: str, nodes: Sequence[Peer], compute: Compute) -> RoleAssignment:
     """Download some layers of ``model``, and return ``part`` with them and the stage role added. The roles are pinned.
 
     Raises ModelError, UnsupportedModel.
@@ -69,7 +69,7 @@ def helping(part: Part, model: str, nodes: Sequence[Peer], compute: Compute) -> 
     return replace(part, roles=roles, model=model, why=AS_ASKED, layers=f"{first}:{last}")
 
 
-def offer(part: Part, nodes: Sequence[Peer]) -> str:
+def offer(part: RoleAssignment, nodes: Sequence[Peer]) -> str:
     """Return a hint to use ``--assist-prefill`` if this machine could help, or an empty string. No network access."""
     if part.model is None or not _is_free(part):
         return ""

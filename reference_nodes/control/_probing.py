@@ -1,6 +1,7 @@
 """Choose roles for a machine that has just joined: request a short sample response, and benchmark models on it.
 
-The result is a `Part` (the machine's roles and models) and a `Found` (the speedup of each candidate draft model).
+The result is a `RoleAssignment` (the machine's roles and models) and a `DraftResults` (the speedup of each candidate
+draft model).
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ from dsdproto.wire.messages import ModelOffer, PeerReport
 from reference_nodes._display.fetching import ensure_model, read_vocabulary
 from reference_nodes._display.progress import Progress, say
 from reference_nodes.client import make_contract
-from reference_nodes.control._assignment import AS_ASKED, Costs, Part, decide, gains_of
+from reference_nodes.control._assignment import AS_ASKED, Costs, RoleAssignment, decide, gains_of
 from reference_nodes.control._benchmark import TOKENS, forward_here, seconds_per_token, weigh
 from reference_nodes.control._cluster_load import Cluster, _from_load
-from reference_nodes.control._draft_results import Found
+from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._local_models import is_portable_name
 from reference_nodes.draft_models import (
     Forward,
-    Said,
+    SampleResponse,
     Size,
     Tried,
     candidates,
@@ -68,7 +69,7 @@ async def try_out(
     model: str | None,
     draft_model: str | None,
     compute: Compute,
-) -> Part:
+) -> RoleAssignment:
     """Return the role assignment for this machine in its cluster; see :func:`explore`."""
     return (await explore(identity, peers, interfaces, model, draft_model, compute))[0]
 
@@ -82,7 +83,7 @@ async def explore(
     compute: Compute,
     *,
     drafts_only: bool = False,
-) -> tuple[Part, Found | None]:
+) -> tuple[RoleAssignment, DraftResults | None]:
     """Benchmark this machine. Return its role assignment, and the results for the draft models that it may use.
 
     :param identity: the node's identity. Requests use the machine's client identity instead, if it has one.
@@ -113,13 +114,13 @@ async def explore(
         except (ModelError, BackendError, UsageError) as error:
             say(f"note: {error}")
             why = f"the tokenizer of {served}, which the cluster serves, is not here (name its directory with --model)"
-            return Part((Role.VOTER,), None, None, why), None
+            return RoleAssignment((Role.VOTER,), None, None, why), None
         if not config.roles:  # Its certificate does not allow requesting a sample response.
             if draft_model is not None:
-                return Part((Role.DRAFTER,), name, draft_model, AS_ASKED), None
+                return RoleAssignment((Role.DRAFTER,), name, draft_model, AS_ASKED), None
             likely = partial(first_draft, name, compute=compute, apart=True)
             draft, guess = await trio.to_thread.run_sync(likely, abandon_on_cancel=True)
-            return Part((Role.DRAFTER,), name, draft, AS_ASKED), guess
+            return RoleAssignment((Role.DRAFTER,), name, draft, AS_ASKED), guess
         say(f"generating {TOKENS} sample tokens with {served}, to benchmark draft models against them")
         contract = make_contract(
             (vocabulary.size, vocabulary.digest),
@@ -128,23 +129,23 @@ async def explore(
             stop_tokens=vocabulary.stop_tokens,
             model=served if len(offered) > 1 else "",
         )
-        heard = Heard()
+        heard = SampleProgress()
         try:
             done = await generate(node, contract, max_drafters=0, leader=link.peer_id, show=heard)
         finally:
             heard.progress.finish()
         await node.reports.gather()
         cluster = _from_load((node.reports.of(link) or PeerReport()).load, served)
-    said = Said(contract, tuple(done.tokens))
+    said = SampleResponse(contract, tuple(done.tokens))
     # A leader with limited roles does not choose which weights this machine loads (clause PL-3).
     elsewhere = model is None and (name != served or link.certified is not None)
-    trial = Trial(name, served, elsewhere, said, seconds_per_token(done), cluster, compute)
+    trial = RoleProbe(name, served, elsewhere, said, seconds_per_token(done), cluster, compute)
     costs = await trio.to_thread.run_sync(trial.run, draft_model, drafts_only, abandon_on_cancel=True)
     gains = gains_of(costs)
-    found = None if draft_model else Found.of(name, gains.items(), tried=True)
+    found = None if draft_model else DraftResults.of(name, gains.items(), tried=True)
     if drafts_only:
         best = max(gains, key=lambda each: gains[each], default=None)
-        return Part((Role.DRAFTER,), name, best, AS_ASKED), found
+        return RoleAssignment((Role.DRAFTER,), name, best, AS_ASKED), found
     return decide(name, costs), found
 
 
@@ -174,7 +175,7 @@ async def _peers_in_reach(
         return list(await node.reports.gather())
 
 
-class Heard:
+class SampleProgress:
     """Shows a progress bar while the sample response arrives."""
 
     def __init__(self) -> None:
@@ -192,7 +193,7 @@ async def drafts_for(
     model: str | None,
     draft_model: str | None,
     compute: Compute,
-) -> tuple[str, str, Found | None]:
+) -> tuple[str, str, DraftResults | None]:
     """Return (target, draft model, draft model results) for a machine that only drafts.
 
     The choice is benchmarked against the cluster, or estimated for ``model`` if the cluster does not respond yet.
@@ -213,7 +214,7 @@ async def drafts_for(
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class RoleProbe:
     """The benchmark that a joining machine runs to choose its roles."""
 
     name: str
@@ -222,7 +223,7 @@ class Trial:
     """the target's name in the cluster"""
     elsewhere: bool
     """whether this machine cannot get the target's weights, as when another model's tokenizer stands in for it"""
-    said: Said
+    said: SampleResponse
     """the sample request, and the tokens of the cluster's response"""
     there: float
     """seconds per token of the cluster's target"""
@@ -275,7 +276,7 @@ def read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabul
 
 def first_draft(
     target: str, room: int | None = None, compute: Compute = DEFAULT, *, apart: bool = False
-) -> tuple[str, Found]:
+) -> tuple[str, DraftResults]:
     """Choose and download the initial draft model by estimate. Return it, and estimates for the local alternatives.
 
     Raises ModelError if no draft model is available.
@@ -301,7 +302,7 @@ def first_draft(
             say(f"note: no drafts from {name}: {error}")
             continue
         others = ((each, gain) for each, gain in known.items() if is_here(each))
-        return name, Found.of(target, [(name, known[name]), *others], tried=False)
+        return name, DraftResults.of(target, [(name, known[name]), *others], tried=False)
     raise ModelError(f"no draft model for {target} is on this machine, and none can be downloaded")
 
 

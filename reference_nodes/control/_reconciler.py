@@ -18,12 +18,12 @@ from dsdproto.registry import Role
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.control import _drafting, _model_changes, _startup, _status, _targets
 from reference_nodes.control import _events as e
-from reference_nodes.control._assignment import Part
+from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._events import ALL, Steps
-from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._state import NodeState
-from reference_nodes.control.placement import GRACE, SETTLE, Reason, Room, answers, plan, preferred
+from reference_nodes.control.placement import GRACE, SETTLE, ModelCapacity, Reason, answers, plan, preferred
 from reference_nodes.network._peer_reports import Peer
 
 ROLE_LINGER_S = 3.0
@@ -52,7 +52,7 @@ class Reconciler:
     lanes: ``models`` changes what is loaded, ``fetch`` downloads, and ``probe`` checks free memory.
     """
 
-    def __init__(self, me: str, settings: UpSettings, saved: Memory) -> None:
+    def __init__(self, me: str, settings: UpSettings, saved: SavedState) -> None:
         self.state = NodeState(me, settings, saved)
         self._jobs: dict[str, _Job] = {}
         self.observed: e.Observed | None = None
@@ -91,7 +91,7 @@ class Reconciler:
             case e.Observed():
                 self._observe(event)
             case e.DiskScanned(models):
-                if state.room == Room() and models.get(state.model or "") != state.disk.get(state.model or ""):
+                if state.room == ModelCapacity() and models.get(state.model or "") != state.disk.get(state.model or ""):
                     self._probed, state.room = -inf, None
                 state.disk = models
             case e.ModelRequested():
@@ -290,7 +290,7 @@ class Reconciler:
             return self._probe_memory(state.model)
         if state.unfit and state.holds is None and state.reached(self._probed + _targets.LOAD_BACKOFF_S[1]):
             return self._probe_memory(state.model)  # The hub may have been unreachable.
-        if state.room == Room() and state.holds is None and self._holders() != self._probed_holders:
+        if state.room == ModelCapacity() and state.holds is None and self._holders() != self._probed_holders:
             return self._probe_memory(state.model)
         return None
 
@@ -302,18 +302,24 @@ class Reconciler:
     def _probe_memory(self, name: str) -> Steps[None]:
         self._probed_holders = self._holders()
         state, desired = self.state, self.state.saved.wish
-        room, layers, stored, unfit, self._probed = Room(state.holds == ALL), 1, state.holds == ALL, "", state.now
+        room, layers, stored, unfit, self._probed = (
+            ModelCapacity(state.holds == ALL),
+            1,
+            state.holds == ALL,
+            "",
+            state.now,
+        )
         if state.holds != ALL and (state.saved.keeps or not state.saved.pinned) and not state.settings.read_prompts:
             known = name in state.saved.sources or name in state.disk
             try:
                 probe = e.ProbeMemory(state.location(name), known, desired.weights if desired else "")
                 room, layers, stored, weights = yield probe
-                if room != Room() and desired and desired.weights not in ("", weights):
+                if room != ModelCapacity() and desired and desired.weights not in ("", weights):
                     raise ModelError(
                         "local model files differ from the cluster's; copy the cluster's here and pass them to --model"
                     )
             except ModelError as error:
-                room, layers, stored, unfit = Room(), 1, False, str(error)
+                room, layers, stored, unfit = ModelCapacity(), 1, False, str(error)
                 if unfit != state.unfit:
                     state.say(f"note: this machine cannot serve {name}: {error}")
         state.room, state.layers, state.stored, state.unfit = room, layers, stored, unfit
@@ -346,13 +352,13 @@ class Reconciler:
         roles = state.assign(*(each.role for each in (share, *drafts) if each))
         model = state.location(state.model) if holds is not None else state.draft_target if drafts else before.model
         layers = None if holds is None or holds == ALL else f"{holds[0]}:{holds[1]}"
-        part = Part(roles, model, state.draft_model if drafts else None, before.why, layers)
+        part = RoleAssignment(roles, model, state.draft_model if drafts else None, before.why, layers)
         # Keep the reason from the initial benchmark until the machines have measured their speed.
         known, self._reason = self._reason, state.measured_reason() or self._reason
         corrected = self._reason != known and not state.saved.keeps and not due and _status.why(state) != before.why
         if corrected or replace(part, draft_model=before.draft_model) != before:
             part = replace(part, why=_status.why(state))
-            state.actions.append(e.Say(part))
+            state.actions.append(e.Notify(part))
         weights = share.source.weights if share else state.saved.weights
         if (part, weights) != (before, state.saved.weights):
             state.save(replace(state.saved, part=part, weights=weights))

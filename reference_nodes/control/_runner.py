@@ -22,7 +22,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes.control import _events as e
 from reference_nodes.control._draft_monitor import _better_drafter
-from reference_nodes.control._draft_results import Found
+from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._drafting import FALLBACK_DRAFTER
 from reference_nodes.control._loaded_models import Loaded, LoadedModels, collect, name_of, role_of
 from reference_nodes.control._local_models import (
@@ -37,7 +37,7 @@ from reference_nodes.control._local_models import (
     weights_at,
 )
 from reference_nodes.control._probing import first_draft, read_text
-from reference_nodes.control.placement import Room
+from reference_nodes.control.placement import ModelCapacity
 from reference_nodes.draft_models import is_here, usual
 from reference_nodes.running import Node
 from reference_nodes.runtime._guarded import Guarded
@@ -145,10 +145,10 @@ class Runner:
         self._say(activity)
         self.activities[request] = activity
 
-    def _probe(self, location: str, trusted: bool, weights: str) -> tuple[Room, int, bool, str]:
+    def _probe(self, location: str, trusted: bool, weights: str) -> tuple[ModelCapacity, int, bool, str]:
         find_on_peers(location, weights)
         if not (trusted or is_portable_name(location)) or not is_obtainable(location):
-            return Room(), 1, False, ""
+            return ModelCapacity(), 1, False, ""
         return *room_for(location, self._compute), is_here(location), weights_at(location)
 
     async def _fetch(self, request: e.Fetch) -> None:
@@ -190,7 +190,7 @@ class Runner:
         model, self._staged = await in_thread(self.describe, loaded, location), loaded
         return model
 
-    def _choose_drafter(self, request: e.ChooseDrafter) -> tuple[str, str, Found | None]:
+    def _choose_drafter(self, request: e.ChooseDrafter) -> tuple[str, str, DraftResults | None]:
         _, target = read_text(request.location, [request.target])
         if request.draft_model is not None:
             return target, request.draft_model, None

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from dsdproto.registry import Role
-from reference_nodes.control._assignment import AS_ASKED, Part
-from reference_nodes.control._draft_results import Draft, Found
+from reference_nodes.control._assignment import AS_ASKED, RoleAssignment
+from reference_nodes.control._draft_results import Draft, DraftResults
 from reference_nodes.control._model_register import UNKNOWN, DesiredModel, ModelRegister, Rollback
 from reference_nodes.network._known_addresses import known_section
 from reference_nodes.paths import node_dir, replace_file
@@ -23,14 +23,14 @@ VERSION = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Memory:
+class SavedState:
     """The state that survives a restart, stored in ``up.json``."""
 
-    part: Part | None = None
+    part: RoleAssignment | None = None
     """the machine's role assignment; None before the first start"""
     peers: tuple[str, ...] = ()
     """HOST:PORT of nodes that were reached, for networks without multicast"""
-    found: Found | None = None
+    found: DraftResults | None = None
     """results for the draft models that were tried; None if the user chose one"""
     wish: DesiredModel | None = None
     """the cluster's desired model; None if not yet known, or if an earlier version wrote the file"""
@@ -60,7 +60,7 @@ class Memory:
             return ModelRegister(self.wish or UNKNOWN, None, self.abandoned)
         return ModelRegister(self.rollback.desired, self.wish, self.abandoned)
 
-    def with_register(self, register: ModelRegister) -> Memory:
+    def with_register(self, register: ModelRegister) -> SavedState:
         rollback = self.rollback if register.pending else None
         if register.pending and (rollback is None or rollback.desired != register.committed):
             rollback = Rollback(register.committed, self.sources.get(register.committed.model))
@@ -68,9 +68,9 @@ class Memory:
         return replace(self, wish=wish, rollback=rollback, abandoned=register.abandoned)
 
 
-def recall(directory: Path) -> Memory:
+def load_state(directory: Path) -> SavedState:
     """Load the state from an identity directory. It is empty if the file is missing, damaged or of another version."""
-    return _read(directory) or Memory()
+    return _read(directory) or SavedState()
 
 
 def is_damaged(directory: Path) -> bool:
@@ -78,14 +78,14 @@ def is_damaged(directory: Path) -> bool:
     return (directory / FILE).exists() and _read(directory) is None
 
 
-def _read(directory: Path) -> Memory | None:
+def _read(directory: Path) -> SavedState | None:
     try:
         found = json.loads((directory / FILE).read_text("utf-8"))
         if found["v"] != VERSION:
             return None
         part = found["part"] and _part(found["part"])
         wish, asked, rollback = found.get("wish"), found.get("asked"), found.get("rollback")
-        return Memory(
+        return SavedState(
             part,
             tuple(map(str, found["peers"])),
             _found(found.get("found")),
@@ -104,7 +104,7 @@ def _read(directory: Path) -> Memory | None:
         return None
 
 
-def keep(directory: Path, memory: Memory) -> None:
+def save_state(directory: Path, memory: SavedState) -> None:
     """Save the state in an identity directory, preserving the file's known addresses. Raises OSError."""
     part = memory.part and {
         "roles": [role.name.lower() for role in memory.part.roles],
@@ -117,34 +117,34 @@ def keep(directory: Path, memory: Memory) -> None:
     replace_file(directory / FILE, json.dumps(document, indent=1).encode() + b"\n", 0o600)
 
 
-def keep_to(directory: Path, found: Found, drafts: str) -> None:
+def keep_to(directory: Path, found: DraftResults, drafts: str) -> None:
     """Save ``drafts`` as the draft model for the next start, leaving the roles unchanged."""
-    memory = recall(directory)
+    memory = load_state(directory)
     if memory.part is not None:
         try:
-            keep(directory, replace(memory, part=replace(memory.part, draft_model=drafts), found=found))
+            save_state(directory, replace(memory, part=replace(memory.part, draft_model=drafts), found=found))
         except OSError as error:  # the running node is not affected
             log.warning("cannot save the draft model %s for the next start: %s", drafts, error)
 
 
 def remembered(base: Path, target: str) -> list[Draft]:
     """Return the draft models that were measured for a target on this machine, under any of its identities."""
-    found = [recall(path.parent).found for path in sorted(node_dir(base, "x").parent.glob(f"*/{FILE}"))]
+    found = [load_state(path.parent).found for path in sorted(node_dir(base, "x").parent.glob(f"*/{FILE}"))]
     drafts = [draft for each in found if each is not None and each.target == target for draft in each.drafts]
     return [draft for draft in drafts if draft.tried or draft.brought]
 
 
-def _part(found: dict[str, Any]) -> Part:
+def _part(found: dict[str, Any]) -> RoleAssignment:
     roles = tuple(Role[str(name).upper()] for name in found["roles"])
     layers = found.get("layers")  # earlier versions had none
-    return Part(roles, found["model"], found["draft_model"], str(found["why"]), layers and str(layers))
+    return RoleAssignment(roles, found["model"], found["draft_model"], str(found["why"]), layers and str(layers))
 
 
 def _desired(found: dict[str, Any]) -> DesiredModel:
     return DesiredModel(int(found["stamp"]), str(found["model"]), bytes.fromhex(found.get("weights", "")).hex())
 
 
-def _found(found: dict[str, Any] | None) -> Found | None:
+def _found(found: dict[str, Any] | None) -> DraftResults | None:
     if found is None:
         return None
-    return Found(str(found["target"]), tuple(Draft(**draft) for draft in found["drafts"]))
+    return DraftResults(str(found["target"]), tuple(Draft(**draft) for draft in found["drafts"]))

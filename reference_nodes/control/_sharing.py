@@ -27,7 +27,7 @@ from reference_nodes._display.progress import say
 from reference_nodes.addresses import peer_address
 from reference_nodes.control._loaded_models import is_needed
 from reference_nodes.control._local_models import MODEL_ERRORS
-from reference_nodes.control._saved_state import Memory, recall
+from reference_nodes.control._saved_state import SavedState, load_state
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._state import NodeState
 from reference_nodes.network._known_addresses import known_here, texts
@@ -52,7 +52,7 @@ def has_consent(directory: Path, use: str, location: str) -> bool:
     return location.removesuffix(Q4) in texts(noted(directory / CONSENT_FILE).get(use))
 
 
-def consent_given(settings: UpSettings, saved: Memory) -> dict[str, str]:
+def consent_given(settings: UpSettings, saved: SavedState) -> dict[str, str]:
     """Return the private models that a command agrees to share, by use.
 
     Naming a model is consent, unless it was already configured: a service repeats its command line after an upgrade.
@@ -71,7 +71,7 @@ def consent_given(settings: UpSettings, saved: Memory) -> dict[str, str]:
     return given
 
 
-def save_consent(directory: Path, settings: UpSettings, saved: Memory) -> None:
+def save_consent(directory: Path, settings: UpSettings, saved: SavedState) -> None:
     """Record :func:`consent_given`. ``--share-weights off`` withdraws all consent."""
     path = directory / CONSENT_FILE
     try:
@@ -116,7 +116,7 @@ class Sharing:
     def _addresses(self, identity: NodeIdentity) -> list[Address]:
         """Return the addresses of the linked peers, or the stored ones while there are no links."""
         links = list(self._node.peers.links.values()) if self._node else []
-        known = [] if links else [*self._peers, *recall(self._directory).peers, *known_here(identity)[0]]
+        known = [] if links else [*self._peers, *load_state(self._directory).peers, *known_here(identity)[0]]
         for link in links:
             if Feature.WEIGHTS in link.features:
                 known += [*link.listens, link.address] if link.dialer else link.listens

@@ -1,8 +1,9 @@
 """The Reconciler's first job, before the node opens: restore the saved role assignment or choose a new one. No I/O.
 
-The job is a generator that yields I/O requests and is resumed with their results. `Memory` is the state saved by the
-last run: ``part`` is its role assignment, ``wish`` the cluster's desired model, and ``asked`` its options. ``pinned``
-means that the operator chose the roles, and ``keeps`` that placement never takes the model from this machine.
+The job is a generator that yields I/O requests and is resumed with their results. `SavedState` is the state saved by
+the last run: ``part`` is its role assignment, ``wish`` the cluster's desired model, and ``asked`` its options.
+``pinned`` means that the operator chose the roles, and ``keeps`` that placement never takes the model from this
+machine.
 ``found`` has the speedups of the candidate draft models, and `WORTH` is the minimum that justifies using one.
 """
 
@@ -13,12 +14,12 @@ from dataclasses import replace
 from dsdpmodels.base import BackendError, ModelError
 from dsdproto.registry import Role
 from reference_nodes._local.terminal_output import clipped
-from reference_nodes.control._assignment import AS_ASKED, FOUNDER, Part
+from reference_nodes.control._assignment import AS_ASKED, FOUNDER, RoleAssignment
 from reference_nodes.control._draft_results import WORTH
-from reference_nodes.control._events import ChoosePart, ForecastSpeed, Identify, ModelRequested, Restore, Source, Steps
+from reference_nodes.control._events import ChooseRoles, ForecastSpeed, Identify, ModelRequested, Restore, Source, Steps
 from reference_nodes.control._model_register import DEFAULT_STAMP, RECOVERED_STAMP, DesiredModel, ModelRegister
 from reference_nodes.control._roles import HOLDING, MODEL_ROLES, assign_roles
-from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import DEFAULT_MODEL, UpSettings
 from reference_nodes.control._state import NodeState
 from reference_nodes.sessions import NoLeader, SessionFailed
@@ -28,7 +29,7 @@ CLUSTER_ERRORS = (NoLeader, SessionFailed)
 NO_MODELS = "it will load its models when it can"
 
 
-def changed_options(settings: UpSettings, saved: Memory) -> set[str]:
+def changed_options(settings: UpSettings, saved: SavedState) -> set[str]:
     """Return the options that the user has changed since the last start. Repeating a command changes none."""
     if settings.recovering:
         return set()
@@ -101,11 +102,11 @@ def open_without_models(state: NodeState, error: Exception) -> None:
     if not state.startup_error:
         state.startup_error = str(error) or type(error).__name__
         state.say(f"note: this machine starts without its models, and keeps trying to load them: {error}")
-    state.opening = Part(state.assign(), None, None, NO_MODELS)
+    state.opening = RoleAssignment(state.assign(), None, None, NO_MODELS)
     state.redraft = Role.DRAFTER in state.part.roles
 
 
-def _is_complete(part: Part | None) -> bool:
+def _is_complete(part: RoleAssignment | None) -> bool:
     """Return whether models have been chosen for all roles that need one."""
     if part is None or (Role.DRAFTER in part.roles and part.draft_model is None):
         return False
@@ -118,12 +119,12 @@ def _choose(state: NodeState, model: str | None) -> Steps[None]:
     default = (old and old.model) or DEFAULT_MODEL
     state.saved = replace(state.saved, pinned=settings.roles is not None or settings.read_prompts)
     try:
-        part, found = yield ChoosePart(default, model)
+        part, found = yield ChooseRoles(default, model)
     except (*LOAD_ERRORS, *CLUSTER_ERRORS) as error:
         wanted = (FOUNDER if settings.first else [Role.DRAFTER]) if settings.roles is None else settings.roles
         roles = assign_roles(wanted, first=settings.first, pinned=settings.roles)
         why = AS_ASKED if state.saved.pinned else NO_MODELS
-        part = Part(roles, model or (default if settings.first else None), None, why)
+        part = RoleAssignment(roles, model or (default if settings.first else None), None, why)
         state.saved = replace(state.saved, part=part, found=None)
         open_without_models(state, error)
     else:

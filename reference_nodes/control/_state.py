@@ -9,14 +9,23 @@ from math import ceil, inf
 from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_REASON, ModelState, Role
 from dsdproto.wire import messages as m
 from reference_nodes._local.terminal_output import clipped
-from reference_nodes.control._assignment import Part
+from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._cluster_view import id_text, machines_of, offered_context, to_wire
-from reference_nodes.control._events import ALL, Action, Model, Observed, Save, Say, Steps
+from reference_nodes.control._events import ALL, Action, Model, Notify, Observed, Save, Steps
 from reference_nodes.control._model_register import UNKNOWN
 from reference_nodes.control._roles import assign_roles
-from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
-from reference_nodes.control.placement import Machine, Reason, Room, Span, Speed, Steward, answers, plan
+from reference_nodes.control.placement import (
+    Machine,
+    ModelCapacity,
+    PlacementController,
+    Reason,
+    Span,
+    Speed,
+    answers,
+    plan,
+)
 from reference_nodes.network._keep_alive import IdleTimers
 from reference_nodes.network._legacy_reports import ACTIVE_S
 
@@ -28,13 +37,13 @@ class NodeState:
     is a node run by ``dsdp up``.
     """
 
-    def __init__(self, me: str, settings: UpSettings, saved: Memory) -> None:
+    def __init__(self, me: str, settings: UpSettings, saved: SavedState) -> None:
         self.me, self.settings, self.saved = me, settings, saved
         self.now, self.deadline = 0.0, inf
         self.actions: list[Action] = []
         self.prepared = False
         """whether startup has chosen the roles, so that the node can be opened"""
-        self.opening: Part
+        self.opening: RoleAssignment
         """the assignment to open the node with"""
         self.strict = False
         """whether options are new, so that a model error at startup is the user's to correct"""
@@ -79,11 +88,11 @@ class NodeState:
         self.urgent = self.evicted = self.stored = False
         """whether the change to ``holds`` may interrupt responses; whether its share was unloaded to make space for
         another model; whether the whole model is on its disk"""
-        self.room: Room | None = None
+        self.room: ModelCapacity | None = None
         """how much of the model fits in its memory; None until probed"""
         self.unfit = ""
         """why it cannot run the model at all"""
-        self.layers, self.steward = 1, Steward(self.me)
+        self.layers, self.steward = 1, PlacementController(self.me)
         """the model's layer count, and the controller that decides its share"""
         self.serving_since: float | None = None
         self.failed_loads = 0
@@ -108,9 +117,9 @@ class NodeState:
             yield None
 
     def say(self, text: str) -> None:
-        self.actions.append(Say(text))
+        self.actions.append(Notify(text))
 
-    def save(self, memory: Memory) -> None:
+    def save(self, memory: SavedState) -> None:
         self.saved = memory
         self.actions.append(Save(memory))
 
@@ -122,7 +131,7 @@ class NodeState:
     # ------------------------------------------------------------ this machine
 
     @property
-    def part(self) -> Part:
+    def part(self) -> RoleAssignment:
         assert self.saved.part is not None
         return self.saved.part
 
@@ -174,7 +183,7 @@ class NodeState:
     def machine(self) -> Machine:
         """Return this machine's input to the placement policy."""
         pinned, drafts = self.saved.pinned, self.redraft or self.draft_model is not None
-        room, ready = Room() if self.model in self.failures else self.room, self.holds == self.loaded_span()
+        room, ready = ModelCapacity() if self.model in self.failures else self.room, self.holds == self.loaded_span()
         seconds = self.speed.seconds or (0.0 if pinned else None)
         return Machine(self.me, self.holds, ready, room, self.saved.keeps, pinned, drafts, self.stored, seconds)
 

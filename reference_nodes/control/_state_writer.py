@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
 
 
@@ -17,14 +17,14 @@ class StateWriter:
     """
 
     def __init__(
-        self, settings: UpSettings, write_state: Callable[[Memory], None], write_option: Callable[[str], None]
+        self, settings: UpSettings, write_state: Callable[[SavedState], None], write_option: Callable[[str], None]
     ) -> None:
         self._write_state = write_state
         self._write_option = write_option
         self._option = None if "model" in settings.typed else settings.model
         """the model that ``options.toml`` is known to have"""
 
-    def write(self, saved: Memory, *, running: bool) -> None:
+    def write(self, saved: SavedState, *, running: bool) -> None:
         """Save the state, and the option too if the node is ``running``. Raises what the two functions raise."""
         model = (saved.asked or {}).get("model")
         if model is not None and model != self._option:

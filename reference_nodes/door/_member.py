@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
-from reference_nodes.control._assignment import Part
+from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._controller import Controller, with_part
 from reference_nodes.control._initial_roles import Preparation
 from reference_nodes.control._model_register import DesiredModel
-from reference_nodes.control._saved_state import Memory, keep
+from reference_nodes.control._saved_state import SavedState, save_state
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._sharing import Sharing
 from reference_nodes.node import Node, NodeConfig, open_node
@@ -22,10 +22,10 @@ async def open_member(config: NodeConfig, stored: Sequence[str]) -> AsyncIterato
     identity = config.identity
     target = config.target
     assert identity is not None and target is not None
-    part = Part(config.roles, target, None, "the conformance suite requested it")
+    part = RoleAssignment(config.roles, target, None, "the conformance suite requested it")
     sources = {name: name for name in (target, *stored)}
-    saved = Memory(part, wish=DesiredModel(1, target), sources=sources, keeps=True, asked={}, pinned=True)
-    keep(identity.directory, saved)
+    saved = SavedState(part, wish=DesiredModel(1, target), sources=sources, keeps=True, asked={}, pinned=True)
+    save_state(identity.directory, saved)
     settings = UpSettings(first=True)
     controller = Controller(identity, settings, lambda update: None)
     part = await controller.prepare(Preparation(settings, identity, (), None).run)

@@ -19,7 +19,7 @@ LEAST = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
+class SampleResponse:
     """A request to the target and the tokens of its response."""
 
     contract: Contract
@@ -51,7 +51,7 @@ def together(tried: Iterable[Tried]) -> tuple[bool, ...]:
     return tuple(any(hits) for hits in zip(*(each.hits for each in tried)))
 
 
-def try_draft(name: str, target: str, said: Said, compute: Compute, say: Say = lambda text: None) -> Tried:
+def try_draft(name: str, target: str, said: SampleResponse, compute: Compute, say: Say = lambda text: None) -> Tried:
     """Benchmark the draft model ``name`` on ``said``. Blocks for a few seconds. Needs only the target's tokenizer.
 
     Raises ModelError or BackendError.

@@ -2,7 +2,7 @@
 
 A ``Candidate`` has two estimated speedups: ``expected`` if it drafts on a separate machine, and ``shared`` if it drafts
 on the target's. One without a ``size`` has no weights, like the n-gram lookups in ``REPEATS``. A benchmark replays a
-recorded request and response (``Said``), and yields the draft model's speed and acceptance rate (``Tried``).
+recorded request and response (``SampleResponse``), and yields the draft model's speed and acceptance rate (``Tried``).
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable, Container, Sequence
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
-from reference_nodes.draft_models._benchmark import Said, Tried, share, try_draft
+from reference_nodes.draft_models._benchmark import SampleResponse, Tried, share, try_draft
 from reference_nodes.draft_models.candidates import REPEATS, Candidate, as_drafter, candidates, fetch_tokenizers
 from reference_nodes.runtime.offers import Say
 
@@ -52,7 +52,7 @@ def usual(target: str, *, apart: bool = False, without: Container[str] = ()) -> 
 
 def survey(
     target: str,
-    said: Said,
+    said: SampleResponse,
     compute: Compute,
     say: Say,
     fetch: Fetch,
@@ -74,7 +74,7 @@ def survey(
     return try_all(names, target, said, compute, say)
 
 
-def try_all(names: Sequence[str], target: str, said: Said, compute: Compute, say: Say) -> list[Tried]:
+def try_all(names: Sequence[str], target: str, said: SampleResponse, compute: Compute, say: Say) -> list[Tried]:
     """Benchmark the models in turn, reporting progress before and after each."""
     tried = []
     for name in dict.fromkeys(names):

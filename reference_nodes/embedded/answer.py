@@ -20,10 +20,10 @@ from reference_nodes.embedded.thread import NodeThread
 from reference_nodes.errors import UsageError
 from reference_nodes.receipts import receipt_of
 from reference_nodes.running import Node
-from reference_nodes.text._output_decoder import Part, Piece, pieces_of
+from reference_nodes.text._output_decoder import OutputPart, Piece, pieces_of
 from reference_nodes.text._reasons import explain
-from reference_nodes.text._response import Said, open_answer
-from reference_nodes.text._session_stream import Reading
+from reference_nodes.text._response import TextDelta, open_answer
+from reference_nodes.text._session_stream import SessionStream
 from reference_nodes.text.parsing import Call, Kind
 from reference_nodes.text.request import Request
 from reference_nodes.trust import TrustError
@@ -56,7 +56,7 @@ class _End:
     drafted_by: dict[str, int]
 
 
-_Item = tuple[Part, ...] | _End | Exception | None
+_Item = tuple[OutputPart, ...] | _End | Exception | None
 """A mailbox item: more output, or one of three endings: the final result, an error, or None after cancellation."""
 
 
@@ -113,7 +113,7 @@ class Answer:
         with closing(self.parts()) as blocks:
             yield from filter(None, (tuple(pieces_of(parts)) for parts in blocks))
 
-    def parts(self) -> Generator[tuple[Part, ...], None, None]:
+    def parts(self) -> Generator[tuple[OutputPart, ...], None, None]:
         """Like :meth:`pieces`, but include reasoning and tool calls. Each part has ``kind``, ``text``, ``origin``."""
         try:
             if not self._over:
@@ -147,7 +147,7 @@ class Answer:
             self._asked, self._process = self._thread(), os.getpid()
             self._asked.start(self._answer, self._asked)
 
-    def _take(self, item: _Item) -> tuple[Part, ...]:
+    def _take(self, item: _Item) -> tuple[OutputPart, ...]:
         match item:
             case tuple():
                 self.text += "".join(text for text, _ in pieces_of(item))
@@ -170,7 +170,7 @@ class Answer:
                 target = await thread.catalogue.find(self._request.model or thread.model())
                 async with open_answer(thread.node, target, self._request) as answer:
                     async for item in answer:
-                        if isinstance(item, Said) and item.parts:
+                        if isinstance(item, TextDelta) and item.parts:
                             self._mailbox.put(item.parts)
                     receipt = _receipt(thread.node, answer) if self._request.receipt else None
                     usage = _usage(answer.usage(), answer.timings(), answer.left_out)
@@ -190,12 +190,12 @@ class Answer:
             self._mailbox.put(last)
 
 
-async def _drafted_by(node: Node, answer: Reading) -> dict[str, int]:
+async def _drafted_by(node: Node, answer: SessionStream) -> dict[str, int]:
     machines = await drafter_names(node, answer.session.drafters)
     return dict(Counter(machines[number] for number in answer.done.origins if number in machines).most_common())
 
 
-def _receipt(node: Node, answer: Reading) -> dict[str, Any]:
+def _receipt(node: Node, answer: SessionStream) -> dict[str, Any]:
     """Return the response's receipt as a JSON document. Raises NoReceipt."""
     return receipt_of(answer.session, None if node.identity is None else node.identity.authority).document()
 

@@ -24,7 +24,7 @@ from reference_nodes.node import NodeConfig
 from reference_nodes.paths import asking_name
 from reference_nodes.paths import home as usual_home
 from reference_nodes.text._structured_output import json_shape, schema_of
-from reference_nodes.text._tool_grammars import Wanted
+from reference_nodes.text._tool_grammars import ToolSettings
 from reference_nodes.text.parsing import TOOL_NAME
 from reference_nodes.text.request import DRAFTERS, FOLLOWERS, Request, Tool
 from reference_nodes.trust import load_identity
@@ -176,7 +176,7 @@ class Cluster:
             followers=followers,
             wait=self._wait,
             tools=tuple(map(_tool, tools)),
-            calls=Wanted(must_call),
+            calls=ToolSettings(must_call),
             variables={} if thinking is None else {"enable_thinking": thinking, "thinking": thinking},
             reasoning_budget=reasoning_budget,
         )

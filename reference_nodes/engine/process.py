@@ -29,7 +29,7 @@ from dsdproto.errors import DsdpError
 from dsdproto.node import NodeMachine
 from dsdproto.policy.windows import AsTheyCome
 from dsdproto.registry import SESSION_ID_BYTES, Method, Role
-from dsdproto.roles._external_verifier import EngineSeats, drafts_after
+from dsdproto.roles._external_verifier import ExternalVerifier, drafts_after
 from dsdproto.roles.client import Client, Clients
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.sampling import SamplingParameters
@@ -58,7 +58,7 @@ ROLES = ("client", "leader", "verifier")
 class Service:
     """Session state of the node that serves one engine. ``seats`` stands in for the verifier, which is the engine."""
 
-    seats: EngineSeats
+    seats: ExternalVerifier
     board: Board
     sessions: dict[int, bytes] = field(default_factory=dict)
     """Session id by slot."""
@@ -179,7 +179,7 @@ def leader_config(most: int, slots: int) -> LeaderConfig:
 
 async def serve(told: Mapping[str, Any]) -> None:
     """Run the node until stdin ends."""
-    seats = EngineSeats(offer_of(told["offer"]), told["most"])
+    seats = ExternalVerifier(offer_of(told["offer"]), told["most"])
     config = replace(config_of({**told["config"], "roles": ROLES}), leader=leader_config(told["most"], told["slots"]))
     service = Service(seats, Board(Path(told["board"]), told["slots"]))
     async with open_node(config, seats=seats) as node, trio.open_nursery() as nursery:

@@ -1,7 +1,7 @@
 """Text generation endpoints. A response is streamed as it is generated, and stops when the client disconnects.
 
-An ``Api`` adapter parses the request, which then runs on the cluster as an ``Answer``: an async iterator of events, of
-which ``Said`` carries new output. A ``Writer`` encodes that output in the client's API format.
+An ``Api`` adapter parses the request, which then runs on the cluster as an ``ResponseStream``: an async iterator of
+events, of which ``TextDelta`` carries new output. A ``Writer`` encodes that output in the client's API format.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ from reference_nodes.text._continuation import ends_in_reasoning
 from reference_nodes.text._image_encoding import can_encode
 from reference_nodes.text._images import files_in
 from reference_nodes.text._model_defaults import given_in
-from reference_nodes.text._output_decoder import Part
-from reference_nodes.text._response import Answer, Item, Said, open_answer
-from reference_nodes.text._session_stream import Judged
+from reference_nodes.text._output_decoder import OutputPart
+from reference_nodes.text._response import Item, ResponseStream, TextDelta, open_answer
+from reference_nodes.text._session_stream import ScoredToken
 from reference_nodes.text._thread_pools import in_lane, lane_for
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -53,7 +53,7 @@ from reference_nodes.text.parsing import THINK, Kind
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
 
-Likely = Callable[[Sequence[Judged], Vocabulary], dict[str, Any]]
+Likely = Callable[[Sequence[ScoredToken], Vocabulary], dict[str, Any]]
 """Formats the logprobs of generated tokens for one API."""
 SHORT_BYTES = 1 << 15
 """A larger body is parsed off the event loop."""
@@ -70,7 +70,7 @@ QUIET_SECONDS = 15.0
 """Idle seconds after which a stream sends a keep-alive."""
 
 
-class Answering:
+class GenerationEndpoint:
     """An ASGI endpoint that generates text.
 
     :param api: factory for the API adapter; called once per request.
@@ -202,17 +202,17 @@ def _listed(names: Iterable[str]) -> bytes:
     return (text if len(text) <= MOST_NAMED else f"{text[: MOST_NAMED - 3].rpartition(', ')[0]}, ...").encode()
 
 
-async def write_chat(answer: Answer, request: Request, sender: Sender) -> None:
+async def write_chat(answer: ResponseStream, request: Request, sender: Sender) -> None:
     """Send a response in the ``/v1/chat/completions`` format."""
     await _send_openai(answer, request, sender, of_chat, chat=True)
 
 
-async def write_completion(answer: Answer, request: Request, sender: Sender) -> None:
+async def write_completion(answer: ResponseStream, request: Request, sender: Sender) -> None:
     """Send a response in the ``/v1/completions`` format."""
     await _send_openai(answer, request, sender, of_completion, chat=False)
 
 
-async def _send_openai(answer: Answer, request: Request, sender: Sender, likely: Likely, *, chat: bool) -> None:
+async def _send_openai(answer: ResponseStream, request: Request, sender: Sender, likely: Likely, *, chat: bool) -> None:
     form = Form(answer.target.name, chat, request.include_usage)
     writer = Chunks(answer, form, None if request.logprobs is None else likely)
     writer.thinks = chat and request.thoughts != "inline"
@@ -225,7 +225,7 @@ class Chunks(Writer):
     :param likely: formats logprobs; None if they were not requested.
     """
 
-    def __init__(self, answer: Answer, form: Form, likely: Likely | None = None) -> None:
+    def __init__(self, answer: ResponseStream, form: Form, likely: Likely | None = None) -> None:
         self._answer, self._form, self._likely = answer, form, likely
         self._judged = 0
         """Number of tokens whose logprobs have been sent."""
@@ -263,7 +263,7 @@ class Chunks(Writer):
         return [*map(event, self._form.end(self._answer, calls, self._logprobs())), DONE]
 
 
-async def tell(answer: Answer, request: Request, sender: Sender, writer: Writer) -> None:
+async def tell(answer: ResponseStream, request: Request, sender: Sender, writer: Writer) -> None:
     """Send reasoning, text and tool calls, either as one document or as a stream."""
     await answer.begun()
     # If the API has no reasoning field, reasoning goes inline in the text, unless the output is constrained.
@@ -272,7 +272,7 @@ async def tell(answer: Answer, request: Request, sender: Sender, writer: Writer)
     opened = bool(prefix and prefix.text and ends_in_reasoning(answer.target.vocabulary.dialect.thought, prefix))
     placed = _ReasoningRouter(apart=writer.thinks, shown=shown, opened=opened)
     if not request.stream:
-        parts = placed([part async for item in answer if isinstance(item, Said) for part in item.parts])
+        parts = placed([part async for item in answer if isinstance(item, TextDelta) for part in item.parts])
         thought, text = ("".join(text for its, text in parts if its is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
         await sender.whole(writer.whole(text, answer.calls, thought))
         return
@@ -288,7 +288,7 @@ async def tell(answer: Answer, request: Request, sender: Sender, writer: Writer)
         # The keep-alive timer follows what is sent: some APIs send nothing while a tool call is generated.
         with trio.move_on_after(QUIET_SECONDS) as quiet:
             async for item in answer:
-                parts = placed(item.parts) if isinstance(item, Said) else []
+                parts = placed(item.parts) if isinstance(item, TextDelta) else []
                 if out := [data for kind, text in parts if kind in ways for data in ways[kind](text)]:
                     break
         if out or quiet.cancelled_caught:
@@ -307,7 +307,7 @@ class _ReasoningRouter:
         self._shown = shown
         self._thinking = opened and not apart
 
-    def __call__(self, parts: Iterable[Part]) -> list[tuple[Kind, str]]:
+    def __call__(self, parts: Iterable[OutputPart]) -> list[tuple[Kind, str]]:
         found = []
         for kind, run in groupby(parts, lambda part: part.kind):
             texts, thinks = [part.text for part in run], kind is Kind.THOUGHT and not self._apart
@@ -321,7 +321,7 @@ class _ReasoningRouter:
         return found
 
 
-async def unhurried(answer: Answer, seconds: float = QUIET_SECONDS) -> AsyncIterator[Item | None]:
+async def unhurried(answer: ResponseStream, seconds: float = QUIET_SECONDS) -> AsyncIterator[Item | None]:
     """Yield a response's events, and None after every ``seconds`` without one."""
     while True:
         with trio.move_on_after(seconds) as quiet:

@@ -14,7 +14,7 @@ from reference_nodes.http._openai_responses import WAITING, event
 from reference_nodes.http.api import Translated
 from reference_nodes.http.fields import agreed, checked
 from reference_nodes.http.translation import Translation
-from reference_nodes.text._response import Answer, Said
+from reference_nodes.text._response import ResponseStream, TextDelta
 from reference_nodes.text.request import Infill, Request
 
 DEFAULT_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}
@@ -53,13 +53,13 @@ class Completion(Translated):
         fields.accept("samplers", [])
         body.defaults.update(DEFAULT_SAMPLING)
 
-    async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
+    async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         await answer.begun()
         if request.stream:
             await sender.begin_events()
         text, sent, end = "", 0, None
         async for item in unhurried(answer):
-            more = item.text if isinstance(item, Said) and not self._warms else ""
+            more = item.text if isinstance(item, TextDelta) and not self._warms else ""
             text += more
             end = self._end(text, sent, late=0 < self._seconds < answer.done.last - answer.done.first)
             # Hold back trailing whitespace: it may be the indentation of a line that ends the completion.
@@ -101,7 +101,7 @@ class Infilling(Completion):
         return replace(super().read(document), infill=self._infill)
 
 
-def _last(answer: Answer, text: str, limited: bool) -> dict[str, Any]:
+def _last(answer: ResponseStream, text: str, limited: bool) -> dict[str, Any]:
     usage = answer.usage()
     why = "limit" if limited or answer.finish == "length" else "eos" if answer.stop is None else "word"
     return {

@@ -26,7 +26,7 @@ from reference_nodes.trust import load_cluster
 VALID_SECONDS = 600.0
 
 
-class Inviting:
+class JoinTokenEndpoint:
     """Streams the join ``command`` for the other machine with its ``expires`` time, then ``joined`` or ``error``.
 
     The token becomes invalid as soon as the client disconnects.

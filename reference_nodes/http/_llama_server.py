@@ -13,7 +13,7 @@ from starlette.routing import Route
 from dsdpmodels.files.tokens import TooLong
 from reference_nodes.http._asgi import ClientGone, read_body
 from reference_nodes.http._errors import invalid
-from reference_nodes.http._generation import Answering
+from reference_nodes.http._generation import GenerationEndpoint
 from reference_nodes.http._infill import DEFAULT_SAMPLING, Completion, Infilling
 from reference_nodes.http._listing import describe_model
 from reference_nodes.http.fields import Fields, read_json
@@ -31,8 +31,8 @@ MAX_TOKENS = 1 << 17
 def llama_server_routes(service: Service) -> list[Route]:
     """Return the routes for ``/completion``, ``/infill``, ``/tokenize``, ``/detokenize`` and ``/props``."""
     return [
-        Route("/completion", Answering(service, Completion), methods=["POST"]),
-        Route("/infill", Answering(service, Infilling), methods=["POST"]),
+        Route("/completion", GenerationEndpoint(service, Completion), methods=["POST"]),
+        Route("/infill", GenerationEndpoint(service, Infilling), methods=["POST"]),
         Route("/tokenize", partial(_use_tokenizer, service, _tokenize), methods=["POST"]),
         Route("/detokenize", partial(_use_tokenizer, service, _detokenize), methods=["POST"]),
         Route("/props", partial(_props, service)),

@@ -68,7 +68,7 @@ class Fetch:
         yield {"model": self.name}
 
 
-class Fetching:
+class DownloadEndpoint:
     """Endpoint that downloads the model ``{"name": ...}`` and streams the progress.
 
     Events: ``said`` (a status message), ``stage`` with ``done`` and ``total``, and finally ``model`` or ``error``. The

@@ -9,7 +9,7 @@ from typing import Any
 
 from reference_nodes.http._asgi import compact
 from reference_nodes.http.tools import Call
-from reference_nodes.text._response import Answer
+from reference_nodes.text._response import ResponseStream
 
 Logprobs = dict[str, Any] | None
 """Logprobs of the tokens in one document; None if not requested."""
@@ -42,7 +42,12 @@ class Form:
         """Number of tool calls started in the stream."""
 
     def whole(
-        self, text: str, answer: Answer, calls: Sequence[Call] = (), logprobs: Logprobs = None, thought: str = ""
+        self,
+        text: str,
+        answer: ResponseStream,
+        calls: Sequence[Call] = (),
+        logprobs: Logprobs = None,
+        thought: str = "",
     ) -> dict[str, Any]:
         """Return the non-streaming response. ``calls`` and ``thought`` are a chat's tool calls and reasoning."""
         said: dict[str, Any] = {"text": text}
@@ -80,7 +85,9 @@ class Form:
             {"delta": {"tool_calls": [{"index": self._told - 1, "function": {"arguments": text}}]}}, None
         )
 
-    def end(self, answer: Answer, calls: Sequence[Call] = (), logprobs: Logprobs = None) -> Iterator[dict[str, Any]]:
+    def end(
+        self, answer: ResponseStream, calls: Sequence[Call] = (), logprobs: Logprobs = None
+    ) -> Iterator[dict[str, Any]]:
         """Yield the final chunks: tool calls not yet sent, the finish reason, timings and usage."""
         yield from map(self.call, calls[self._told :])
         yield {
@@ -97,7 +104,7 @@ class Form:
         return {**self._head, "object": kind, "choices": [choice], **usage}
 
 
-def _finish(answer: Answer, calls: Sequence[Call]) -> str | None:
+def _finish(answer: ResponseStream, calls: Sequence[Call]) -> str | None:
     return "tool_calls" if calls and answer.finish == "stop" else answer.finish
 
 

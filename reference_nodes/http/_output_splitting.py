@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from reference_nodes.http.tools import Call, CallReader
-from reference_nodes.text._reasoning import ThoughtReader
+from reference_nodes.text._reasoning import ReasoningParser
 
 
 @dataclass(frozen=True, slots=True)
-class Sorter:
+class OutputSplitter:
     """Incremental splitter that chains an optional reasoning parser and an optional tool call parser."""
 
-    thoughts: ThoughtReader | None
+    thoughts: ReasoningParser | None
     """Separates a leading reasoning block from the text."""
     words: CallReader | None
     """Extracts tool calls from the remaining text."""

@@ -26,7 +26,7 @@ from reference_nodes.http.static import page_version
 from reference_nodes.http.view import cluster_view
 from reference_nodes.running import Node
 from reference_nodes.status import status_document
-from reference_nodes.text._response import Answer, Said
+from reference_nodes.text._response import ResponseStream, TextDelta
 from reference_nodes.text._wait_status import waiting_text
 from reference_nodes.text.request import Request
 
@@ -36,10 +36,10 @@ ASK_SECONDS = 3.0
 """Seconds to wait for a remote leader's status."""
 
 
-async def write_pieces(answer: Answer, request: Request, sender: Sender) -> None:
+async def write_pieces(answer: ResponseStream, request: Request, sender: Sender) -> None:
     """Stream a response as pairs of text and its drafter's short id (null: the target).
 
-    For applications with their own UI. The built-in web UI uses :class:`~reference_nodes.http.chat.Heard`.
+    For applications with their own UI. The built-in web UI uses :class:`~reference_nodes.http.chat.ResponseBuffer`.
     """
     await sender.begin_events()
     async for item in unhurried(answer, LOOK_SECONDS):
@@ -47,7 +47,7 @@ async def write_pieces(answer: Answer, request: Request, sender: Sender) -> None
             case None:
                 news = answer.session.waiting
                 await sender.more(WAITING if news is None else event({"waiting": waiting_text(news)}))
-            case Said(pieces) if pieces:
+            case TextDelta(pieces) if pieces:
                 await sender.more(event({"pieces": named(pieces, answer), "tokens": answer.tokens}))
             case Interrupted(reason):
                 await sender.more(event({"interrupted": reason}))
@@ -56,7 +56,7 @@ async def write_pieces(answer: Answer, request: Request, sender: Sender) -> None
     await sender.end(event({"done": figures(answer)}))
 
 
-class Watching:
+class PollingEndpoint:
     """An endpoint that polls ``view`` and sends its result whenever it changes."""
 
     def __init__(self, view: Callable[[], Awaitable[dict[str, Any]]]) -> None:
@@ -78,7 +78,7 @@ class Watching:
             await trio.sleep(LOOK_SECONDS)
 
 
-class Looking:
+class StatusEndpoint:
     """The cluster status endpoint. ``guests`` returns the guest list, which is only sent with the admin key."""
 
     def __init__(self, service: Service, guests: Callable[[], list[dict[str, Any]]] | None = None) -> None:
@@ -90,7 +90,7 @@ class Looking:
         with suppress(ApiError):
             self._service.access.check_change(headers)
             owner = True
-        await Watching(lambda: self._view(owner))(scope, receive, send)
+        await PollingEndpoint(lambda: self._view(owner))(scope, receive, send)
 
     async def _view(self, owner: bool) -> dict[str, Any]:
         node = self._service.node

@@ -11,10 +11,10 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.http._openai_responses import event
 from reference_nodes.http.tools import Call
 from reference_nodes.http.translation import Translation
-from reference_nodes.text._response import Answer
+from reference_nodes.text._response import ResponseStream
 from reference_nodes.text.request import Request
 
-Write = Callable[[Answer, Request, Sender], Awaitable[None]]
+Write = Callable[[ResponseStream, Request, Sender], Awaitable[None]]
 
 
 class Api(ABC):
@@ -31,7 +31,7 @@ class Api(ABC):
         """Parse the request body. Raises :class:`ApiError`, with field names as the client wrote them."""
 
     @abstractmethod
-    async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
+    async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         """Send the response."""
 
     def named(self, error: ApiError) -> ApiError:
@@ -55,7 +55,7 @@ class Api(ABC):
         return event(self.refusal(error))
 
 
-class Plain(Api):
+class FunctionApi(Api):
     """Adapter built from a parse function and a write function, for OpenAI's chat and text completions."""
 
     def __init__(
@@ -67,7 +67,7 @@ class Plain(Api):
     def read(self, document: object) -> Request:
         return self._read(document)
 
-    async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
+    async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         await self._write(answer, request, sender)
 
 

@@ -22,21 +22,21 @@ from reference_nodes.http._asgi import answer_to
 from reference_nodes.http._cors import AllowedOriginsMiddleware
 from reference_nodes.http._embeddings import embedding_routes
 from reference_nodes.http._errors import ApiError, not_asked
-from reference_nodes.http._generation import Answering, write_chat, write_completion
+from reference_nodes.http._generation import GenerationEndpoint, write_chat, write_completion
 from reference_nodes.http._ignored_header import IgnoredFieldsMiddleware
-from reference_nodes.http._join_tokens import Inviting
+from reference_nodes.http._join_tokens import JoinTokenEndpoint
 from reference_nodes.http._listing import ListedModel, all_models, describe_model
 from reference_nodes.http._llama_server import llama_server_routes
-from reference_nodes.http._model_download import Fetching
+from reference_nodes.http._model_download import DownloadEndpoint
 from reference_nodes.http._model_selection import list_models, wish_model
-from reference_nodes.http._status_stream import Looking
+from reference_nodes.http._status_stream import StatusEndpoint
 from reference_nodes.http.access import origin_not_allowed
-from reference_nodes.http.api import Api, Plain
+from reference_nodes.http.api import Api, FunctionApi
 from reference_nodes.http.chat import chat_routes
-from reference_nodes.http.guests import Reception
+from reference_nodes.http.guests import GuestManager
 from reference_nodes.http.health import Health
-from reference_nodes.http.messages import Counted, Counting, Messages
-from reference_nodes.http.ollama import Ollama, OllamaAnswering, OllamaPrompt, model_routes
+from reference_nodes.http.messages import Counted, CountTokensEndpoint, Messages
+from reference_nodes.http.ollama import Ollama, OllamaEndpoint, OllamaPrompt, model_routes
 from reference_nodes.http.requests import read_chat, read_completion
 from reference_nodes.http.responses import Responses
 from reference_nodes.http.service import Service
@@ -47,35 +47,35 @@ BARE = ("/chat/completions", "/completions", "/responses", "/embeddings", "/mode
 """Paths that clients request when their base URL lacks the ``/v1`` suffix."""
 TWICE = re.compile("/v1(?=/(v1|api)/)")
 """Matches a redundant ``/v1``, from clients that append the full path to a base URL that already has it."""
-CHAT = partial(Plain, partial(read_chat, logprobs=True), write_chat, True, takes_images=True)
-COMPLETION = partial(Plain, partial(read_completion, logprobs=True), write_completion, True)
+CHAT = partial(FunctionApi, partial(read_chat, logprobs=True), write_chat, True, takes_images=True)
+COMPLETION = partial(FunctionApi, partial(read_completion, logprobs=True), write_completion, True)
 FORMS: dict[str, Callable[[], Api]] = {"/v1/messages": Messages, "/api/": Ollama}
 """Path prefixes whose error format differs from OpenAI's."""
 
 
-def make_app(service: Service, guests: Reception | None = None) -> Starlette:
+def make_app(service: Service, guests: GuestManager | None = None) -> Starlette:
     """Build the ASGI application. If ``guests`` is None, no guests can be invited."""
     app = Starlette(
         routes=[
-            Route("/v1/chat/completions", Answering(service, CHAT), methods=["POST"]),
-            Route("/v1/completions", Answering(service, COMPLETION), methods=["POST"]),
+            Route("/v1/chat/completions", GenerationEndpoint(service, CHAT), methods=["POST"]),
+            Route("/v1/completions", GenerationEndpoint(service, COMPLETION), methods=["POST"]),
             *llama_server_routes(service),
-            Route("/v1/responses", Answering(service, Responses), methods=["POST"]),
-            Route("/v1/messages", Answering(service, Messages), methods=["POST"]),
-            Route("/v1/messages/count_tokens", Counting(service, Counted), methods=["POST"]),
-            Route("/api/chat", OllamaAnswering(service, Ollama), methods=["POST"]),
-            Route("/api/generate", OllamaAnswering(service, OllamaPrompt), methods=["POST"]),
+            Route("/v1/responses", GenerationEndpoint(service, Responses), methods=["POST"]),
+            Route("/v1/messages", GenerationEndpoint(service, Messages), methods=["POST"]),
+            Route("/v1/messages/count_tokens", CountTokensEndpoint(service, Counted), methods=["POST"]),
+            Route("/api/chat", OllamaEndpoint(service, Ollama), methods=["POST"]),
+            Route("/api/generate", OllamaEndpoint(service, OllamaPrompt), methods=["POST"]),
             *embedding_routes(service),
             *model_routes(service),
             Route("/v1/models", _models),
             Route("/v1/models/{name:path}", _model),
             *chat_routes(service),
             Route("/dsdp/models", list_models, methods=["GET"]),
-            Route("/dsdp/models", Fetching(service), methods=["POST"]),
+            Route("/dsdp/models", DownloadEndpoint(service), methods=["POST"]),
             Route("/dsdp/wish", wish_model, methods=["POST"]),
-            Route("/dsdp/cluster", Looking(service, guests.listed if guests else None), methods=["GET"]),
+            Route("/dsdp/cluster", StatusEndpoint(service, guests.listed if guests else None), methods=["GET"]),
             *(guests.routes if guests else ()),
-            Route("/dsdp/tokens", Inviting(service), methods=["POST"]),
+            Route("/dsdp/tokens", JoinTokenEndpoint(service), methods=["POST"]),
             Route("/health", Health(service), methods=["GET"]),
             *page_routes(),
             Route("/metrics", _metrics),

@@ -1,7 +1,8 @@
 """Parse logprobs requests and format logprobs for OpenAI's chat and text completion endpoints.
 
-The protocol carries a logprob as an integer ``cost``: -log2 of the probability, in 1/``UNITS`` of a bit. A ``Judged``
-is a generated token as (character offset, token id, its cost and those of the ``likeliest`` tokens at that position).
+The protocol carries a logprob as an integer ``cost``: -log2 of the probability, in 1/``UNITS`` of a bit. A
+``ScoredToken`` is a generated token as (character offset, token id, its cost and those of the ``likeliest`` tokens at
+that position).
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from dsdproto.registry import MAX_LIKELIEST
 from dsdproto.wire.logprobs import UNITS
 from reference_nodes.http._errors import invalid
 from reference_nodes.http.fields import Fields
-from reference_nodes.text._session_stream import Judged
+from reference_nodes.text._session_stream import ScoredToken
 from reference_nodes.text.vocabulary import Vocabulary
 
 DIGITS = 4
@@ -41,7 +42,7 @@ def read_logprobs(fields: Fields, chat: bool) -> int | None:
     return count
 
 
-def of_chat(found: Sequence[Judged], vocabulary: Vocabulary) -> dict[str, Any]:
+def of_chat(found: Sequence[ScoredToken], vocabulary: Vocabulary) -> dict[str, Any]:
     """Return the ``logprobs`` field of a ``/v1/chat/completions`` choice."""
 
     def entry(token: int, cost: int) -> dict[str, Any]:
@@ -55,7 +56,7 @@ def of_chat(found: Sequence[Judged], vocabulary: Vocabulary) -> dict[str, Any]:
     return {"content": content, "refusal": None}
 
 
-def of_completion(found: Sequence[Judged], vocabulary: Vocabulary) -> dict[str, Any]:
+def of_completion(found: Sequence[ScoredToken], vocabulary: Vocabulary) -> dict[str, Any]:
     """Return the ``logprobs`` field of a ``/v1/completions`` choice. The top logprobs include the sampled token."""
 
     def spelled(token: int) -> str:

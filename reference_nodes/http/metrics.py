@@ -18,7 +18,7 @@ from dsdproto.policy._bounds import forget_departed
 from reference_nodes.http.view import short
 from reference_nodes.running import Node
 from reference_nodes.status import status_document
-from reference_nodes.text._response import Answer
+from reference_nodes.text._response import ResponseStream
 from reference_nodes.text.catalogue import announced_targets
 
 SECONDS = (0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0, 300.0)
@@ -84,7 +84,7 @@ class Metrics:
             for metric in self._by_model:
                 metric.remove_by_labels({"model_name": name})
 
-    def ended(self, answer: Answer) -> None:
+    def ended(self, answer: ResponseStream) -> None:
         """Record a response that has finished or whose client has disconnected."""
         model, prompt = answer.target.name, len(answer.session.contract.prompt)
         self._use_label(model)

@@ -45,7 +45,7 @@ IDLE_SECONDS = 75.0
 FULL = b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
 
 
-class Patient:
+class SendTimeoutStream:
     """A stream wrapper with a send timeout: sending fails if the client stops reading."""
 
     def __init__(self, stream: trio.abc.HalfCloseableStream) -> None:
@@ -127,7 +127,7 @@ class Connections:
         self._evictable[slot] = None
         try:
             with slot.scope:
-                await Connection(partial(self._serve, slot), Patient(stream), IDLE_SECONDS, begun).run()
+                await Connection(partial(self._serve, slot), SendTimeoutStream(stream), IDLE_SECONDS, begun).run()
             if slot.scope.cancelled_caught and not slot.used:
                 with trio.move_on_after(1.0), suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                     await stream.send_all(FULL)

@@ -15,7 +15,7 @@ from reference_nodes.config import ConfigError
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.access import Access
 from reference_nodes.http.app import make_app
-from reference_nodes.http.guests import Reception
+from reference_nodes.http.guests import GuestManager
 from reference_nodes.http.metrics import Metrics
 from reference_nodes.http.options import EVERYWHERE, LOOPBACK, HttpOptions, usual_addresses
 from reference_nodes.http.server import open_listeners, serve_app
@@ -35,7 +35,7 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
     await catalogue.name(dict.fromkeys(name for name in (config.target, config.draft_for) if name is not None))
     access = Access(options.api_key, options.page_key, options.allowed_origins)
     service = Service(node, options, access, catalogue, Metrics(node))
-    guests = None if node.identity is None else Reception(service)
+    guests = None if node.identity is None else GuestManager(service)
     listeners = await open_listeners(options.host, options.port)
     port = listeners[0].socket.getsockname()[1]
     address = _address(options.host, port)

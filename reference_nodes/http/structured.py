@@ -1,6 +1,6 @@
 """Parse structured output constraints under their OpenAI, vLLM, llama.cpp, SGLang and TGI field names. No I/O.
 
-The result is a ``Shape``: a grammar for constrained decoding, with the name of the field that it came from.
+The result is a ``OutputGrammar``: a grammar for constrained decoding, with the name of the field that it came from.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from reference_nodes.http._tracking import unwrap
 from reference_nodes.http.fields import Fields, checked
 from reference_nodes.text._gbnf import GbnfError
 from reference_nodes.text._lark import as_lark
-from reference_nodes.text._structured_output import Shape, choice_shape, json_shape, regex_shape
+from reference_nodes.text._structured_output import OutputGrammar, choice_shape, json_shape, regex_shape
 
 FORMATS = ("text", "json_object", "json_schema", "regex", "grammar")
 TEXTS = {"regex": "regex", "guided_regex": "regex", "grammar": "grammar", "grammar_string": "grammar",
@@ -26,7 +26,7 @@ STYLE = ("disable_any_whitespace", "disable_additional_properties", "whitespace_
 """vLLM's JSON formatting options, which are reported as ignored."""
 
 
-def read_shape(fields: Fields) -> Shape | None:
+def read_shape(fields: Fields) -> OutputGrammar | None:
     """Consume all structured output fields and return the constraint; at most one may be set. Raises ApiError."""
     found = [_format(fields), _structured(fields)]
     for name in ("json_schema", "guided_json"):
@@ -40,7 +40,7 @@ def read_shape(fields: Fields) -> Shape | None:
     return asked[0] if asked else None
 
 
-def _format(fields: Fields) -> Shape | None:
+def _format(fields: Fields) -> OutputGrammar | None:
     if not fields.has("response_format"):
         return None
     form = Fields(fields.raw("response_format"), "response_format")
@@ -60,7 +60,7 @@ def _format(fields: Fields) -> Shape | None:
     return json_shape(schema, named.name("schema"), lenient=strict is False)
 
 
-def _structured(fields: Fields) -> Shape | None:
+def _structured(fields: Fields) -> OutputGrammar | None:
     """Parse vLLM's ``structured_outputs`` field."""
     if not fields.has("structured_outputs"):
         return None
@@ -80,7 +80,7 @@ def _structured(fields: Fields) -> Shape | None:
     return asked[0] if asked else None
 
 
-def _schema(value: object, name: str) -> Shape | None:
+def _schema(value: object, name: str) -> OutputGrammar | None:
     """Parse a JSON schema, given as a value or as JSON text."""
     value = unwrap(value)
     if isinstance(value, str):
@@ -91,18 +91,18 @@ def _schema(value: object, name: str) -> Shape | None:
     return None if value is None else json_shape(value if isinstance(value, bool) else checked(value, dict, name), name)
 
 
-def _choice(value: object, name: str) -> Shape | None:
+def _choice(value: object, name: str) -> OutputGrammar | None:
     words = [checked(word, str, name) for word in checked(value, list, name)] if value else []
     return choice_shape(words, name) if words else None
 
 
-def _text(value: object, name: str, kind: str) -> Shape | None:
+def _text(value: object, name: str, kind: str) -> OutputGrammar | None:
     text = checked(value, str, name) if value is not None else ""
     if not text:
         return None
     if len(text) > MAX_GRAMMAR:
         raise invalid(name, f"has {len(text)} characters; at most {MAX_GRAMMAR} are allowed.")
     try:
-        return regex_shape(text, name) if kind == "regex" else Shape(GrammarKind.LARK, as_lark(text), name)
+        return regex_shape(text, name) if kind == "regex" else OutputGrammar(GrammarKind.LARK, as_lark(text), name)
     except GbnfError as error:
         raise invalid(name, f"cannot be parsed as GBNF: {error}.") from error

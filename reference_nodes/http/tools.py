@@ -13,7 +13,7 @@ from reference_nodes.http._unsupported import skip_tool
 from reference_nodes.http.fields import Fields
 from reference_nodes.text._nesting import deeper_than
 from reference_nodes.text._reasoning import thought_and_text
-from reference_nodes.text._tool_grammars import Wanted
+from reference_nodes.text._tool_grammars import ToolSettings
 from reference_nodes.text.parsing import CALLS, THINK, THOUGHTS, TOOL_NAME, Calls, Reader
 from reference_nodes.text.parsing import Call as Call
 from reference_nodes.text.request import Tool
@@ -26,21 +26,21 @@ DEEP = 64
 # ---------------------------------------------------------------- in a request
 
 
-def read_tools(fields: Fields) -> tuple[tuple[Tool, ...], Wanted]:
+def read_tools(fields: Fields) -> tuple[tuple[Tool, ...], ToolSettings]:
     """Return ``tools`` in chat template format, and the parsed ``tool_choice``. Raises :class:`ApiError`."""
     given, strict, eager = fields.take("tools", list) or [], set[str](), set[str]()
     read = (_tool(Fields(item, f"tools[{number}]"), strict, eager) for number, item in enumerate(given))
     tools, choice = tuple(tool for tool in read if tool), fields.raw("tool_choice")
     if choice == "none":
-        return (), Wanted()
+        return (), ToolSettings()
     if choice in (None, "auto"):
-        return tools, Wanted(strict=frozenset(strict), eager=frozenset(eager))
+        return tools, ToolSettings(strict=frozenset(strict), eager=frozenset(eager))
     only = None if choice in ("required", "any") else _named(choice)
     names = [tool["function"]["name"] for tool in tools]
     if not names or only not in (None, *names):
         what = "a call" if only is None else f"a call of {only!r}"
         raise invalid("tool_choice", f"requires {what}; `tools` has {', '.join(map(repr, names)) or 'none'}.")
-    return tools, Wanted(True, only, frozenset(strict))
+    return tools, ToolSettings(True, only, frozenset(strict))
 
 
 def _named(choice: object) -> str:

@@ -33,7 +33,7 @@ ANY = ("0.0.0.0", "::")
 
 
 @dataclass(frozen=True, slots=True)
-class Places:
+class ListenAddresses:
     """The addresses and interfaces that a node should currently use."""
 
     hosts: tuple[str, ...]
@@ -55,7 +55,7 @@ class Places:
 
 
 @dataclass(slots=True)
-class Heard:
+class DiscoveredNodes:
     """Merges the multicast DNS browsers of several interfaces. A node found on two networks has both addresses."""
 
     tell: Callable[[Event], None]
@@ -112,15 +112,15 @@ class Presence:
     """
 
     def __init__(
-        self, peers: Peers, look: Callable[[], Places], description: Description, label: str, port: int = 0
+        self, peers: Peers, look: Callable[[], ListenAddresses], description: Description, label: str, port: int = 0
     ) -> None:
         self._requested_port = port
-        self.places = Places((), ())
+        self.places = ListenAddresses((), ())
         self.port: int | None = None
         self._peers, self._look, self._description, self._label = peers, look, description, label
         self._listening: dict[str, trio.CancelScope] = {}
         self._voices: dict[Interface, _Announcer] = {}
-        self._heard = Heard(peers.discovered)
+        self._heard = DiscoveredNodes(peers.discovered)
         self._nursery: trio.Nursery
         self._said: set[str] = set()
 
@@ -181,7 +181,7 @@ class Presence:
             places = self.places
             said.append(f"the addresses of this machine cannot be read: {error}")
         except NodeError as error:
-            places = Places((), ())
+            places = ListenAddresses((), ())
             said.append(str(error))
         gone, come = set(self.places.hosts) - set(places.hosts), set(places.hosts) - set(self.places.hosts)
         if gone or come:

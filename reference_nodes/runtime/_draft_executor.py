@@ -24,7 +24,7 @@ from dsdproto.sampling.grammar import GrammarEngine
 from dsdproto.wire.messages import Contract
 from reference_nodes.runtime._draft_constraints import Followers
 from reference_nodes.runtime._execution import Samplers, run_batch, update_cache
-from reference_nodes.runtime._history_bias import MAX_MATCH_TOKENS, ContextLookup, Recall
+from reference_nodes.runtime._history_bias import MAX_MATCH_TOKENS, ContextLookup, HistoryBias
 
 
 class DraftExecutor:
@@ -46,7 +46,7 @@ class DraftExecutor:
         self.inline = inline
         self._samplers = Samplers(backend)
         self._followers = Followers(backend.vocab_size, grammars)
-        self._recalls: dict[Hashable, Recall] = {}
+        self._recalls: dict[Hashable, HistoryBias] = {}
         self._skips_context = skips_context
         self._lookups: dict[Hashable, ContextLookup] = {}
 
@@ -109,9 +109,9 @@ class DraftExecutor:
             self._lookups[item.session] = lookup
         return lookup
 
-    def _recall(self, item: ExpandItem) -> Recall:
+    def _recall(self, item: ExpandItem) -> HistoryBias:
         if item.session not in self._recalls:
-            self._recalls[item.session] = Recall(item.remembered, self.backend.vocab_size)
+            self._recalls[item.session] = HistoryBias(item.remembered, self.backend.vocab_size)
         return self._recalls[item.session]
 
 

@@ -26,7 +26,7 @@ MATCH_SCORE = 10.0
 """Logit per matched token, as in :mod:`dsdpmodels.ngram`."""
 
 
-class Recall:
+class HistoryBias:
     """The cached responses for one session. ``answers`` holds their tokens; ``size`` is the vocabulary size."""
 
     def __init__(self, answers: Sequence[Sequence[int]], size: int) -> None:
@@ -87,7 +87,7 @@ class Recall:
         return self._text[places + 1], lengths
 
 
-class ContextLookup(Recall):
+class ContextLookup(HistoryBias):
     """N-gram lookup in the positions of ``prefix`` that a draft model has ``skipped``."""
 
     def __init__(self, prefix: Sequence[int], skipped: range, size: int) -> None:

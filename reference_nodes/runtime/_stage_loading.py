@@ -17,7 +17,7 @@ from dsdpmodels.files._weights_guard import WeightsGuard
 from dsdpmodels.files.models_store import ModelFiles, locate_some
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.loading import layers_of, load_head, load_stage
-from dsdpmodels.parts import Held, TakesHelp
+from dsdpmodels.parts import StageInfo, TakesHelp
 from dsdproto.registry import Role
 from dsdproto.roles.layout import Layout
 from dsdproto.roles.stage import Stage, said
@@ -115,7 +115,7 @@ def assistant_of(target: LoadedTarget) -> Assistant:
     return Assistant(Stage((replace(offer, name=target.offer.name),)))
 
 
-def _stage_offer(files: ModelFiles, held: Held, named: bool = True) -> ModelOffer:
+def _stage_offer(files: ModelFiles, held: StageInfo, named: bool = True) -> ModelOffer:
     size, digest = vocabulary_of(files)
     return ModelOffer(
         role=int(Role.STAGE),

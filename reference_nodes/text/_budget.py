@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from reference_nodes.text._output_decoder import Pieces
+from reference_nodes.text._output_decoder import OutputDecoder
 from reference_nodes.text._reasoning import LAST
 from reference_nodes.text.constraint import binds_calls
 from reference_nodes.text.parsing import Reader
@@ -24,7 +24,7 @@ class ReasoningBudget:
         self._request = request
         self._vocabulary = vocabulary
         self._reader = reader
-        self._pieces = Pieces(vocabulary.stream(begin=False), (), reader, vocabulary.specials)
+        self._pieces = OutputDecoder(vocabulary.stream(begin=False), (), reader, vocabulary.specials)
         self._num_used = 0
         self.tokens: list[int] = []
         """The response so far."""

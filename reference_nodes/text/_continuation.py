@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from dsdpmodels.files._chat.segments import Content, Markup, Output, Segment
 from reference_nodes.text._reasoning import LAST, is_thinking
-from reference_nodes.text.parsing import THINK, ThoughtForm
+from reference_nodes.text.parsing import THINK, ReasoningFormat
 from reference_nodes.text.request import Message, ResponsePrefix
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -46,7 +46,7 @@ def continue_prompt(vocabulary: Vocabulary, prompt: Sequence[int], prefix: Respo
     return vocabulary.extend(prompt, segments, most)
 
 
-def ends_in_reasoning(form: ThoughtForm | None, prefix: ResponsePrefix) -> bool:
+def ends_in_reasoning(form: ReasoningFormat | None, prefix: ResponsePrefix) -> bool:
     """Return whether the model continues the reasoning of a partial response, and not its text."""
     if form is None:
         return False
@@ -54,12 +54,12 @@ def ends_in_reasoning(form: ThoughtForm | None, prefix: ResponsePrefix) -> bool:
     return not (block["end"] if block else prefix.text)
 
 
-def _inline_block(form: ThoughtForm, prefix: ResponsePrefix) -> re.Match[str] | None:
+def _inline_block(form: ReasoningFormat, prefix: ResponsePrefix) -> re.Match[str] | None:
     """Clients get inline reasoning in ``<think>`` tags, whatever the model's own are."""
     return None if prefix.reasoning else _match_block(form, prefix.text) or _match_block(THINK, prefix.text)
 
 
-def _match_block(form: ThoughtForm, text: str) -> re.Match[str] | None:
+def _match_block(form: ReasoningFormat, text: str) -> re.Match[str] | None:
     begin = re.escape(form.begin.rstrip())
     end = re.escape(form.end.strip() + form.opener + form.text_header)
     return re.match(rf"(?P<begin>\s*{begin})(?P<reasoning>.*?)(?P<end>{end}|\Z)(?P<text>.*)", text, re.DOTALL)
@@ -69,7 +69,7 @@ def _segments(block: re.Match[str]) -> tuple[Segment, ...]:
     return Markup(block["begin"]), Content(block["reasoning"]), Markup(block["end"]), Content(block["text"])
 
 
-def _without_block(vocabulary: Vocabulary, form: ThoughtForm, prompt: Sequence[int]) -> Sequence[int]:
+def _without_block(vocabulary: Vocabulary, form: ReasoningFormat, prompt: Sequence[int]) -> Sequence[int]:
     """Remove the open or empty reasoning block with which a template ends the prompt."""
     if is_thinking(vocabulary, prompt) is False:
         return prompt

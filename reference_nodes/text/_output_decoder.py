@@ -17,7 +17,7 @@ Piece = tuple[str, int]
 """Text, and the number of the drafter that proposed it; 0 is the target."""
 
 
-class Part(NamedTuple):
+class OutputPart(NamedTuple):
     """A piece of reasoning, text or a tool call."""
 
     kind: Kind
@@ -26,7 +26,7 @@ class Part(NamedTuple):
     """For reasoning or text: the number of the drafter that proposed it; 0 is the target."""
 
 
-def pieces_of(parts: Iterable[Part], kind: Kind = Kind.TEXT) -> list[Piece]:
+def pieces_of(parts: Iterable[OutputPart], kind: Kind = Kind.TEXT) -> list[Piece]:
     """Return the parts of one kind as (text, origin) pairs."""
     return [(part.text, part.origin) for part in parts if part.kind is kind]
 
@@ -62,7 +62,7 @@ class _Chunk:
     """Indices in the response of the chunk's tokens; empty once they have been counted."""
 
 
-class Pieces:
+class OutputDecoder:
     """Converts committed tokens to parts, and returns each part as soon as it is final.
 
     :param stops: non-empty strings that end the text and are not part of it.
@@ -113,9 +113,9 @@ class Pieces:
         """Like :meth:`end`, but return only the text."""
         return pieces_of(self.end())
 
-    def sort(self, tokens: Sequence[int], origins: Sequence[int] = b"") -> list[Part]:
+    def sort(self, tokens: Sequence[int], origins: Sequence[int] = b"") -> list[OutputPart]:
         """Add tokens and return the parts that are now final. ``origins`` has their drafter numbers, if known."""
-        out: list[Part] = []
+        out: list[OutputPart] = []
         # One token at a time, so that where the text ends does not depend on block boundaries.
         for token, origin in zip(tokens, origins or bytes(len(tokens))):
             if self.stopped:
@@ -130,7 +130,7 @@ class Pieces:
                 out += self._feed(special, origin, special)
         return out
 
-    def end(self, cut: bool = False) -> list[Part]:
+    def end(self, cut: bool = False) -> list[OutputPart]:
         """End the stream, and return the parts that were held back. ``cut``: the token limit was reached."""
         if self.stopped:
             return []
@@ -138,7 +138,7 @@ class Pieces:
         out += self._sorted(self._reader.finish(cut) if self._reader else ())
         return out + self._release(self._cutter.finish())
 
-    def _feed(self, text: str, origin: int, special: str = "") -> list[Part]:
+    def _feed(self, text: str, origin: int, special: str = "") -> list[OutputPart]:
         if not text:
             return []
         spans = self._reader.push(text, bool(special)) if self._reader else [Span(Kind.TEXT, text, self._read)]
@@ -147,8 +147,8 @@ class Pieces:
         self._chunked = self.tokens
         return self._sorted(spans)
 
-    def _sorted(self, spans: Iterable[Span]) -> list[Part]:
-        out: list[Part] = []
+    def _sorted(self, spans: Iterable[Span]) -> list[OutputPart]:
+        out: list[OutputPart] = []
         for kind, text, at in spans:
             if kind is not Kind.TEXT:
                 out += self._release(self._cutter.finish())
@@ -156,12 +156,12 @@ class Pieces:
                 break
             if kind not in (Kind.TEXT, Kind.THOUGHT):
                 self.calls.add(kind, text)
-                out.append(Part(kind, text))
+                out.append(OutputPart(kind, text))
                 continue
             for piece, chunk in self._by_chunks(text, at):
                 if kind is Kind.THOUGHT:
                     self.thought_tokens, chunk.tokens = self.thought_tokens + len(chunk.tokens), range(0)
-                    out += [] if chunk.special else [Part(kind, piece, chunk.origin)]
+                    out += [] if chunk.special else [OutputPart(kind, piece, chunk.origin)]
                 elif chunk.special in self._stops:
                     self._waiting.append((piece, chunk))
                     out += self._release(self._cutter.push(piece))
@@ -175,7 +175,7 @@ class Pieces:
             yield piece, self._chunks[0]
             text, at = text[len(piece) :], at + len(piece)
 
-    def _release(self, text: str) -> list[Part]:
+    def _release(self, text: str) -> list[OutputPart]:
         """Split released text into parts, restoring the origin of each."""
         found, left = [], len(text)
         while left:
@@ -187,7 +187,7 @@ class Pieces:
                 self.places += [self._length] * len(chunk.tokens)
                 self.spoken += chunk.tokens
                 self._length, chunk.tokens = self._length + len(piece), range(0)
-                found.append(Part(Kind.TEXT, piece, chunk.origin))
+                found.append(OutputPart(Kind.TEXT, piece, chunk.origin))
         return found
 
 

@@ -39,7 +39,7 @@ def thought_and_text(spans: Iterable[Span]) -> tuple[str, str]:
     return thought, text
 
 
-class ThoughtReader:
+class ReasoningParser:
     """Splits streamed text into a leading ``<think>`` block and the rest, returning each as soon as it is unambiguous.
 
     :param begun: the text starts inside the block; otherwise the block is optional.
@@ -58,10 +58,10 @@ class ThoughtReader:
 
 
 class Afterwards:
-    """A detokenizer that drops a leading ``<think>`` block. For ``begun``, see :class:`ThoughtReader`."""
+    """A detokenizer that drops a leading ``<think>`` block. For ``begun``, see :class:`ReasoningParser`."""
 
     def __init__(self, stream: Stream, begun: bool) -> None:
-        self._stream, self._reader = stream, ThoughtReader(begun)
+        self._stream, self._reader = stream, ReasoningParser(begun)
 
     def push(self, ids: Sequence[int]) -> str:
         return self._reader.push(self._stream.push(ids))[1]

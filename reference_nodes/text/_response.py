@@ -1,6 +1,6 @@
 """Send a request to the cluster and stream the response as text, with token origins, finish reason and usage.
 
-Each `Said` event holds newly committed tokens and their text. A token's *origin* is the drafter that proposed it::
+Each `TextDelta` event holds newly committed tokens and their text. A token's *origin* is the drafter that proposed it::
 
     async with open_answer(node, target, request) as answer:
         async for item in answer:
@@ -35,8 +35,8 @@ from reference_nodes.text._prompt import fitted
 from reference_nodes.text._prompt import prompt_of as prompt_of
 from reference_nodes.text._reasoning import is_thinking
 from reference_nodes.text._session_stream import Item as Item
-from reference_nodes.text._session_stream import Reading
-from reference_nodes.text._session_stream import Said as Said
+from reference_nodes.text._session_stream import SessionStream
+from reference_nodes.text._session_stream import TextDelta as TextDelta
 from reference_nodes.text._thread_pools import in_lane, lane_for, size_of_request
 from reference_nodes.text._voters import gather_voters
 from reference_nodes.text.catalogue import Target
@@ -54,10 +54,11 @@ FIGURES_SECONDS = 1.0
 """Seconds to wait for the leader's statistics after a response ends at a stop string."""
 
 
-class Answer(Reading):
+class ResponseStream(SessionStream):
     """An async iterator over the events of one response. Created by :func:`open_answer`.
 
-    The base class :class:`Reading` consumes the session, detokenizes it, and records tokens and timings in ``done``.
+    The base class :class:`SessionStream` consumes the session, detokenizes it, and records tokens and timings in
+    ``done``.
     This class adds the request's parsing of reasoning and tool calls, and statistics in the formats of the HTTP APIs.
     """
 
@@ -91,7 +92,7 @@ class Answer(Reading):
         """Return the next event, skipping blocks whose text is all held back. Raises SessionFailed."""
         while True:
             item = await super().__anext__()
-            if not isinstance(item, Said) or item.parts or self.finish is not None:
+            if not isinstance(item, TextDelta) or item.parts or self.finish is not None:
                 return item
 
     @property
@@ -198,7 +199,7 @@ def _timing_fields(name: str, tokens: int, seconds: float) -> dict[str, float]:
 @asynccontextmanager
 async def open_answer(
     node: Node, target: Target, request: Request, *, leader: bytes | None = None, spare: float | None = FIGURES_SECONDS
-) -> AsyncIterator[Answer]:
+) -> AsyncIterator[ResponseStream]:
     """Send a request and yield its response. Leaving the block early ends the session.
 
     :param leader: node ID of the leader to use; None prefers one that runs the target itself.
@@ -231,7 +232,7 @@ async def open_answer(
             # Under quorum, the first leader may have failed by then.
             opener = partial(_open, node, target, request, None if request.quorum else leader)
             session = stack.enter_context(BudgetSession(node, session, budget, answering, opener).running())
-        yield Answer(node, session, target, request, begin, left_out, spare, sorted(unenforced))
+        yield ResponseStream(node, session, target, request, begin, left_out, spare, sorted(unenforced))
 
 
 def _open(

@@ -17,13 +17,13 @@ from reference_nodes.client import end_session
 from reference_nodes.running import Node
 from reference_nodes.sessions import Item as SessionItem
 from reference_nodes.sessions import Session, SessionFailed
-from reference_nodes.text._output_decoder import Mute, Part, Piece, Pieces, Stream, pieces_of
+from reference_nodes.text._output_decoder import Mute, OutputDecoder, OutputPart, Piece, Stream, pieces_of
 from reference_nodes.text._session_stats import Generation
 from reference_nodes.text.parsing import Reader
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
+class TextDelta:
     """Newly committed tokens, and the text that they make final. A possible start of a stop string is held back."""
 
     pieces: tuple[Piece, ...]
@@ -31,7 +31,7 @@ class Said:
     tokens: tuple[int, ...] = ()
     origins: bytes = b""
     """The drafter number of each token."""
-    parts: tuple[Part, ...] = ()
+    parts: tuple[OutputPart, ...] = ()
     """The same text interleaved with reasoning and tool calls, in output order."""
 
     @property
@@ -39,7 +39,7 @@ class Said:
         return "".join(text for text, _ in self.pieces)
 
 
-class Judged(NamedTuple):
+class ScoredToken(NamedTuple):
     """A token of the text, with the target's log probabilities for it."""
 
     place: int
@@ -48,10 +48,10 @@ class Judged(NamedTuple):
     said: Logprob
 
 
-Item = Said | Interrupted | Resumed
+Item = TextDelta | Interrupted | Resumed
 
 
-class Reading:
+class SessionStream:
     """An async iterator over the events of one session.
 
     :param begin: the :func:`time.perf_counter` value that times are measured from.
@@ -79,7 +79,7 @@ class Reading:
         self.finish: str | None = None
         """Finish reason, ``stop`` or ``length``, once the response has ended."""
         self._node, self.session = node, session
-        self._pieces = Pieces(stream or Mute(), stops, reader, specials)
+        self._pieces = OutputDecoder(stream or Mute(), stops, reader, specials)
         """Converts tokens to text, reasoning and tool calls, and detects stop strings."""
         self._judged: list[tuple[int, Logprob]] = []
         """Tokens with their log probabilities, if those were requested."""
@@ -90,7 +90,7 @@ class Reading:
         while self.session.started is None:
             self._note(await anext(self.session))
 
-    def __aiter__(self) -> Reading:
+    def __aiter__(self) -> SessionStream:
         return self
 
     async def __anext__(self) -> Item:
@@ -113,27 +113,27 @@ class Reading:
     def _note(self, item: SessionItem) -> None:
         self.done.note(item, time.perf_counter() - self.begin)
 
-    def _take(self, block: Committed) -> Said:
+    def _take(self, block: Committed) -> TextDelta:
         before, origins = self._pieces.tokens, block.origins or bytes(len(block.tokens))
         parts = self._pieces.sort(block.tokens, origins)
         self._judged += zip(block.tokens, block.logprobs)
         taken = self._pieces.tokens - before  # up to the end of a stop string
-        said = Said(tuple(pieces_of(parts)), block.tokens[:taken], origins[:taken], tuple(parts))
+        said = TextDelta(tuple(pieces_of(parts)), block.tokens[:taken], origins[:taken], tuple(parts))
         self._note(replace(block, tokens=said.tokens, origins=said.origins))
         return said
 
-    def judged(self, begin: int = 0) -> list[Judged]:
+    def judged(self, begin: int = 0) -> list[ScoredToken]:
         """Return the released tokens with their log probabilities, from index ``begin`` on, if those were requested."""
         spoken = zip(self._pieces.places[begin:], self._pieces.spoken[begin:])
-        return [Judged(place, *self._judged[number]) for place, number in spoken if number < len(self._judged)]
+        return [ScoredToken(place, *self._judged[number]) for place, number in spoken if number < len(self._judged)]
 
-    def _end(self) -> Said:
+    def _end(self) -> TextDelta:
         """Set the finish reason at the end of the stream, and return the text that was held back."""
         cut = self.done.finish in (Finish.LENGTH, Finish.CONTEXT_FULL)
         parts = self._pieces.end(cut)
         self.finish = "length" if cut and not self._pieces.stopped else "stop"
         self.done.stopped = self._pieces.stopped
-        return Said(tuple(pieces_of(parts)), parts=tuple(parts))
+        return TextDelta(tuple(pieces_of(parts)), parts=tuple(parts))
 
     async def end_early(self) -> None:
         """End the session because the text is complete, as at a stop string, and collect its statistics."""

@@ -45,7 +45,7 @@ THINKER = Dialect(THINK)
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
+class OutputGrammar:
     """A grammar that constrains a response."""
 
     kind: GrammarKind
@@ -56,14 +56,14 @@ class Shape:
     """Keywords of a lenient schema that the grammar does not enforce."""
 
 
-def json_shape(schema: Mapping[str, Any] | bool, param: str, lenient: bool = False) -> Shape:
+def json_shape(schema: Mapping[str, Any] | bool, param: str, lenient: bool = False) -> OutputGrammar:
     """Return the grammar for JSON that matches a schema.
 
     :param lenient: ignore keywords that the grammar engine does not support, instead of rejecting them by name.
     """
     unenforced: set[str] = set()
     text = schema_text(schema, param, lenient, unenforced)
-    return Shape(GrammarKind.JSON_SCHEMA, text, param, frozenset(unenforced))
+    return OutputGrammar(GrammarKind.JSON_SCHEMA, text, param, frozenset(unenforced))
 
 
 def schema_of(given: Any) -> Mapping[str, Any]:
@@ -136,16 +136,16 @@ def _strip_annotations(schema: Any, close: bool) -> Any:
     return found
 
 
-def regex_shape(pattern: str, param: str) -> Shape:
-    return Shape(GrammarKind.REGEX, pattern, param)
+def regex_shape(pattern: str, param: str) -> OutputGrammar:
+    return OutputGrammar(GrammarKind.REGEX, pattern, param)
 
 
-def choice_shape(words: Sequence[str], param: str) -> Shape:
+def choice_shape(words: Sequence[str], param: str) -> OutputGrammar:
     # A single lexeme, because the engine's parser accepts at most 2,000 alternatives.
-    return Shape(GrammarKind.LARK, f"start: CHOICE\nCHOICE: {' | '.join(map(quoted, words))}\n", param)
+    return OutputGrammar(GrammarKind.LARK, f"start: CHOICE\nCHOICE: {' | '.join(map(quoted, words))}\n", param)
 
 
-def behind_thought(shape: Shape, begun: bool, dialect: Dialect = THINKER, words: bool = True) -> Shape:
+def behind_thought(shape: OutputGrammar, begun: bool, dialect: Dialect = THINKER, words: bool = True) -> OutputGrammar:
     """Return a grammar that allows a reasoning block before ``shape``.
 
     :param begun: the prompt ends with the tag that opens the reasoning block; otherwise the block is optional.

@@ -1,6 +1,6 @@
 """Build grammars that constrain tool calls to the format of the model's chat template. No I/O.
 
-A `Shape` is a grammar (a JSON schema, regex or Lark text) with the name of the request field that it came from.
+A `OutputGrammar` is a grammar (a JSON schema, regex or Lark text) with the name of the request field that it came from.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dsdproto.registry import MAX_GRAMMAR, GrammarKind
-from reference_nodes.text._structured_output import Shape, json_shape
+from reference_nodes.text._structured_output import OutputGrammar, json_shape
 from reference_nodes.text.errors import RequestError
-from reference_nodes.text.parsing import BARE, CallForm, Dialect, bare_json, calls_grammar, hermes
+from reference_nodes.text.parsing import BARE, CallFormat, Dialect, bare_json, calls_grammar, hermes
 
 BEGIN, END = "<tool_call>", "</tool_call>"
 ANY = {"type": "object"}
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class ToolSettings:
     """A request's tool-call settings, apart from the list of tools."""
 
     demanded: bool = False
@@ -49,7 +49,7 @@ class Manner:
     arguments: str = "arguments"
 
     @property
-    def form(self) -> CallForm:
+    def form(self) -> CallFormat:
         return hermes("\n" if self.lines else "", self.arguments) if self.marked else bare_json(self.arguments)
 
 
@@ -60,7 +60,7 @@ def manner_of(template: str) -> Manner:
     return Manner(marked, f"{BEGIN}\n" in template, "parameters" if named else "arguments")
 
 
-def shapes_of_tools(tools: Sequence[Mapping[str, Any]], wanted: Wanted) -> Iterator[Shape]:
+def shapes_of_tools(tools: Sequence[Mapping[str, Any]], wanted: ToolSettings) -> Iterator[OutputGrammar]:
     """Yield the argument grammar of each tool that may be called. Raises RequestError."""
     size = 0
     for number, tool in enumerate(tools):
@@ -76,8 +76,12 @@ def shapes_of_tools(tools: Sequence[Mapping[str, Any]], wanted: Wanted) -> Itera
 
 
 def shape_of_calls(
-    tools: Sequence[Mapping[str, Any]], wanted: Wanted, manner: Dialect | Manner, several: bool, answer: Shape | None
-) -> Shape:
+    tools: Sequence[Mapping[str, Any]],
+    wanted: ToolSettings,
+    manner: Dialect | Manner,
+    several: bool,
+    answer: OutputGrammar | None,
+) -> OutputGrammar:
     """Return the grammar of a response that must or may contain tool calls.
 
     :param several: allow any number of calls.
@@ -98,10 +102,10 @@ def shape_of_calls(
     text = calls_grammar(
         dialect, among, several=several, demanded=wanted.demanded, answer=schema, unenforced=unenforced
     )
-    return Shape(GrammarKind.LARK, text, "tools", frozenset(unenforced))
+    return OutputGrammar(GrammarKind.LARK, text, "tools", frozenset(unenforced))
 
 
-def _either(answer: Shape, tools: Sequence[tuple[str, str, str]], arguments: str) -> Shape:
+def _either(answer: OutputGrammar, tools: Sequence[tuple[str, str, str]], arguments: str) -> OutputGrammar:
     """Return a grammar for a JSON response or a bare JSON call. Both start alike, so they must share one schema."""
     schema = json.loads(answer.text)
     shared = {keyword: schema.pop(keyword) for keyword in ("$defs", "definitions", "x-guidance") if keyword in schema}
@@ -111,10 +115,10 @@ def _either(answer: Shape, tools: Sequence[tuple[str, str, str]], arguments: str
         bound.pop("x-guidance", None)
         fields = {"name": {"const": name}, arguments: bound}
         calls.append({"type": "object", "properties": fields, "required": list(fields), "additionalProperties": False})
-    return Shape(GrammarKind.JSON_SCHEMA, json.dumps({"anyOf": [schema, *calls], **shared}), answer.param)
+    return OutputGrammar(GrammarKind.JSON_SCHEMA, json.dumps({"anyOf": [schema, *calls], **shared}), answer.param)
 
 
-def _bound(tool: Mapping[str, Any], wanted: Wanted) -> Mapping[str, Any]:
+def _bound(tool: Mapping[str, Any], wanted: ToolSettings) -> Mapping[str, Any]:
     """Return the schema to enforce on a tool's arguments: its own, or one that allows any object."""
     parameters: Mapping[str, Any] = tool["function"]["parameters"]
     return parameters if wanted.demanded or _name(tool) in wanted.strict else ANY

@@ -1,7 +1,7 @@
 """Turn a request's output constraints into contract parameters: the grammar, its engine, and reasoning before it.
 
-The *contract* is the request that a session sends to the cluster. A `Shape` is a grammar (a JSON schema, regex or Lark
-text) with the name of the request field that it came from.
+The *contract* is the request that a session sends to the cluster. A `OutputGrammar` is a grammar (a JSON schema, regex
+or Lark text) with the name of the request field that it came from.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.text._reasoning import is_thinking
-from reference_nodes.text._structured_output import STRICT, Shape, behind_thought
+from reference_nodes.text._structured_output import STRICT, OutputGrammar, behind_thought
 from reference_nodes.text._tool_grammars import shape_of_calls, shapes_of_tools
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -71,7 +71,7 @@ def binds_calls(request: Request) -> bool:
 
 
 def bound(
-    shape: Shape, vocabulary: Vocabulary, prompt: Sequence[int] | None, engine: str, words: bool = True
+    shape: OutputGrammar, vocabulary: Vocabulary, prompt: Sequence[int] | None, engine: str, words: bool = True
 ) -> dict[str, Any]:
     """Return the parameter fields that constrain the response to ``prompt`` to ``shape``. Raises GrammarError.
 
@@ -103,7 +103,7 @@ _check = lru_cache(maxsize=64)(check_grammar)
 """Caches successful checks."""
 
 
-def _refusal(request: Request, shape: Shape, error: GrammarError) -> RequestError:
+def _refusal(request: Request, shape: OutputGrammar, error: GrammarError) -> RequestError:
     """Return an error that names the invalid field: among several tools, the one whose schema fails on its own."""
     for part in _until_deadline(shapes_of_tools(request.tools, request.calls)) if shape.param == "tools" else ():
         try:
@@ -118,7 +118,7 @@ def _refusal(request: Request, shape: Shape, error: GrammarError) -> RequestErro
     return RequestError(text, param=shape.param, code="invalid_value")
 
 
-def _compiles_if_lenient(shape: Shape) -> bool:
+def _compiles_if_lenient(shape: OutputGrammar) -> bool:
     """Return whether a schema fails only because of keywords that the engine could ignore."""
     schema = json.loads(shape.text) if shape.kind == GrammarKind.JSON_SCHEMA else None
     if not isinstance(schema, dict):
@@ -136,7 +136,7 @@ def _until_deadline(parts: Iterable[Part]) -> Iterator[Part]:
     return takewhile(lambda _: time.monotonic() < end, parts)
 
 
-def _locate_error(shape: Shape, fault: str) -> str:
+def _locate_error(shape: OutputGrammar, fault: str) -> str:
     """Locate an error in a schema: the innermost subschema that fails on its own with the same message."""
     whole = json.loads(shape.text) if shape.kind == GrammarKind.JSON_SCHEMA else None
     if not isinstance(whole, dict) or reason_of(whole):

@@ -1,7 +1,7 @@
 """Run a session to completion, and return its tokens, text and statistics.
 
-The *contract* is the session's request: prompt, sampling parameters and limits. A `Reading` iterates over the session's
-events and records them in a `Generation`. Each `Said` event holds newly committed tokens and their text.
+The *contract* is the session's request: prompt, sampling parameters and limits. A `SessionStream` iterates over the
+session's events and records them in a `Generation`. Each `TextDelta` event holds newly committed tokens and their text.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from reference_nodes.text._session_stats import drafter_list as drafter_list
 from reference_nodes.text._session_stats import finish_name as finish_name
 from reference_nodes.text._session_stats import ratio as ratio
 from reference_nodes.text._session_stats import summary as summary
-from reference_nodes.text._session_stream import Reading, Said
+from reference_nodes.text._session_stream import SessionStream, TextDelta
 from reference_nodes.text.parsing import Kind
 
 News = Callable[[Waiting | None], None]
@@ -81,13 +81,13 @@ async def generate(
         receipt=receipt,
     )
     async with opening as session:
-        reading = Reading(node, session, begin, stream, stops)
+        reading = SessionStream(node, session, begin, stream, stops)
         return await read_all(node, reading, show=show, watch=watch, news=news, enough=enough, say=say, receipt=receipt)
 
 
 async def read_all(
     node: Node,
-    reading: Reading,
+    reading: SessionStream,
     *,
     show: Show | None = None,
     watch: Watch | None = None,
@@ -107,7 +107,7 @@ async def read_all(
             if watch is not None and done.stalls and done.stalls[-1] != stall:
                 stall = dataclasses.replace(done.stalls[-1])
                 watch(done.stalls[-1])
-            if not isinstance(item, Said):
+            if not isinstance(item, TextDelta):
                 continue
             if show is not None and item.tokens:
                 show(item.tokens, item.origins)

@@ -9,8 +9,8 @@ from typing import Any, Literal
 from dsdproto.sampling.parameters import SamplingParameters
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.client import LEADER_WAIT, PATIENCE
-from reference_nodes.text._structured_output import Shape
-from reference_nodes.text._tool_grammars import Wanted
+from reference_nodes.text._structured_output import OutputGrammar
+from reference_nodes.text._tool_grammars import ToolSettings
 
 DRAFTERS = 8
 FOLLOWERS = 1
@@ -75,9 +75,9 @@ class Request:
     """Whether to return only the first tool call."""
     variables: Mapping[str, Any] = field(default_factory=dict)
     """Variables for the chat template, such as ``enable_thinking``."""
-    shape: Shape | None = None
+    shape: OutputGrammar | None = None
     """The grammar that the response must match."""
-    calls: Wanted = field(default_factory=Wanted)
+    calls: ToolSettings = field(default_factory=ToolSettings)
     """Whether and how the model must call a tool."""
     stop_tokens: tuple[int, ...] = ()
     """Token IDs that end the response, in addition to the model's own."""

@@ -8,7 +8,7 @@ from dsdplab.simulator.world import ALL_FEATURES
 from dsdproto.policy.shared_prefixes import SharedPrefixes
 from dsdproto.registry import STATE_BLOCK, Feature, Role
 from dsdproto.roles.client import Client
-from dsdproto.roles.verifier._prefix_reuse import Memory
+from dsdproto.roles.verifier._prefix_reuse import PrefixReuse
 from dsdproto.roles.verifier.cache import PrefixCache
 from dsdproto.roles.work import CacheLayout
 from tests.cluster import Cluster, contract
@@ -57,7 +57,7 @@ def test_shared_system_prompt_does_not_shorten_an_index_entry():
 
 
 def test_followers_may_displace_a_prefix_after_ten_minutes():
-    memory = Memory()
+    memory = PrefixReuse()
     memory.cache.keep("chat", b"d", PROMPT, 0.0, 3600)
     assert memory.reserved(CacheLayout()) == len(PROMPT)
     memory.trim(None, 0, CacheLayout(), memory.new_expiry())

@@ -13,7 +13,7 @@ from dsdproto.policy.routing import RoundRobin
 from dsdproto.registry import DismissReason, ErrorCode, Role
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.roles.leader.commit import MAX_MET
-from dsdproto.roles.leader.session import Answers, TakeOver
+from dsdproto.roles.leader.session import TakeOver, TargetInfo
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import (
     Assign,
@@ -81,7 +81,7 @@ class Ada:
         """Take over in view 3 of the group of ada, bob and cid."""
         for link, name in ((BOB, "bob"), (CID, "cid")):
             self.do(LinkUp(link, HELLOS[name], frozenset(), True))
-        answers = Answers("m", b"\x01" * 32, "tm-1")
+        answers = TargetInfo("m", b"\x01" * 32, "tm-1")
         self.do(TakeOver(SESSION, TERMS, GROUP, 3, (), False, answers, 8))
 
     def asked(self, link: int) -> Key:
@@ -103,7 +103,7 @@ def test_a_takeover_does_not_hash_the_log_again(monkeypatch):
     for link, name in ((BOB, "bob"), (CID, "cid")):
         ada.do(LinkUp(link, HELLOS[name], frozenset(), True))
     monkeypatch.delattr("dsdproto.prefix.sha256")
-    ada.do(TakeOver(SESSION, TERMS, GROUP, 3, (5, 6), True, Answers("m", b"\x01" * 32, "tm-1"), 8, chain=chain))
+    ada.do(TakeOver(SESSION, TERMS, GROUP, 3, (5, 6), True, TargetInfo("m", b"\x01" * 32, "tm-1"), 8, chain=chain))
     assert [enlist.committed for _, enlist in ada.all(Enlist)] == [chain.position] * 2
 
 
@@ -362,7 +362,7 @@ def test_c9_a_member_that_is_no_voter_is_not_enlisted():
     ada = Ada()
     ada.link(BOB, "bob", Role.LEADER)
     ada.link(CID, "cid", Role.VOTER)
-    ada.do(TakeOver(SESSION, TERMS, GROUP, 3, (), False, Answers("m", b"\x01" * 32, "tm-1"), 8))
+    ada.do(TakeOver(SESSION, TERMS, GROUP, 3, (), False, TargetInfo("m", b"\x01" * 32, "tm-1"), 8))
     assert {link for link, _ in ada.all(Enlist)} == {CID}
 
 

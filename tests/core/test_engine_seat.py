@@ -17,7 +17,7 @@ from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, LinkDown, Received, Refuse, 
 from dsdproto.node import NodeMachine
 from dsdproto.policy.windows import AsTheyCome
 from dsdproto.registry import ErrorCode, Method, Role
-from dsdproto.roles._external_verifier import EngineSeats, drafts_after
+from dsdproto.roles._external_verifier import ExternalVerifier, drafts_after
 from dsdproto.roles.client import Client, Clients, Completed, SessionItem
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.sampling.adjust import parameters_from_floats
@@ -37,7 +37,7 @@ class Engine:
     def __init__(self, cluster: Cluster, drafts: int = DRAFTS) -> None:
         self.cluster, self.drafts = cluster, drafts
         model = offer(Role.VERIFIER, f"tm-1:{TARGET}")
-        self.seats = EngineSeats(model, drafts)
+        self.seats = ExternalVerifier(model, drafts)
         self.machine = NodeMachine(hello("target", [Role.CLIENT, Role.LEADER, Role.VERIFIER], [model]))
         self.clients = Clients()
         config = LeaderConfig(width=1, never_slower=False, window_policy=partial(AsTheyCome, drafts))
@@ -119,8 +119,8 @@ KEY = (LOCAL_FAR, 2)
 SESSION = bytes(16)
 
 
-def seated(terms: Contract, committed: tuple[int, ...] = (), nodes: int = 15) -> EngineSeats:
-    seats = EngineSeats(offer(Role.VERIFIER, f"tm-1:{TARGET}"), nodes)
+def seated(terms: Contract, committed: tuple[int, ...] = (), nodes: int = 15) -> ExternalVerifier:
+    seats = ExternalVerifier(offer(Role.VERIFIER, f"tm-1:{TARGET}"), nodes)
     seats.expect(SESSION)
     seats.said(SESSION, committed)
     (sent,) = seats.handle(Received(*KEY, Assign(session=SESSION, contract=terms, committed=committed)), 0.0)
@@ -184,7 +184,7 @@ def test_only_its_own_engines_sessions() -> None:
 
 def test_parameters_are_refused_and_not_left_out() -> None:
     terms = contract(parameters=encode_parameters(parameters_from_floats(presence=1.0)))
-    seats = EngineSeats(offer(Role.VERIFIER, "engine"), 7)
+    seats = ExternalVerifier(offer(Role.VERIFIER, "engine"), 7)
     seats.expect(bytes(16))
     assigned = Assign(session=bytes(16), contract=terms, committed=())
     assert refused(seats.handle(Received(LOCAL_FAR, 1, assigned), 0.0)) == ErrorCode.PARAMETERS_UNSUPPORTED

@@ -1,4 +1,4 @@
-"""The released interfaces to the cost model: draft speedup (`Pace`) and a drafter's marginal gain (`Worth`)."""
+"""The released interfaces to the cost model: draft speedup (`Pace`) and a drafter's marginal gain (`MarginalGain`)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdproto.policy._draft_speedup import Mean, Pace
-from dsdproto.policy._drafter_backoff import Worth
+from dsdproto.policy._drafter_backoff import MarginalGain
 
 DRAFTERS = frozenset({3})
 
@@ -105,7 +105,7 @@ def test_drafts_bring_no_more_than_a_round_has_tokens() -> None:
 
 
 def test_a_drafter_that_adds_nothing_is_paused_and_tried_again_later() -> None:
-    worth = Worth()
+    worth = MarginalGain()
     assert not any(worth.observe(number % 2) for number in range(100))
     assert any(worth.observe(0) for _ in range(100))
     worth.sleep()

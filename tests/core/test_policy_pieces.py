@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsdproto.policy._prefill_chunking import LEAST, MOST_ALONE, MOST_SECONDS, Pieces
+from dsdproto.policy._prefill_chunking import LEAST, MOST_ALONE, MOST_SECONDS, ChunkSizer
 from dsdproto.policy.batching import PREFILL_CHUNK
 
 
-def read(pieces: Pieces, positions: int, forward: float, row: float, others: bool = True) -> list[float]:
+def read(pieces: ChunkSizer, positions: int, forward: float, row: float, others: bool = True) -> list[float]:
     """Return the seconds of each prefill chunk, if a pass takes ``forward`` plus ``row`` per row."""
     took = []
     while positions > 0:
@@ -25,14 +25,14 @@ def read(pieces: Pieces, positions: int, forward: float, row: float, others: boo
     ("forward", "row", "size"), [(0.012, 0.0015, PREFILL_CHUNK), (0.02, 0.025, LEAST), (0.7, 0.1, LEAST)]
 )
 def test_the_size_follows_the_model(forward: float, row: float, size: int) -> None:
-    pieces = Pieces()
+    pieces = ChunkSizer()
     read(pieces, 2000, forward, row)
     assert pieces.size == size == pieces.most(others=True)
 
 
 @pytest.mark.parametrize(("forward", "row", "least"), [(0.14, 0.027, PREFILL_CHUNK), (0.4, 0.06, 32), (4, 0.5, LEAST)])
 def test_alone_a_verifier_reads_large_pieces(forward: float, row: float, least: int) -> None:
-    pieces = Pieces()
+    pieces = ChunkSizer()
     _, *later = read(pieces, 2000, forward, row, others=False)
     assert pieces.most(others=False) >= least and pieces.most(others=True) == LEAST
     assert max(later) <= 1.1 * max(MOST_ALONE, forward + LEAST * row)
@@ -40,12 +40,12 @@ def test_alone_a_verifier_reads_large_pieces(forward: float, row: float, least: 
 
 @given(st.floats(0.0, 0.1), st.floats(1e-4, 0.05), st.integers(200, 3000))
 def test_no_piece_takes_longer_than_it_may(forward: float, row: float, positions: int) -> None:
-    took = read(Pieces(), positions, forward, row)
+    took = read(ChunkSizer(), positions, forward, row)
     assert max(took) <= 1.001 * max(MOST_SECONDS, forward + LEAST * row)
 
 
 def test_the_end_of_a_prefix_and_one_slow_moment_change_little() -> None:
-    pieces = Pieces()
+    pieces = ChunkSizer()
     read(pieces, 1000, 0.01, 0.001)
     pieces.observe(3, 0.011)
     assert pieces.size == PREFILL_CHUNK

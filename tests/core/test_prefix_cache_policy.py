@@ -5,7 +5,7 @@ import random
 import pytest
 
 from dsdproto.registry import Role
-from dsdproto.roles.verifier._prefix_reuse import Memory
+from dsdproto.roles.verifier._prefix_reuse import PrefixReuse
 from dsdproto.roles.verifier.cache import KEPT_SECONDS
 from dsdproto.roles.work import CacheLayout
 from tests.cluster import Cluster, contract
@@ -15,7 +15,7 @@ A, B = SYSTEM + (1,) * 200, SYSTEM + (2,) * 200
 
 
 def memory_with(**texts):
-    memory = Memory()
+    memory = PrefixReuse()
     for now, (key, text) in enumerate(texts.items()):
         memory.cache.keep(key, b"d", text, now, prompt=200)
     return memory
@@ -59,7 +59,7 @@ def test_an_idle_verifier_releases_every_prefix_after_ten_minutes():
 @pytest.mark.parametrize("seed", range(10))
 def test_accounting_equals_the_slots_that_the_model_holds(seed):
     """Sessions also end before the model has seen them, so several operations can be pending on one prefix."""
-    rng, memory, layout, held = random.Random(seed), Memory(), CacheLayout(zero_copy=True), {}
+    rng, memory, layout, held = random.Random(seed), PrefixReuse(), CacheLayout(zero_copy=True), {}
     for key in range(150):
         text = sum(((rng.randrange(2),) * 40 for _ in range(rng.randint(2, 6))), ())
         cached, limit = memory.reuse(key, b"d", text, shares=True), rng.choice([300, 2000, 2000])

@@ -16,7 +16,7 @@ from dsdproto.effects import Computed, LinkDown, LinkUp, Refuse, TimerFired
 from dsdproto.errors import LocalError
 from dsdproto.invariants import check_node
 from dsdproto.node import NodeMachine
-from dsdproto.policy._followers import Following
+from dsdproto.policy._followers import FollowerPolicy
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader, LeaderConfig
@@ -114,7 +114,7 @@ def harvest() -> list[tuple[str, NodeMachine, float]]:
     """Return one node snapshot per state shape, from a run with two drafters and two remote verifiers."""
     states: list[tuple[str, NodeMachine, float]] = []
     seen: set[tuple[Any, ...]] = set()
-    cluster = Cluster(leader=LeaderConfig(following=Following(least_seconds=0.0)))
+    cluster = Cluster(leader=LeaderConfig(following=FollowerPolicy(least_seconds=0.0)))
     cluster.leader_node()
     for name in ("target", "second"):
         cluster.target(name, leads=False, checks=True)

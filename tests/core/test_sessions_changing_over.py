@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dsdpmodels._testmodel.latency import Device, PretendedTarget
+from dsdpmodels._testmodel.latency import Device, SimulatedTarget
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.testmodel import TestModel
@@ -25,7 +25,7 @@ class Slow:
     def __init__(self) -> None:
         self.now = 0.0
         model = TestModel.parse(f"tm-1:{TARGET}")
-        target = PretendedTarget(model, Device(14, 2, 2.5), clock=lambda: self.now, sleep=self._sleep)
+        target = SimulatedTarget(model, Device(14, 2, 2.5), clock=lambda: self.now, sleep=self._sleep)
         self._executor = VerifyExecutor(target)
         self._done: Any = None
 

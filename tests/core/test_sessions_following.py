@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dsdplab.simulator.world import ALL_FEATURES, SimLink
-from dsdproto.policy._followers import Following, Place
+from dsdproto.policy._followers import FollowerPolicy, Place
 from dsdproto.registry import CommitProfile, ErrorCode, Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.leader._followers import abreast
@@ -27,7 +27,7 @@ from tests.cluster import Cluster, alone, contract
 
 OLD = frozenset({1, 3, 5})
 """Features of a node that was built before FOLLOWERS."""
-ALWAYS = LeaderConfig(following=Following(least_seconds=0.0))
+ALWAYS = LeaderConfig(following=FollowerPolicy(least_seconds=0.0))
 NAMES = ("one", "two", "three")
 
 
@@ -297,7 +297,7 @@ def test_whatever_happens_to_verifiers_the_stream_is_the_targets(
 
 @given(st.lists(st.builds(Place, st.floats(0, 1), st.booleans()), max_size=6), st.integers(0, 1 << 64))
 def test_who_follows_has_time_and_is_elsewhere_if_possible(places: list[Place], draw: int) -> None:
-    policy = Following()
+    policy = FollowerPolicy()
     chosen = policy.choose(places, draw)
     fit = [place for place in places if place.busy <= policy.most_busy]
     assert (chosen is None) == (not fit)
@@ -308,7 +308,7 @@ def test_who_follows_has_time_and_is_elsewhere_if_possible(places: list[Place], 
 
 def test_the_better_of_two_that_were_drawn_follows() -> None:
     places = [Place(busy=0.1 * i) for i in range(7)]
-    found = [Following().choose(places, draw) for draw in range(200)]
+    found = [FollowerPolicy().choose(places, draw) for draw in range(200)]
     assert set(found) == set(range(6)), "anybody but the busiest"
     assert found.count(0) > found.count(5)
 

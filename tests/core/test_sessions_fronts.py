@@ -14,7 +14,7 @@ from dsdpmodels.tm1 import Tm1Target
 from dsdproto.effects import Compute, Computed, LinkUp, Reach, Received, Send
 from dsdproto.policy import shared_prefixes
 from dsdproto.policy.shared_prefixes import KEPT, SharedPrefixes
-from dsdproto.policy.transfer import Transferring
+from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import STATE_BLOCK, Role
 from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.roles.verifier._kv_transfer import Exchange
@@ -223,7 +223,7 @@ def test_a_verifier_gives_what_the_domain_can_name_and_nothing_else(
 def test_a_front_is_found_behind_a_long_text_of_ones_own(monkeypatch: pytest.MonkeyPatch, room: int) -> None:
     """The last blocks are requested first and the sender has none. That must not exhaust memory or end the fetch."""
     monkeypatch.setattr(_receiver, "PORTION", 4 * FORM.block_bytes)
-    exchange = Exchange(FORM, Transferring(most_bytes=room * FORM.block_bytes))
+    exchange = Exchange(FORM, TransferPolicy(most_bytes=room * FORM.block_bytes))
     terms, holder = contract((*SYSTEM, *prompt(200 * STATE_BLOCK))), hello("holder", [Role.VERIFIER], [])
     session = SimpleNamespace(key=(1, 1), chain=chain_of(terms), cached=0, covered=0, scope=b"s" * 32)
     names = block_names(FORM, session.scope, session.chain.tokens)

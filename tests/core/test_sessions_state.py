@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from dsdplab.simulator.world import ALL_FEATURES, SimLink
 from dsdproto.effects import CloseLink, Compute, Computed, LinkUp, Reach, Received, Send
-from dsdproto.policy.transfer import Transferring
+from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.verifier import Verifier, VerifierConfig
@@ -209,7 +209,7 @@ def no_token_changes(data: st.DataObject) -> None:
 
 
 def test_what_waits_in_memory_is_bounded_over_all_sessions() -> None:
-    policy = Transferring(most_bytes=10 * 4096)
+    policy = TransferPolicy(most_bytes=10 * 4096)
     here = StateTown("one", transferring=policy)
     exchange = here.verifier("one").exchange
     for number, taken in enumerate((6, 4, 0)):

@@ -8,7 +8,7 @@ from dsdproto._testing import contract, hello
 from dsdproto._verifiers import MemberTag, Verifiers
 from dsdproto.effects import Compute, Computed, Effect, LinkUp, Received, Refuse, Send, Show
 from dsdproto.registry import ErrorCode, Feature, Role
-from dsdproto.roles.leader.links import Neighbour
+from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.wire.messages import Assign, Capacity, ModelOffer
 
@@ -67,7 +67,7 @@ def test_a_target_that_is_unloaded_ends_its_sessions_and_hears_no_more() -> None
 
 
 def test_a_leader_learns_the_cost_of_each_target_apart() -> None:
-    neighbour = Neighbour(replace(LINK, peer=hello("verifier", [Role.VERIFIER], [ONE, TWO])))
+    neighbour = Peer(replace(LINK, peer=hello("verifier", [Role.VERIFIER], [ONE, TWO])))
     one, two = neighbour.cost_of("one"), neighbour.cost_of("two")
     assert one is not two and neighbour.cost is two
     assert neighbour.cost_of("one") is one and neighbour.cost_of("two") is two

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from dsdproto.errors import PeerError
 from dsdproto.registry import DIGEST_BYTES, ErrorCode
 from dsdproto.state import _receiver, _sender
-from dsdproto.state._receiver import Portion, Taker
-from dsdproto.state._sender import Holder
+from dsdproto.state._receiver import FetchState, KvReceiver
+from dsdproto.state._sender import KvSender
 from dsdproto.state.names import TM1_LAYOUT, Form, block_names, kv_layout, root_name
 from dsdproto.testmodel import CONTEXT_START, advance, state_row
 from dsdproto.wire.messages import Fetch, Grant, Held, Part
@@ -73,7 +73,7 @@ class Pair:
     def __init__(self, blocks: int, size: int, held: set[int]) -> None:
         self.names = tuple(hashlib.sha256(bytes([number])).digest() for number in range(blocks))
         self.size, self.held = size, held
-        self.taker, self.holder = Taker(self.names, size, blocks), Holder()
+        self.taker, self.holder = KvReceiver(self.names, size, blocks), KvSender()
         self.got: dict[int, bytes] = {}
         self.order: list[int] = []
         self.keeps = False
@@ -115,7 +115,7 @@ class Pair:
             del self.holder.transfers[KEY]
         return None
 
-    def _answer(self, name: bytes, portion: Portion) -> None:
+    def _answer(self, name: bytes, portion: FetchState) -> None:
         """Supply the model's result."""
         transfer, number = self.holder.transfers[KEY], self.names.index(name)
         if transfer.announced:
@@ -156,7 +156,7 @@ def test_right_blocks_or_none(data: st.DataObject) -> None:
 
 
 def test_blocks_are_put_behind_what_is_computed() -> None:
-    gathered = Taker(tuple(bytes([n]) * 32 for n in range(6)), 10, most=6, front=1)
+    gathered = KvReceiver(tuple(bytes([n]) * 32 for n in range(6)), 10, most=6, front=1)
     gathered.blocks = {5: b"5", 4: b"4", 2: b"2"}
     assert gathered.meet(1) == () and gathered.meet(2) == (b"2",)
     assert gathered.meet(3) == ()
@@ -164,7 +164,7 @@ def test_blocks_are_put_behind_what_is_computed() -> None:
 
 
 def test_another_holder_is_asked_for_what_has_not_come() -> None:
-    gathered = Taker(tuple(bytes([n]) * 32 for n in range(6)), 10, most=6, front=1)
+    gathered = KvReceiver(tuple(bytes([n]) * 32 for n in range(6)), 10, most=6, front=1)
     first = gathered.next()
     assert first is not None and first.numbers == (5, 4, 3, 2, 1) and gathered.next() is None
     gathered.blocks = {5: b"5", 3: b"3"}
@@ -176,8 +176,8 @@ def test_another_holder_is_asked_for_what_has_not_come() -> None:
 # ---------------------------------------------------------------- each side in isolation
 
 
-def portion() -> Portion:
-    found = Portion((b"a" * 32, b"b" * 32), (1, 0), 100)
+def portion() -> FetchState:
+    found = FetchState((b"a" * 32, b"b" * 32), (1, 0), 100)
     found.held(Held(digests=b"".join(hashlib.sha256(bytes([n]) * 100).digest() for n in (1, 0))))
     return found
 
@@ -215,7 +215,7 @@ def test_a_digest_for_each_name() -> None:
 
 
 def test_a_holder_bounds_transfers_and_never_takes_a_grant_back() -> None:
-    side = Holder()
+    side = KvSender()
     fetch = Fetch(names=bytes(DIGEST_BYTES), until=10)
     for channel in range(_sender.MOST):
         side.fetch((1, channel), fetch, 0.0)
@@ -229,7 +229,7 @@ def test_a_holder_bounds_transfers_and_never_takes_a_grant_back() -> None:
 
 def test_digests_alone() -> None:
     """With ``until`` 0, only digests are requested (clause ST-4)."""
-    side = Holder()
+    side = KvSender()
     side.fetch(KEY, Fetch(names=b"a" * 32, until=0), 5.0)
     transfer = side.transfers[KEY]
     assert transfer.digest(b"d" * 32) == Held(digests=b"d" * 32)

@@ -13,8 +13,8 @@ import trio
 import trio.testing
 
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http.chat._response_buffer import Heard
-from reference_nodes.http.chat._response_store import MOST, UNREAD_SECONDS, Answers
+from reference_nodes.http.chat._response_buffer import ResponseBuffer
+from reference_nodes.http.chat._response_store import MOST, UNREAD_SECONDS, ResponseStore
 from tests.live import in_trio
 
 
@@ -35,8 +35,8 @@ class Node:
         self.nursery = nursery
 
 
-async def begin(kept: Answers) -> Heard:
-    heard = Heard()
+async def begin(kept: ResponseStore) -> ResponseBuffer:
+    heard = ResponseBuffer()
     kept.begin(heard, trio.sleep_forever)
     await trio.testing.wait_all_tasks_blocked()
     return heard
@@ -45,7 +45,7 @@ async def begin(kept: Answers) -> Heard:
 @at_once
 async def test_an_answer_is_forgotten_when_nobody_reads_it() -> None:
     async with trio.open_nursery() as nursery:
-        kept = Answers(Node(nursery))  # type: ignore[arg-type]
+        kept = ResponseStore(Node(nursery))  # type: ignore[arg-type]
         heard, read = await begin(kept), await begin(kept)
 
         async def listen() -> None:
@@ -65,7 +65,7 @@ async def test_an_answer_is_forgotten_when_nobody_reads_it() -> None:
 @at_once
 async def test_there_are_not_more_than_so_many() -> None:
     async with trio.open_nursery() as nursery:
-        kept = Answers(Node(nursery))  # type: ignore[arg-type]
+        kept = ResponseStore(Node(nursery))  # type: ignore[arg-type]
         first = await begin(kept)
         await trio.sleep(1)
         others = [await begin(kept) for _ in range(MOST)]
@@ -79,7 +79,7 @@ async def test_there_are_not_more_than_so_many() -> None:
 @at_once
 async def test_many_at_the_same_moment_each_make_room() -> None:
     async with trio.open_nursery() as nursery:
-        kept, asked = Answers(Node(nursery)), [Heard() for _ in range(3 * MOST)]  # type: ignore[arg-type]
+        kept, asked = ResponseStore(Node(nursery)), [ResponseBuffer() for _ in range(3 * MOST)]  # type: ignore[arg-type]
         with asked[0].seat():
             for heard in asked:
                 kept.begin(heard, trio.sleep_forever)
@@ -95,7 +95,7 @@ async def test_an_answer_that_is_over_does_not_keep_its_request() -> None:
             raise ApiError(400, "No.")
 
     async with trio.open_nursery() as nursery:
-        kept, heard, work = Answers(Node(nursery)), Heard(), Work()  # type: ignore[arg-type]
+        kept, heard, work = ResponseStore(Node(nursery)), ResponseBuffer(), Work()  # type: ignore[arg-type]
         kept.begin(heard, work)
         alive = weakref.ref(work)
         del work
@@ -107,7 +107,7 @@ async def test_an_answer_that_is_over_does_not_keep_its_request() -> None:
 
 @in_trio
 async def test_each_reader_gets_all_of_it() -> None:
-    heard = Heard()
+    heard = ResponseBuffer()
     got: dict[str, list[Any]] = {"early": [], "late": []}
 
     async def listen(who: str) -> None:

@@ -20,7 +20,7 @@ from reference_nodes.http.messages import Messages
 from reference_nodes.http.ollama import Ollama
 from reference_nodes.http.responses import Responses
 from reference_nodes.node import open_node
-from reference_nodes.text._response import Answer, Item
+from reference_nodes.text._response import Item, ResponseStream
 from tests.http.test_http import AT_ONCE, said, side_of
 from tests.http.test_http_programs import ask
 from tests.live import TARGET, Brake, Guest, Town, in_trio
@@ -81,7 +81,7 @@ async def silence() -> AsyncIterator[Item]:
 @in_trio
 async def test_a_long_silence_is_filled_with_what_clients_skip(town: Town, monkeypatch: pytest.MonkeyPatch) -> None:
     silent = itertools.cycle([True, False])
-    monkeypatch.setattr(Answer, "__aiter__", lambda answer: silence() if next(silent) else answer)
+    monkeypatch.setattr(ResponseStream, "__aiter__", lambda answer: silence() if next(silent) else answer)
     monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.001)
     expected = said(9, messages=HELLO)
     async with (

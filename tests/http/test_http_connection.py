@@ -14,7 +14,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from reference_nodes.http._asgi import Sender, while_connected
 from reference_nodes.http.connection import Connection
-from reference_nodes.http.server import Patient
+from reference_nodes.http.server import SendTimeoutStream
 
 ASK = b"POST /v1/x%20y?z=1 HTTP/1.1\r\nHost: h\r\nContent-Length: 2\r\n\r\nhi"
 GET = b"GET /v1 HTTP/1.1\r\nHost: h\r\n\r\n"
@@ -44,7 +44,7 @@ def talk(app: Application, client: Callable[[Any], Awaitable[None]], *, narrow: 
         here, there = pair
         with trio.fail_after(7200):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(Connection(app, Patient(there), idle).run)
+                nursery.start_soon(Connection(app, SendTimeoutStream(there), idle).run)
                 await client(here)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
@@ -104,7 +104,7 @@ def test_who_hangs_up_is_gone_at_once(asked: bytes) -> None:
     async def main() -> None:
         here, there = trio.testing.memory_stream_pair()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(Connection(echo, Patient(there), 75).run)
+            nursery.start_soon(Connection(echo, SendTimeoutStream(there), 75).run)
             if asked:
                 await here.send_all(asked)
                 await answer(here)

@@ -16,7 +16,7 @@ from dsdpmodels.base import TreeRequest
 from dsdpmodels.loading import load_target
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat, read_completion
-from reference_nodes.text._output_decoder import Pieces
+from reference_nodes.text._output_decoder import OutputDecoder
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.http_side import living
 from tests.support.tiny_hf import write_folder
@@ -146,7 +146,7 @@ def test_a_stop_string_has_no_place_in_the_text() -> None:
         def finish(self) -> str:
             return ""
 
-    pieces = Pieces(Letters(), ["--"])
+    pieces = OutputDecoder(Letters(), ["--"])
     assert [text for text, _ in pieces.push([0, 9, 2])] == ["a"] and pieces.places == [0]
     assert [text for text, _ in pieces.push([1])] == ["-", "b"] and pieces.places == [0, 1, 1, 2]
     assert pieces.push([2, 2, 0]) == pieces.finish() == [] and len(pieces.places) == 4

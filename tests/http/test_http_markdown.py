@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from reference_nodes.http.chat._incremental_markdown import LONG, Growing, Unit, units_of
+from reference_nodes.http.chat._incremental_markdown import LONG, IncrementalMarkdown, Unit, units_of
 
 TEXT = """# A *title* here
 
@@ -58,9 +58,9 @@ def shown(unit: object) -> str:
     return "".join(shown(child) for child in unit[1:] if not isinstance(child, dict))
 
 
-def write(text: str, size: int) -> tuple[Growing, list[Unit]]:
+def write(text: str, size: int) -> tuple[IncrementalMarkdown, list[Unit]]:
     """Feed the text in chunks. Return the parser, and the units of a page that applied only its updates."""
-    growing, page = Growing(), list[Unit]()
+    growing, page = IncrementalMarkdown(), list[Unit]()
     for begin in range(0, len(text), size):
         changed = growing.push(text[begin : begin + size])
         if changed is not None:
@@ -69,7 +69,7 @@ def write(text: str, size: int) -> tuple[Growing, list[Unit]]:
     return growing, page
 
 
-def end(growing: Growing, page: list[Unit]) -> list[Unit]:
+def end(growing: IncrementalMarkdown, page: list[Unit]) -> list[Unit]:
     changed = growing.finish()
     if changed is not None:
         page[changed:] = growing.units[changed:]
@@ -111,7 +111,7 @@ def test_each_piece_of_text_knows_its_place() -> None:
 )
 def test_a_word_costs_the_same_at_the_end_of_a_long_answer(name: str, line: str, head: str) -> None:
     """The update for each chunk has a bounded size, for any kind of content."""
-    growing, sizes = Growing(), []
+    growing, sizes = IncrementalMarkdown(), []
     growing.push(head)
     for _ in range(4_000 // len(line)):
         for half in (line[:10], line[10:]):

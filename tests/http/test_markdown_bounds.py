@@ -20,7 +20,7 @@ from starlette.requests import Request as Http
 
 from reference_nodes.http import HttpSide
 from reference_nodes.http.chat import _incremental_markdown, _parser_process, api
-from reference_nodes.http.chat._incremental_markdown import Growing, as_json
+from reference_nodes.http.chat._incremental_markdown import IncrementalMarkdown, as_json
 from tests.live import in_trio
 from tests.support.http_side import ROOM, living, write_caller
 
@@ -76,7 +76,7 @@ def test_steps_and_bytes_grow_with_the_text(name: str) -> None:
 def test_much_at_once_is_not_read_anew_at_each_cut() -> None:
     text = HARD["code"](6000)
     as_json(text)
-    assert calls(lambda: Growing().push(text)) < 2.5 * calls(lambda: as_json(text))
+    assert calls(lambda: IncrementalMarkdown().push(text)) < 2.5 * calls(lambda: as_json(text))
 
 
 @pytest.mark.campaign
@@ -122,7 +122,7 @@ def test_an_answer_that_cannot_be_read_in_time_goes_on_as_plain_text() -> None:
             return function(*arguments) if self.asked == 1 else None
 
     slow = Slow()
-    answer = Growing(slow)
+    answer = IncrementalMarkdown(slow)
     assert [answer.push(text) for text in ("*a*", " *b*", " *c*")] == [0, 1, 2] and slow.asked == 2
     assert answer.finish() is None and [node[1] for _, _, node in answer.units[1:]] == [[3, " *b*"], [7, " *c*"]]
 
@@ -212,7 +212,7 @@ def test_an_answer_comes_while_stored_texts_wait(side: HttpSide, monkeypatch: py
 def test_a_beginning_that_the_context_does_not_hold_is_not_read(
     side: HttpSide, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr(Growing, "push")
+    monkeypatch.delattr(IncrementalMarkdown, "push")
     status, said = answer(send(side, "/dsdp/chat", {"messages": HI, "begun": "~" * size}))
     assert status == 400 and json.loads(said)["error"]["code"] == "context_length_exceeded"
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from reference_nodes.http.chat._incremental_markdown import LONG, NESTED, Growing, Unit, units_of
+from reference_nodes.http.chat._incremental_markdown import LONG, NESTED, IncrementalMarkdown, Unit, units_of
 
 PLACES = ("href", "title", "data-label", "alttext", "value", "data-language")
 BITS = (
@@ -55,7 +55,7 @@ def page(units: list[Unit], places: tuple[str, ...] = ()) -> str:
 def check(seed: int, bits: int) -> None:
     draw = random.Random(seed)
     text = written(draw, draw.randint(1, bits))
-    growing, heard, end = Growing(), list[Unit](), 0
+    growing, heard, end = IncrementalMarkdown(), list[Unit](), 0
 
     def hear(changed: int | None) -> None:
         if changed is not None:
@@ -128,7 +128,7 @@ def test_markup_has_its_place() -> None:
 
 
 def test_a_formula_with_an_empty_line_is_one_while_it_is_written() -> None:
-    growing = Growing()
+    growing = IncrementalMarkdown()
     for letter in "$$\na\n\nb\n$$\n\nSo *then*:\n\n$$\nc\n$$\n":
         growing.push(letter)
     assert growing.finish() is None and [node[0] for _, _, node in growing.units] == ["math", "p", "math"]
@@ -136,12 +136,12 @@ def test_a_formula_with_an_empty_line_is_one_while_it_is_written() -> None:
 
 def test_what_is_not_read_yet_is_shown_already() -> None:
     """A cancelled response never gets a final parse."""
-    growing = Growing()
+    growing = IncrementalMarkdown()
     growing.push("> " + "word " * NESTED)
     assert growing.push("last") is not None and page(growing.units).endswith("last")
 
 
 def test_much_at_once_is_cut_once() -> None:
-    growing, code = Growing(), "x = 1\n" * 2 * LONG
+    growing, code = IncrementalMarkdown(), "x = 1\n" * 2 * LONG
     growing.push(f"```\n{code}")
     assert len(growing.units) == 2 and page(growing.units) == code

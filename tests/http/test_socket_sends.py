@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from reference_nodes.http.server import PIECE, SEND_SECONDS, Patient
+from reference_nodes.http.server import PIECE, SEND_SECONDS, SendTimeoutStream
 
 SEED = 5
 
@@ -21,7 +21,7 @@ async def connected():
         await listener.accept() as server,
     ):
         server.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_SNDBUF, PIECE)
-        yield Patient(server), client
+        yield SendTimeoutStream(server), client
 
 
 def test_bytes_arrive_in_order_after_the_buffer_was_full():

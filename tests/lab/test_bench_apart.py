@@ -280,8 +280,8 @@ def test_a_slow_first_answer_does_not_make_another_kind_the_fastest() -> None:
         def __init__(self, *times: float) -> None:
             self.times = iter(times)
 
-        def answer(self, prompt: object, max_tokens: int) -> llamacpp.Answer:
-            return llamacpp.Answer((1,), 0.0, next(self.times), 1.0)
+        def answer(self, prompt: object, max_tokens: int) -> llamacpp.Response:
+            return llamacpp.Response((1,), 0.0, next(self.times), 1.0)
 
     engines = {"F16": Scripted(16, 16, 16, 16), "Q4_1": Scripted(19, 13, 25, 13)}
     assert llamacpp.fastest(engines, (1, 2), reads=False) == "Q4_1"  # type: ignore[type-var]

@@ -16,7 +16,7 @@ from dsdplab.bench._phone.recording import Recording
 from dsdplab.bench._phone.replay import Setting, replay_all
 from dsdplab.bench._phone.steps import Times
 from dsdplab.bench._phone.stubs import Engine
-from dsdplab.bench._simulated_cluster import Told
+from dsdplab.bench._simulated_cluster import TimedResponse
 from dsdplab.bench.alone import Alone
 from dsdplab.profile.document import Prefill, Profile, Step
 from dsdpmodels.base import Candidates
@@ -37,7 +37,7 @@ def counting(text: Sequence[int]) -> Candidates:
     return Candidates(np.array([text[-1] + (1 if len(text) % 4 else 2)], np.int32), np.zeros(1, np.float32))
 
 
-def replayed(draft_token: float = 0.02, prompt_token: float = 0.005) -> dict[Setting, list[Told]]:
+def replayed(draft_token: float = 0.02, prompt_token: float = 0.005) -> dict[Setting, list[TimedResponse]]:
     """Replay one response with these browser latencies, in seconds. Pass time does not depend on the row count."""
     target = load_verifier("tm-1:v=512,s=7")
     asked = contract(tuple(range(PROMPT)), TOKENS, (target.offer.vocabulary_size, target.offer.vocabulary_digest))

@@ -7,7 +7,7 @@ import pytest
 
 from dsdplab.bench import _machine_load, _servers
 from dsdplab.bench._servers import Server, parse_server, scaled_seconds
-from dsdplab.bench.http_client import Heard, Line, NoAnswer, read_event
+from dsdplab.bench.http_client import Line, NoAnswer, TimedResponse, read_event
 from reference_nodes.cli.main import main
 from reference_nodes.errors import UsageError
 from tests.live import TARGET
@@ -55,7 +55,7 @@ def test_servers_take_turns_on_the_same_uncached_requests(urls, monkeypatch, cap
 
 
 def test_time_is_scaled_to_a_fixed_length():
-    assert scaled_seconds(Heard("text", first=2.0, seconds=3.0, num_tokens=11), 31) == 5.0
+    assert scaled_seconds(TimedResponse("text", first=2.0, seconds=3.0, num_tokens=11), 31) == 5.0
 
 
 def test_unreachable_server_and_unknown_model_are_explained(urls, capsys):

@@ -8,7 +8,7 @@ import pytest
 
 from dsdplab.bench._structured_baseline import Beside
 from dsdplab.bench._structured_requests import Question, questions
-from dsdplab.bench.structured import Plain, Way
+from dsdplab.bench.structured import BaselineResponse, Way
 from dsdproto.wire.parameters import decode_parameters
 from reference_nodes.text._session_stats import Generation
 from reference_nodes.text.vocabulary import Vocabulary
@@ -41,7 +41,7 @@ def test_answers_are_judged_by_their_schemas(asked: list[Question]) -> None:
 
 
 def test_the_report_says_how_llama_cpp_compares() -> None:
-    alone = Plain((1, 2, 3), seconds=3.0, first=1.0)
+    alone = BaselineResponse((1, 2, 3), seconds=3.0, first=1.0)
     way = Way("no drafter")
     way.add(alone, Generation(tokens=[1, 2, 3], first=0.5, last=1.0, seconds=1.0))
     beside = Beside("an address")

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from dsdplab.bench import takeover
 from dsdplab.bench.failover import Run
 from dsdplab.bench.takeover import LONG, NEIGHBOURS, Blow, Cell, takeover_text
-from dsdpmodels._testmodel.latency import Device, PretendedTarget
+from dsdpmodels._testmodel.latency import Device, SimulatedTarget
 from dsdpmodels.base import BadRequest, TreeRequest, state_form
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
@@ -44,7 +44,7 @@ class Clock:
 def test_a_pretended_device_takes_its_time_and_says_what_the_model_says() -> None:
     clock = Clock()
     model = TestModel.parse("tm-1:v=64,s=3")
-    target = PretendedTarget(model, Device.parse(DEVICE), clock=clock, sleep=clock.sleep)
+    target = SimulatedTarget(model, Device.parse(DEVICE), clock=clock, sleep=clock.sleep)
     plain, text = load_target(locate("tm-1:v=64,s=3")), [index % 60 for index in range(100)]
 
     def took(work: Any) -> float:

@@ -14,7 +14,7 @@ from dsdplab.bench.alone import decode_alone
 from dsdplab.simulator.plan import ScenarioError, parse, run
 from dsdplab.simulator.plan.axes import axis_of
 from dsdplab.simulator.plan.cache import Cache
-from dsdplab.simulator.plan.contracts import Asked
+from dsdplab.simulator.plan.contracts import TextContracts
 from dsdplab.simulator.plan.live import LiveModels
 from dsdplab.simulator.plan.scenario import Live
 from dsdplab.simulator.plan.sweep import sweep
@@ -155,7 +155,7 @@ def test_questions_of_a_file_are_asked_in_turn(tmp_path: Path) -> None:
 
 def test_an_answer_is_the_targets_own_whoever_drafts() -> None:
     vocabulary = Vocabulary(TARGET)
-    asked = Asked((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, [(3, 1, 4, 1, 5), (9, 2, 6)])
+    asked = TextContracts((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, [(3, 1, 4, 1, 5), (9, 2, 6)])
     stage = Stage(Machines(TARGET, (drafter(1), drafter(2)), 1, 0.002), LiveModels(ticking()), asked)
     for prompt in (0, 1, 0):
         contract = asked.of(Request(prompt, 0.0, 0, 1, 40), False)
@@ -167,7 +167,7 @@ def test_an_answer_is_the_targets_own_whoever_drafts() -> None:
 
 def test_a_request_without_an_answer_is_an_error() -> None:
     vocabulary = Vocabulary(TARGET)
-    asked = Asked((vocabulary.size, vocabulary.digest), (), [(1,) * 20_000])
+    asked = TextContracts((vocabulary.size, vocabulary.digest), (), [(1,) * 20_000])
     stage = Stage(Machines(TARGET, (), 1, 0.002), LiveModels(ticking()), asked)
     with pytest.raises(StageError, match=r"prompt 1 was not answered: (refused|failed), "):
         stage.ask(0, 4, 0)

@@ -12,7 +12,7 @@ from llvmlite import ir
 
 from dsdpmodels.files.hf_files import parse_config
 from dsdpmodels.own import llama
-from dsdpmodels.own._thread_pool import Part, Team, share
+from dsdpmodels.own._thread_pool import RangeEmitter, ThreadPool, share
 from dsdpmodels.own.jit import Emitter, Library, i64, i64p
 from dsdpmodels.own.llama import Head, Llama
 from tests.backend_models import ODD, SMALL, config_of, random_weights
@@ -50,7 +50,7 @@ def test_a_model_uses_all_cores_unless_a_number_is_given(monkeypatch, asked, use
 def counting() -> Library:
     """`count(counts, times, length, team)`: add 1 to each of `length` counts, `times` times one after the other."""
     module = ir.Module("counting")
-    e = Part(module, "add_one", [i64p])
+    e = RangeEmitter(module, "add_one", [i64p])
     with e.loop(e.first, e.last) as i:
         cell = e.at(e.given[0], i)
         e.b.store(e.b.add(e.b.load(cell), i64(1)), cell)
@@ -66,7 +66,7 @@ def counting() -> Library:
 @pytest.mark.parametrize("threads", [1, 2, 5])
 def test_every_part_is_done_once_and_before_the_next_step(threads: int) -> None:
     """The counts have no lock, so a repeated, skipped or premature work item would change one."""
-    team, count = Team(threads), counting().function("count")
+    team, count = ThreadPool(threads), counting().function("count")
     for length in (1, 2, 3, 19, 400):
         counts = np.zeros(length, np.int64)
         for _ in range(5):
@@ -76,7 +76,7 @@ def test_every_part_is_done_once_and_before_the_next_step(threads: int) -> None:
 
 def test_every_call_wakes_every_worker():
     module = ir.Module("callbacks")
-    e = Part(module, "call_back", [i64])
+    e = RangeEmitter(module, "call_back", [i64])
     e.b.call(e.b.inttoptr(e.given[0], ir.FunctionType(ir.VoidType(), [i64]).as_pointer()), [e.worker])
     part = e.finish()
     e = Emitter(module, "run", [i64, i64p], public=True)
@@ -91,7 +91,7 @@ def test_every_call_wakes_every_worker():
         barrier.wait(60)
         arrived.append(worker)
 
-    team = Team(3)
+    team = ThreadPool(3)
     for _ in range(100):
         team.run(run, ctypes.cast(arrive, ctypes.c_void_p).value)
         assert sorted(arrived) == [0, 1, 2]
@@ -100,7 +100,7 @@ def test_every_call_wakes_every_worker():
 
 def test_a_team_ends_with_its_model() -> None:
     before = set(threading.enumerate())
-    team = Team(3)
+    team = ThreadPool(3)
     members = set(threading.enumerate()) - before
     assert len(members) == 2
     del team

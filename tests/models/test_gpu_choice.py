@@ -117,7 +117,7 @@ def test_a_part_goes_there_where_that_is_faster(far: ModelFiles, gpu: Any, monke
         assert (found.engine, round(found.on_gpu, 2), found.gpu_left) == (engine, share, not share)
         assert "GPU" in found.why
     gpu.free = 8 * GB
-    assert _memory_check.Wanted(far, LARGE, "m").mapped() == pytest.approx(0.12 * 8.5 * GB, rel=0.05)
+    assert _memory_check.ModelToLoad(far, LARGE, "m").mapped() == pytest.approx(0.12 * 8.5 * GB, rel=0.05)
     monkeypatch.setattr(memory, "free_bytes", lambda: GB // 2)
     assert choose(far, AUTO, LARGE).engine == OWN, "which shares it with other machines"
 

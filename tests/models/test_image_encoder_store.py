@@ -24,7 +24,7 @@ from dsdpmodels.files.ollama_models import MEDIA_TYPE
 from dsdproto.registry import Role
 from reference_nodes.cli.models_command import _about, text_of
 from reference_nodes.control import _events as e
-from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._sharing import Sharing
 from reference_nodes.control._state import NodeState
@@ -148,7 +148,7 @@ def test_missing_encoder_comes_from_the_hub(hub, source, name, get, tmp_path):
 
 def share(cluster, name, path, tmp_path):
     """Share a model as `dsdp up` does."""
-    state = NodeState("me", UpSettings(str(path), share_weights="on"), Memory())
+    state = NodeState("me", UpSettings(str(path), share_weights="on"), SavedState())
     state.models = [e.Model(e.Source(str(path), name), Role.VERIFIER, e.ALL, 0, b"")]
     Sharing(tmp_path, ()).attach(cluster.share(name, path), state)
 

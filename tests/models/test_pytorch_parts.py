@@ -17,7 +17,7 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.layer_names import wanted
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
 from dsdpmodels.loading import layers_of, load_head, load_stage, load_target
-from dsdproto.policy._layer_split import Holding
+from dsdproto.policy._layer_split import LayerRange
 from dsdproto.roles.layout import cut, fits
 from dsdproto.roles.work import (
     LayersDone,
@@ -134,7 +134,7 @@ def test_as_nodes_load_them(tmp_path: Path) -> None:
     head, stage = (load_some(name, layers, lambda text: None, ONE) for layers in ("0:1", "1:"))
     assert isinstance(head, LoadedHead) and isinstance(stage, LoadedStage)
     assert fits(head.own, stage.offer, None)
-    layout = cut(head.own, [(Holding(1, 1, 2), stage.offer)])
+    layout = cut(head.own, [(LayerRange(1, 1, 2), stage.offer)])
     _, offer = head.whole(layout)
     assert not promises_bits(offer.profile_text or "") and len(offer.profile_text or "") <= 512
     assert stage.executor.run(SeatWork(1, 2, layout.slots, layout.max_context)) is None

@@ -17,7 +17,7 @@ from huggingface_hub import constants
 
 from dsdpmodels import memory
 from dsdpmodels._download import obtain
-from dsdpmodels._memory_check import KNOWN, NoRoom, Wanted, check_room, listed, own_bytes, wanted
+from dsdpmodels._memory_check import KNOWN, ModelToLoad, NoRoom, check_room, listed, own_bytes, wanted
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._hub.cache import HubName, parse_name
@@ -63,8 +63,8 @@ def free(monkeypatch: pytest.MonkeyPatch, count: float, swap: float = 0) -> None
     monkeypatch.setattr(memory, "reachable_bytes", lambda: int(count + swap))
 
 
-def model(kind: str = "llama", typed: str = "acme/large", option: str = "--model", **fields: Any) -> Wanted:
-    return Wanted(ModelFiles(kind, typed, **fields), LARGE, typed, option, CPU)
+def model(kind: str = "llama", typed: str = "acme/large", option: str = "--model", **fields: Any) -> ModelToLoad:
+    return ModelToLoad(ModelFiles(kind, typed, **fields), LARGE, typed, option, CPU)
 
 
 def test_what_a_model_takes() -> None:
@@ -75,7 +75,7 @@ def test_what_a_model_takes() -> None:
 
 
 def test_what_would_fit_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refusal(count: float, *models: Wanted) -> str:
+    def refusal(count: float, *models: ModelToLoad) -> str:
         free(monkeypatch, count)
         with pytest.raises(NoRoom) as caught:
             check_room(models)
@@ -118,7 +118,7 @@ def test_other_engines_suggest_a_form_that_fits(
     files = ModelFiles(kind, "acme/large", gguf=gguf, refusal="" if kind == "llama" else "it is a mamba2")
     free(monkeypatch, 2 * GB)
     with pytest.raises(NoRoom, match=advice):
-        check_room([Wanted(files, LARGE, "acme/large", compute=compute)])
+        check_room([ModelToLoad(files, LARGE, "acme/large", compute=compute)])
 
 
 def test_a_mapped_file_that_does_not_fit_suggests_fewer_bits(monkeypatch: pytest.MonkeyPatch) -> None:

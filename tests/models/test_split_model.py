@@ -18,7 +18,7 @@ from dsdpmodels.files.layer_names import wanted
 from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.loading import load_head, load_stage, load_target
-from dsdpmodels.parts._slots import Places
+from dsdpmodels.parts._slots import SlotTable
 from dsdpmodels.parts.split import PartMissing
 from dsdproto.roles.work import RowsGiven, RowsWanted
 from tests.backend_models import ODD, SMALL, write_model
@@ -229,7 +229,7 @@ def _without_others(model: Path, copy: Path, part: range) -> ModelFiles:
     ],
 )  # fmt: skip
 def test_a_stage_refuses_what_it_cannot_compute(slots: list[int], parents: list[int], says: str) -> None:
-    places = Places(8, 4)
+    places = SlotTable(8, 4)
     places.put([0], [0])
     with pytest.raises(BadRequest, match=says):
         places.put(slots, parents)
@@ -237,7 +237,7 @@ def test_a_stage_refuses_what_it_cannot_compute(slots: list[int], parents: list[
 
 
 def test_a_path_is_no_longer_than_the_context() -> None:
-    places = Places(8, 3)
+    places = SlotTable(8, 3)
     assert places.put([4, 2, 7, 1], [4, 4, 2, 2]).tolist() == [0, 1, 2, 2]
     with pytest.raises(ContextFull, match="position 3 is beyond max_context 3"):
         places.put([0], [7])

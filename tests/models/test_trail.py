@@ -14,13 +14,13 @@ import numpy as np
 import pytest
 
 from dsdpmodels.base import ExpandRequest, NumericProfile, TreeRequest
-from dsdpmodels.own._recurrent_cache import GRID, MARKS, TAPE, Advice, Route, Trail
+from dsdpmodels.own._recurrent_cache import GRID, MARKS, TAPE, Advice, RecurrentCache, Route
 from dsdpmodels.own.draft import LlamaDraft
 from dsdpmodels.own.engine import BEFORE_END
 from dsdpmodels.own.heads import WholeHead
 from dsdpmodels.own.scoring import TreeTarget
 from dsdpmodels.own.stage import paths_of
-from dsdpmodels.parts._slots import Places
+from dsdpmodels.parts._slots import SlotTable
 from tests.models.lives import live, read
 
 WORDS = 500
@@ -36,7 +36,7 @@ class Hashing:
     max_context = 20_000
 
     def __init__(self, sessions: int, slots: int = 20_000) -> None:
-        self.slots, self.trail, self.fails = slots, Trail(sessions), False
+        self.slots, self.trail, self.fails = slots, RecurrentCache(sessions), False
         self.alive: Any = weakref.WeakValueDictionary()
         self.most = 0
 
@@ -116,7 +116,7 @@ def test_on_a_stage_any_slot_may_be_a_parent(seed: int, stale: bool) -> None:
 
     Extending `stale` slots, whose ancestors were overwritten, still returns rows, although their values are undefined.
     """
-    rng, model, places = np.random.default_rng(seed), Hashing(1, 300), Places(300, 20_000)
+    rng, model, places = np.random.default_rng(seed), Hashing(1, 300), SlotTable(300, 20_000)
     texts: dict[int, list[int] | None] = {}
     above: dict[int, set[int]] = {}
     for _ in range(120):

@@ -28,7 +28,7 @@ from reference_nodes.control._probing import explore, first_draft
 from reference_nodes.draft_models import _benchmark as trials
 from reference_nodes.draft_models import candidates, forecast, size_of, size_of_files, speedup, survey, usual
 from reference_nodes.draft_models import families as table
-from reference_nodes.draft_models._benchmark import Said, Tried
+from reference_nodes.draft_models._benchmark import SampleResponse, Tried
 from reference_nodes.draft_models._local_files import published
 from reference_nodes.draft_models.estimates import AGREEMENT
 from reference_nodes.draft_models.families import Family, Member, family_of
@@ -314,7 +314,7 @@ def test_a_small_relative_is_fetched_where_it_promises_more(machine: Path, monke
     with serving(hub) as server:
         server.gated.add("acme/gated-tiny")
         allow_only(monkeypatch, server.url)
-        tried = survey(str(target), Said(contract, (7, 8, 9, 10)), ONE_THREAD, said.append, obtain)  # type: ignore[arg-type]
+        tried = survey(str(target), SampleResponse(contract, (7, 8, 9, 10)), ONE_THREAD, said.append, obtain)  # type: ignore[arg-type]
     assert "acme/free-tiny:q4" in [each.name for each in tried]
     assert any("skipping acme/gated-tiny" in line and "accept its terms" in line for line in said), said
 
@@ -346,7 +346,7 @@ def test_vocabularies_are_compared_before_weights_are_downloaded(
     with serving(machine / "hub") as server:
         allow_only(monkeypatch, server.url)
         contract = SimpleNamespace(prompt=(5, 9), sampling=_contract(machine / "hub" / "acme/tiny", 5).sampling)
-        survey(str(target), Said(contract, (7, 8)), ONE_THREAD, print, fetch=lambda name: None)  # type: ignore[arg-type]
+        survey(str(target), SampleResponse(contract, (7, 8)), ONE_THREAD, print, fetch=lambda name: None)  # type: ignore[arg-type]
     member = next(each for each in candidates(str(target)) if each.name == "acme/tiny")
     assert (member.same_words, member.related, member.fetched) == (same_words, related, False)
 

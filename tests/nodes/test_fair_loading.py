@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from reference_nodes.control import _targets
-from reference_nodes.control.placement import Room
+from reference_nodes.control.placement import ModelCapacity
 from reference_nodes.network import _keep_alive
 from reference_nodes.text._on_demand import expiries, not_draining, unload
 from reference_nodes.text.catalogue import Catalogue
@@ -64,7 +64,7 @@ async def test_keep_alive_reaches_the_machine_with_the_model(swarm, monkeypatch:
     monkeypatch.setattr(_targets, "IDLE_UNLOAD_S", 10.0)
     monkeypatch.setattr(_keep_alive, "IDLE_UNLOAD_S", 10.0)
     one = await swarm.up(sources=SOURCES)
-    two = await swarm.up(room=Room())
+    two = await swarm.up(room=ModelCapacity())
     await trio.sleep(3)
     start = time.time()
     await Catalogue(two.node).find(OTHER)

@@ -19,7 +19,7 @@ from dsdpmodels.grammar._matcher import LibraryMatcher, build
 from dsdpmodels.grammar._vocabulary import Words
 from dsdproto.sampling.grammar import GrammarError, GrammarStuck
 from reference_nodes.http.requests import read_chat
-from reference_nodes.text._output_decoder import Pieces, pieces_of
+from reference_nodes.text._output_decoder import OutputDecoder, pieces_of
 from reference_nodes.text._response import reader_for
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.constraint import parameters_of
@@ -52,7 +52,7 @@ class Model:
     def read(self, request: Request, tokens: list[int]) -> Read:
         vocabulary = self.vocabulary
         reader = reader_for(request, vocabulary, self._prompt(request))
-        pieces = Pieces(vocabulary.stream(), request.stop, reader, vocabulary.specials)
+        pieces = OutputDecoder(vocabulary.stream(), request.stop, reader, vocabulary.specials)
         parts = pieces.sort(tokens) + pieces.end()
         thought, text = ("".join(text for text, _ in pieces_of(parts, kind)) for kind in (Kind.THOUGHT, Kind.TEXT))
         return thought, text, [(call.name, json.loads(call.arguments)) for call in pieces.calls.all()]

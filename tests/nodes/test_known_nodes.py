@@ -33,7 +33,7 @@ from reference_nodes.cli.network import asking_config
 from reference_nodes.control import _join_tokens
 from reference_nodes.control._addresses import MAX_ADDRESSES, MAX_NODES, _AddressBook, listens, maintain_addresses
 from reference_nodes.control._membership import Place
-from reference_nodes.control._saved_state import keep, recall
+from reference_nodes.control._saved_state import load_state, save_state
 from reference_nodes.http._join_tokens import reachable
 from reference_nodes.joining.join import join
 from reference_nodes.network._known_addresses import KnownAddresses, known_here, load_known, save_known
@@ -134,11 +134,11 @@ def test_what_a_released_version_stored_is_known_and_stays(tmp_path: Path) -> No
     own, stranger = town.identity(), create_identity(init_cluster(tmp_path / "other", "other"), tmp_path, "stranger")
     save_known(stranger.directory, KnownAddresses(named=("192.0.2.9:1",)))
     shutil.copy(RELEASED / "up-0.3.0.json", own.directory / "up.json")
-    memory = recall(own.directory)
+    memory = load_state(own.directory)
     assert known_here(own) == (memory.peers, ())
     save_known(own.directory, replace(load_known(own.directory), own=("192.0.2.2:7171",), interfaces=("wg0",)))
-    assert recall(own.directory) == memory
-    keep(own.directory, memory)
+    assert load_state(own.directory) == memory
+    save_state(own.directory, memory)
     assert known_here(own) == (("192.0.2.2:7171", *memory.peers), ("wg0",))
 
 

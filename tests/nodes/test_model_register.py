@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reference_nodes.control._model_register import ERA, DesiredModel, ModelRegister, next_stamp
-from reference_nodes.control._saved_state import Memory, keep, recall
+from reference_nodes.control._saved_state import SavedState, load_state, save_state
 
 NOW = 1_800_000_000
 versions = st.builds(DesiredModel, st.integers(1, 5), st.sampled_from("ab"))
@@ -44,7 +44,7 @@ def test_next_stamp(highest, clock, stamp):
 
 def test_pending_change_survives_a_restart(tmp_path):
     register = ModelRegister(DesiredModel(5, "a"), DesiredModel(9, "b", "ab" * 32), 7)
-    saved = Memory(typed_model="a", stale_option=True, weights="").with_register(register)
-    keep(tmp_path, saved)
-    assert recall(tmp_path) == saved
+    saved = SavedState(typed_model="a", stale_option=True, weights="").with_register(register)
+    save_state(tmp_path, saved)
+    assert load_state(tmp_path) == saved
     assert saved.register == register

@@ -11,8 +11,8 @@ import pytest
 from dsdpmodels.files.models_store import ModelError, locate, locate_text
 from dsdpmodels.files.tokens import Text, vocabulary_of
 from reference_nodes.cli.main import main
-from reference_nodes.control._draft_results import Found
-from reference_nodes.control._saved_state import Memory, keep
+from reference_nodes.control._draft_results import DraftResults
+from reference_nodes.control._saved_state import SavedState, save_state
 from tests.support.hub_server import allow_only, serving
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder, write_tokenizer
@@ -78,7 +78,7 @@ def test_what_drafts_for_a_model(tmp_path: Path, capsys: pytest.CaptureFixture[s
     assert all(row["fetched"] and not row["measured"] and row["speedup"] >= 1 for row in rows)
     place = tmp_path / "home" / "nodes" / "default"
     place.mkdir(parents=True)
-    keep(place, Memory(found=Found.of(folder, [("ngram", 1.7)], tried=True)))
+    save_state(place, SavedState(found=DraftResults.of(folder, [("ngram", 1.7)], tried=True)))
     text = said(capsys, folder)
     assert re.search(r"ngram +yes +1\.7 times, measured here", text) and "times, estimated" in text
 

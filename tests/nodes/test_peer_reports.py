@@ -17,7 +17,7 @@ from dsdproto.wire.schema import validate
 from reference_nodes.control._cluster_load import cluster_of
 from reference_nodes.control._cluster_view import machines_of
 from reference_nodes.control._model_register import DesiredModel
-from reference_nodes.control.placement import Machine, Room, plan
+from reference_nodes.control.placement import Machine, ModelCapacity, plan
 from reference_nodes.network._legacy_reports import from_status, to_facts
 from reference_nodes.network._peer_reports import Peer, PeerReports
 from tests.wire_samples import HELLO, sample
@@ -64,7 +64,7 @@ def test_any_status_gives_a_valid_report_that_can_be_planned_with(path: tuple[st
 
 
 def test_a_limited_node_cannot_change_the_number_of_layers() -> None:
-    me = Machine("me", (0, 8), room=Room(False, 8, 8))
+    me = Machine("me", (0, 8), room=ModelCapacity(False, 8, 8))
     stage = replace(sample(m.ModelOffer), role=int(Role.STAGE), name="m")
     head = m.PeerReport(head=m.HeadReport(model="m", layers=500, own=400, complete=1))
     for offered, report, holds in (
@@ -75,7 +75,7 @@ def test_a_limited_node_cannot_change_the_number_of_layers() -> None:
     ):
         peer = Peer(replace(HELLO, models=(replace(stage, layers=offered),)), report, limited=True)
         (_, other), layers = machines_of(me, 16, [peer], DESIRED)
-        assert (layers, other.holds, other.room) == (16, holds, Room())
+        assert (layers, other.holds, other.room) == (16, holds, ModelCapacity())
 
 
 def test_a_brief_report_keeps_the_last_addresses_and_load():

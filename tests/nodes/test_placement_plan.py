@@ -16,12 +16,12 @@ from reference_nodes.control.placement import (
     SETTLE,
     Change,
     Machine,
+    ModelCapacity,
+    PlacementController,
     Reason,
-    Room,
     Share,
     Span,
     Speed,
-    Steward,
     copies,
     plan,
     preferred,
@@ -30,11 +30,11 @@ from reference_nodes.control.placement import (
 
 LAYERS = 12
 ALL = (0, LAYERS)
-BIG, HALF, NONE = Room(True, 11, 11), Room(False, 6, 6), Room()
+BIG, HALF, NONE = ModelCapacity(True, 11, 11), ModelCapacity(False, 6, 6), ModelCapacity()
 OWN, FASTER, IDLE, STANDS_IN, STANDS_BY = Reason
 
 
-def machine(name: str, holds: Span | None = None, room: Room | None = BIG, **more: object) -> Machine:
+def machine(name: str, holds: Span | None = None, room: ModelCapacity | None = BIG, **more: object) -> Machine:
     return replace(Machine(name, holds, room=room, drafts=True, seconds=1.0), **more)
 
 
@@ -74,7 +74,7 @@ CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
     "a drafter stands in for the first machine": ([machine("b")], {"b": (ALL, STANDS_IN)}),
     "and for a stage": ([HEAD, machine("c", room=HALF)], {"a": ((0, 6), OWN), "c": ((6, 12), STANDS_IN)}),
     "and for a head, with no more layers than are missing": (
-        [STAGE, machine("c", room=Room(False, 9, 11))],
+        [STAGE, machine("c", room=ModelCapacity(False, 9, 11))],
         {"b": ((6, 12), OWN), "c": ((0, 6), STANDS_IN)},
     ),
     "it gives the layers back": ([HEAD, STAGE, machine("c", (6, 12), HALF)], {"a": ((0, 6), OWN), "b": ((6, 12), OWN)}),
@@ -83,20 +83,20 @@ CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
         {"b": ((0, 6), STANDS_IN), "c": ((6, 12), STANDS_IN)},
     ),
     "a new cut moves only who must move": (
-        [replace(HEAD, holds=(0, 4)), machine("b", (4, 8), Room(False, 0, 8), keeps=True)],
+        [replace(HEAD, holds=(0, 4)), machine("b", (4, 8), ModelCapacity(False, 0, 8), keeps=True)],
         {"a": ((0, 4), OWN), "b": ((4, 12), STANDS_IN)},
     ),
     "the large machine is saved for the large gap": (
         [
             machine("a", (0, 1), NONE, fixed=True),
             machine("b", (3, 7), NONE, fixed=True),
-            machine("c", room=Room(stage=5)),
-            machine("d", room=Room(stage=2)),
+            machine("c", room=ModelCapacity(stage=5)),
+            machine("d", room=ModelCapacity(stage=2)),
         ],
         {"a": ((0, 1), OWN), "b": ((3, 7), OWN), "c": ((7, 12), STANDS_IN), "d": ((1, 3), STANDS_IN)},
     ),
     "where nothing helps, nothing moves": (
-        [machine("b", (6, 9), Room(stage=3)), machine("c", room=Room(head=2))],
+        [machine("b", (6, 9), ModelCapacity(stage=3)), machine("c", room=ModelCapacity(head=2))],
         {"b": ((6, 9), STANDS_IN)},
     ),
     "a fixed verifier takes a new model": ([machine("a", fixed=True, keeps=True)], {"a": (ALL, OWN)}),
@@ -118,9 +118,9 @@ def test_a_model_that_cannot_be_split() -> None:
 def test_many_small_machines_around_fixed_ones() -> None:
     """Their memory would suffice if one layer were not wasted. Trying every order would take too long."""
     fixed = [machine("a", (0, 1), NONE, fixed=True), machine("b", (40, 61), NONE, fixed=True)]
-    small = [machine(f"m{number}", room=Room(stage=2)) for number in range(39)]
+    small = [machine(f"m{number}", room=ModelCapacity(stage=2)) for number in range(39)]
     assert len(plan([*fixed, *small], 100)) == 2
-    assert len(plan([*fixed, *small, machine("z", room=Room(stage=1))], 100)) == 42
+    assert len(plan([*fixed, *small, machine("z", room=ModelCapacity(stage=1))], 100)) == 42
 
 
 # ---------------------------------------------------------------- property tests
@@ -131,7 +131,7 @@ def drawn(seed: int) -> list[Machine]:
     most, machines = rng.choice((5, 8, 13, 20)), []
     for name in "abcde"[: rng.randint(1, 5)]:
         size = rng.randint(0, most)
-        room = Room(size > LAYERS, min(max(size - rng.randint(1, 3), 0), LAYERS - 1), min(size, LAYERS - 1))
+        room = ModelCapacity(size > LAYERS, min(max(size - rng.randint(1, 3), 0), LAYERS - 1), min(size, LAYERS - 1))
         first = rng.choice((0, rng.randrange(LAYERS)))
         span = rng.choice((ALL, (first, rng.randint(first + 1, min(LAYERS, first + max(size, 1))))))
         holds = span if room.takes(span, LAYERS) and rng.random() < 0.7 else None
@@ -186,41 +186,46 @@ def test_survival() -> None:
 # ---------------------------------------------------------------- timing of changes
 
 
-def first_change(steward: Steward, machines: list[Machine], quiet: bool = True) -> tuple[float, Change] | None:
+def first_change(
+    steward: PlacementController, machines: list[Machine], quiet: bool = True
+) -> tuple[float, Change] | None:
     looks = ((float(now), steward.look(machines, LAYERS, quiet, now)) for now in range(200))
     return next(((now, change) for now, change in looks if change is not None), None)
 
 
 def test_lost_layers_are_taken_after_the_grace_whoever_asks() -> None:
-    steward, me = Steward("c"), machine("c", room=HALF)
+    steward, me = PlacementController("c"), machine("c", room=HALF)
     assert steward.look([HEAD, STAGE, me], LAYERS, True, -1.0) is None and steward.due == inf
     assert first_change(steward, [HEAD, me], quiet=False) == (GRACE, Change(Share((6, 12), STANDS_IN), urgent=True))
 
 
 def test_a_machine_that_takes_other_layers_is_not_lost() -> None:
     """Otherwise each machine in a new split would wait a full grace period for the previous one."""
-    steward, me = Steward("c"), machine("c", room=Room(stage=6))
+    steward, me = PlacementController("c"), machine("c", room=ModelCapacity(stage=6))
     steward.look([replace(HEAD, holds=(0, 2)), me], LAYERS, True, 0.0)
     assert first_change(steward, [replace(HEAD, ready=False), me])[0] == AGREE
 
 
 def test_a_second_copy_waits_for_quiet_and_is_never_urgent() -> None:
     machines, change = [FIRST, machine("b"), machine("c")], Change(Share(ALL, STANDS_BY), urgent=False)
-    assert first_change(Steward("b"), machines, quiet=False) is None
-    assert first_change(Steward("b"), machines) == (AGREE, change)
-    assert first_change(Steward("b"), [replace(FIRST, ready=False), *machines[1:]]) == (AGREE, change)
+    assert first_change(PlacementController("b"), machines, quiet=False) is None
+    assert first_change(PlacementController("b"), machines) == (AGREE, change)
+    assert first_change(PlacementController("b"), [replace(FIRST, ready=False), *machines[1:]]) == (AGREE, change)
 
 
 def test_layers_are_given_back_only_when_those_who_stay_answer() -> None:
     others = [machine("c", (6, 12), HALF), machine("d", (6, 12), HALF)]
-    assert first_change(Steward("c"), [HEAD, STAGE, *others]) == (SETTLE, Change(None, urgent=False))
-    assert first_change(Steward("c"), [HEAD, replace(STAGE, ready=False), *others]) is None
-    assert first_change(Steward("c"), [HEAD, replace(STAGE, ready=False), replace(others[0], ready=False)]) is None
+    assert first_change(PlacementController("c"), [HEAD, STAGE, *others]) == (SETTLE, Change(None, urgent=False))
+    assert first_change(PlacementController("c"), [HEAD, replace(STAGE, ready=False), *others]) is None
+    assert (
+        first_change(PlacementController("c"), [HEAD, replace(STAGE, ready=False), replace(others[0], ready=False)])
+        is None
+    )
 
 
 def test_a_machine_that_does_not_know_its_room_is_waited_for_but_not_for_ever() -> None:
-    assert first_change(Steward("b"), [machine("b"), machine("c", room=None)])[0] == 60.0
-    assert first_change(Steward("c"), [machine("c", room=None, keeps=True)]) is None
+    assert first_change(PlacementController("b"), [machine("b"), machine("c", room=None)])[0] == 60.0
+    assert first_change(PlacementController("c"), [machine("c", room=None, keeps=True)]) is None
 
 
 def test_reported_speed_ignores_noise() -> None:

@@ -19,12 +19,12 @@ from dsdproto import _testing
 from dsdproto._scheduler.pipelining import balance_layers
 from dsdproto._scheduler.tuning import TAIL_ROWS
 from dsdproto.effects import Received
-from dsdproto.policy._layer_split import Holding
+from dsdproto.policy._layer_split import LayerRange
 from dsdproto.registry import Role
 from dsdproto.roles.work import LayersWork
 from dsdproto.wire.messages import Kept, Release
 from reference_nodes.control import _prefill_assist
-from reference_nodes.control._assignment import Part
+from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._prefill_assist import share
 from reference_nodes.node import open_node
 from reference_nodes.runtime._stage_loading import LoadedStage, load_some
@@ -205,18 +205,20 @@ def test_the_layers_that_machines_take_make_equal_shares() -> None:
     held: list[tuple[int, int]] = []
     for slowest in (12, 8):
         held.append(share(24, held))
-        assert balance_layers(24, [Holding(at, *each, 1.0) for at, each in enumerate(held)])[0] == slowest
+        assert balance_layers(24, [LayerRange(at, *each, 1.0) for at, each in enumerate(held)])[0] == slowest
     assert held == [(12, 24), (8, 16)]
 
 
 def test_a_slow_machine_gets_few_layers_or_none() -> None:
-    assert balance_layers(24, [Holding(1, 12, 24, 3.0)]) == (18, [Holding(1, 18, 24, 3.0)])
-    assert balance_layers(24, [Holding(1, 12, 24, 30.0)])[1] == [] == balance_layers(24, [Holding(1, 8, 16, 1.0)])[1]
+    assert balance_layers(24, [LayerRange(1, 12, 24, 3.0)]) == (18, [LayerRange(1, 18, 24, 3.0)])
+    assert (
+        balance_layers(24, [LayerRange(1, 12, 24, 30.0)])[1] == [] == balance_layers(24, [LayerRange(1, 8, 16, 1.0)])[1]
+    )
 
 
 @given(st.lists(st.tuples(st.integers(0, 11), st.integers(1, 12), st.floats(0.1, 20.0)), max_size=5))
 def test_a_cut_has_each_layer_once_on_a_machine_that_holds_it(drawn: list[tuple[int, int, float]]) -> None:
-    held = [Holding(at, first, min(first + count, 12), pace) for at, (first, count, pace) in enumerate(drawn)]
+    held = [LayerRange(at, first, min(first + count, 12), pace) for at, (first, count, pace) in enumerate(drawn)]
     slowest, cut = balance_layers(12, held)
     assert [each.last for each in cut] == [each.first for each in cut[1:]] + [12] * bool(cut)
     assert len({each.machine for each in cut}) == len(cut) and 1 <= (cut[0].first if cut else 12) <= slowest <= 12
@@ -238,7 +240,7 @@ def test_the_benchmark_reads_alone_together_and_with_a_loss(loaded: Loaded) -> N
 
 
 def test_a_machine_with_room_is_told_what_it_would_fetch(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
-    drafter = Part((Role.DRAFTER,), loaded.name, "ngram", "")
+    drafter = RoleAssignment((Role.DRAFTER,), loaded.name, "ngram", "")
     assert not _prefill_assist.offer(drafter, []), "a small model reads its prompts quickly enough"
     monkeypatch.setattr(_prefill_assist, "MIN_PARAMETERS", 0)
     assert not _prefill_assist.offer(drafter, []), "with the files and room for all layers, it needs no option"

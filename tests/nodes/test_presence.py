@@ -17,7 +17,7 @@ from reference_nodes.network import tls
 from reference_nodes.network.connect_errors import Unresolved
 from reference_nodes.network.discovery import Event, Found, Lost, PeerAddress
 from reference_nodes.network.interfaces import Interface, InterfaceError, present_interfaces
-from reference_nodes.network.presence import Heard, Places, Presence
+from reference_nodes.network.presence import DiscoveredNodes, ListenAddresses, Presence
 from reference_nodes.network.txt import Description
 
 WHAT = Description(bytes(32), bytes(8), bytes(16), (2,))
@@ -46,10 +46,10 @@ class Peers:
 
 
 def test_each_address_is_announced_on_its_own_link_only() -> None:
-    both = Places(("10.0.0.5", "192.168.1.9", "127.0.0.1"), (WIRED, WIRELESS))
+    both = ListenAddresses(("10.0.0.5", "192.168.1.9", "127.0.0.1"), (WIRED, WIRELESS))
     assert both.announced(WIRED) == ("10.0.0.5",) and both.announced(WIRELESS) == ("192.168.1.9",)
-    assert Places(("10.0.0.5",), (WIRED, WIRELESS)).announced(WIRELESS) == ()
-    assert Places(("0.0.0.0",), (WIRELESS,)).announced(WIRELESS) == ("192.168.1.9",)
+    assert ListenAddresses(("10.0.0.5",), (WIRED, WIRELESS)).announced(WIRELESS) == ()
+    assert ListenAddresses(("0.0.0.0",), (WIRELESS,)).announced(WIRELESS) == ("192.168.1.9",)
 
 
 @pytest.mark.skipif(sys.platform == "darwin", reason="only 127.0.0.1 is there")
@@ -65,7 +65,7 @@ def test_the_node_listens_where_the_machine_is_now(caplog: pytest.LogCaptureFixt
         return True
 
     async def main() -> None:
-        node = Presence(peers, lambda: Places(tuple(here), ()), WHAT, "node")  # type: ignore[arg-type]
+        node = Presence(peers, lambda: ListenAddresses(tuple(here), ()), WHAT, "node")  # type: ignore[arg-type]
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.2")
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run, listeners)
@@ -109,7 +109,7 @@ def test_a_node_that_is_heard_at_once_counts(monkeypatch: pytest.MonkeyPatch) ->
 
     async def main() -> None:
         peers = Peers()
-        node = Presence(peers, lambda: Places((), (WIRED,)), WHAT, "node")  # type: ignore[arg-type]
+        node = Presence(peers, lambda: ListenAddresses((), (WIRED,)), WHAT, "node")  # type: ignore[arg-type]
         async with trio.open_nursery() as nursery:
             await nursery.start(node.run, [])
             await trio.testing.wait_all_tasks_blocked()
@@ -120,11 +120,11 @@ def test_a_node_that_is_heard_at_once_counts(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_what_goes_wrong_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
-    def look() -> Places:
+    def look() -> ListenAddresses:
         if looked:
             raise InterfaceError("no interface has the name 'wlan9'.")
         looked.append(True)
-        return Places((), ())
+        return ListenAddresses((), ())
 
     looked: list[Any] = []
 
@@ -143,11 +143,11 @@ def test_what_goes_wrong_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
 def test_the_node_keeps_its_addresses_while_they_cannot_be_read(caplog: pytest.LogCaptureFixture) -> None:
     """Listing addresses needs a file descriptor."""
 
-    def look() -> Places:
+    def look() -> ListenAddresses:
         if looked:
             raise OSError(24, "Too many open files")
         looked.append(True)
-        return Places(("127.0.0.1",), ())
+        return ListenAddresses(("127.0.0.1",), ())
 
     looked: list[Any] = []
 
@@ -169,7 +169,7 @@ moves = st.lists(st.tuples(st.sampled_from("ab"), st.integers(0, 2), st.sampled_
 @given(moves)
 def test_what_several_links_say_of_a_node_is_one_story(steps: list[tuple[str, int, str]]) -> None:
     told: list[Event] = []
-    heard, truth = Heard(told.append), {}
+    heard, truth = DiscoveredNodes(told.append), {}
     for interface, number, what in steps:
         peer = PeerAddress(f"node{number}", WHAT, (f"10.{ord(interface)}.0.{number}",), 7171)
         if what == "found":

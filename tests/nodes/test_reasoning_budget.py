@@ -12,7 +12,7 @@ from reference_nodes.http.requests import read_chat
 from reference_nodes.node import open_node
 from reference_nodes.text._budget import ReasoningBudget
 from reference_nodes.text._budget_session import MAX_CLOSINGS
-from reference_nodes.text._output_decoder import Pieces
+from reference_nodes.text._output_decoder import OutputDecoder
 from reference_nodes.text._response import open_answer, reader_for
 from reference_nodes.text.catalogue import Target, engine_of
 from reference_nodes.text.errors import RequestError
@@ -74,7 +74,7 @@ def test_the_cut_does_not_depend_on_blocks(tmp_path, family):
         if whole.exhausted:
             whole.close(999, again=False)
             whole.take(vocabulary.encode_more("Yes."))
-        pieces = Pieces(vocabulary.stream(), (), reader_for(request, vocabulary, prompt), vocabulary.specials)
+        pieces = OutputDecoder(vocabulary.stream(), (), reader_for(request, vocabulary, prompt), vocabulary.specials)
         parts = pieces.sort(whole.tokens) + pieces.end()
         kept, text = ("".join(part.text for part in parts if part.kind == kind) for kind in ("thought", "text"))
         assert thought.startswith(kept) and text == "Yes.", f"seed {limit}"

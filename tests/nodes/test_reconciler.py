@@ -15,17 +15,17 @@ from dsdproto.wire.frames import FrameDecoder
 from dsdproto.wire.schema import validate
 from reference_nodes.control import _events as e
 from reference_nodes.control import _status
-from reference_nodes.control._assignment import Part
+from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._cluster_view import id_text
 from reference_nodes.control._model_register import DesiredModel
 from reference_nodes.control._reconciler import Reconciler
-from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.network._peer_reports import Peer
 from tests.wire_samples import HELLO, instances
 
 OWN = replace(HELLO, node_id=b"o" * 32, roles=(int(Role.CLIENT), int(Role.VOTER)))
-SAVED = Memory(Part((Role.VOTER,), None, None, "it votes"), wish=DesiredModel(5, "m"), asked={})
+SAVED = SavedState(RoleAssignment((Role.VOTER,), None, None, "it votes"), wish=DesiredModel(5, "m"), asked={})
 
 
 def received(report: m.PeerReport) -> m.PeerReport:

@@ -10,22 +10,22 @@ from dsdproto.registry import Role
 from dsdproto.wire import messages as m
 from reference_nodes.control import _events as e
 from reference_nodes.control import _status
-from reference_nodes.control._assignment import FOUNDER, Part
+from reference_nodes.control._assignment import FOUNDER, RoleAssignment
 from reference_nodes.control._cluster_view import id_text, to_wire
 from reference_nodes.control._model_register import DesiredModel, ModelRegister
 from reference_nodes.control._reconciler import Reconciler
 from reference_nodes.control._roles import assign_roles
-from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
-from reference_nodes.control.placement import Room
+from reference_nodes.control.placement import ModelCapacity
 from reference_nodes.network._peer_reports import Peer
 from reference_nodes.sessions import NoLeader
 
 NOW = 1000
 A, B, C = DesiredModel(10, "a"), DesiredModel(20, "b"), DesiredModel(30, "c")
 HOLDER = (Role.LEADER, Role.VERIFIER, Role.VOTER)
-FIRST = Memory(Part(HOLDER, "b", None, ""), wish=B, keeps=True, asked={"model": "b"})
-VOTER = Memory(Part((Role.VOTER,), None, None, ""), asked={})
+FIRST = SavedState(RoleAssignment(HOLDER, "b", None, ""), wish=B, keeps=True, asked={"model": "b"})
+VOTER = SavedState(RoleAssignment((Role.VOTER,), None, None, ""), asked={})
 HANGS = object()
 
 
@@ -91,10 +91,10 @@ class Driver:
         match request:
             case e.Identify(location):
                 return e.Source(location, location)
-            case e.ChoosePart(default, chosen):
-                return Part(HOLDER, chosen or default, None, ""), None
+            case e.ChooseRoles(default, chosen):
+                return RoleAssignment(HOLDER, chosen or default, None, ""), None
             case e.ProbeMemory():
-                return Room(self.state.saved.keeps), 1, True, ""
+                return ModelCapacity(self.state.saved.keeps), 1, True, ""
             case e.EstimateSize():
                 return 0, 0, 0
             case e.Load(name, _, span):
@@ -116,9 +116,9 @@ def table(names, rows):
 @table(
     "saved, settings, desired",
     {
-        "default after a restore": (Memory(), {}, DesiredModel(1, "smollm2")),
-        "first choice": (Memory(), typed("a"), DesiredModel(NOW, "a")),
-        "damaged state": (Memory(), typed("a", recovering=True), DesiredModel(2, "a")),
+        "default after a restore": (SavedState(), {}, DesiredModel(1, "smollm2")),
+        "first choice": (SavedState(), typed("a"), DesiredModel(NOW, "a")),
+        "damaged state": (SavedState(), typed("a", recovering=True), DesiredModel(2, "a")),
         "plain restart": (FIRST, {"model": "b"}, B),
         "same model typed": (FIRST, typed("b"), B),
         "other model typed": (FIRST, typed("a"), DesiredModel(NOW, "a")),
@@ -191,7 +191,7 @@ def test_newer_change_cancels_any_step_but_a_switch(step, cancelled):
 
 
 DRAFTS = (Role.DRAFTER, Role.VOTER)
-STAGE = Part((Role.VOTER, Role.STAGE), "b", None, "", "8:16")
+STAGE = RoleAssignment((Role.VOTER, Role.STAGE), "b", None, "", "8:16")
 OFFLINE = ModelError("the hub is unreachable")
 ALONE = NoLeader("no leader was found.")
 
@@ -200,11 +200,11 @@ ALONE = NoLeader("no leader was found.")
     "saved, settings, failure, roles",
     {
         "model missing": (FIRST, {"first": True}, {e.Identify: OFFLINE}, HOLDER),
-        "restored while offline": (Memory(), {"first": True}, {e.ChoosePart: OFFLINE}, FOUNDER),
+        "restored while offline": (SavedState(), {"first": True}, {e.ChooseRoles: OFFLINE}, FOUNDER),
         "pinned verifier": (replace(FIRST, pinned=True), {}, {e.Restore: OFFLINE}, HOLDER),
         "pinned stage": (replace(FIRST, pinned=True, part=STAGE), {}, {e.Restore: OFFLINE}, STAGE.roles),
-        "state lost, cluster off": (Memory(), {"recovering": True}, {e.ChoosePart: ALONE}, DRAFTS),
-        "new roles, cluster off": (VOTER, {"roles": DRAFTS}, {e.ChoosePart: ALONE}, DRAFTS),
+        "state lost, cluster off": (SavedState(), {"recovering": True}, {e.ChooseRoles: ALONE}, DRAFTS),
+        "new roles, cluster off": (VOTER, {"roles": DRAFTS}, {e.ChooseRoles: ALONE}, DRAFTS),
     },
 )
 def test_start_without_models_and_recover(saved, settings, failure, roles):
@@ -222,17 +222,17 @@ def test_start_without_models_and_recover(saved, settings, failure, roles):
     {
         "new model": (FIRST, typed("a", first=True), OFFLINE),
         "new engine": (FIRST, {"new_options": True}, OFFLINE),
-        "join": (Memory(), {"joining": True}, ALONE),
+        "join": (SavedState(), {"joining": True}, ALONE),
     },
 )
 def test_start_fails_while_the_user_can_correct_it(saved, settings, error):
     with pytest.raises(type(error)):
-        Driver(saved, {e.ChoosePart: error, e.Restore: error}, **settings)
+        Driver(saved, {e.ChooseRoles: error, e.Restore: error}, **settings)
 
 
 def test_repeated_options_need_no_cluster():
-    saved = Memory(Part(DRAFTS, "b", "ngram", ""), wish=B, asked={"model": "b", "roles": "drafter,voter"})
-    driver = Driver(saved, {e.ChoosePart: ALONE}, model="b", roles=DRAFTS, typed=frozenset({"model", "roles"}))
+    saved = SavedState(RoleAssignment(DRAFTS, "b", "ngram", ""), wish=B, asked={"model": "b", "roles": "drafter,voter"})
+    driver = Driver(saved, {e.ChooseRoles: ALONE}, model="b", roles=DRAFTS, typed=frozenset({"model", "roles"}))
     assert driver.state.opening == saved.part
 
 

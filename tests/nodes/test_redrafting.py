@@ -17,7 +17,7 @@ from reference_nodes.client import open_session
 from reference_nodes.control import _draft_monitor
 from reference_nodes.control._cluster_load import Account
 from reference_nodes.control._draft_monitor import accounts, gain, keep_looking
-from reference_nodes.control._draft_results import Found
+from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.node import Node, open_node
 from reference_nodes.runtime.executors import DraftExecutor
 from tests.cluster import FORWARD, Cluster, offer
@@ -68,10 +68,10 @@ async def test_who_adds_nothing_gives_way_to_the_next(town: Town, monkeypatch: p
     monkeypatch.setattr(_draft_monitor, "LOOK_SECONDS", 0.01)
     monkeypatch.setattr(_draft_monitor, "_speedups", lambda *_: {BAD: 1.0, GOOD: 1.5})  # TM-1 is too fast to time.
     said: list[str] = []
-    kept: list[tuple[Found, str]] = []
+    kept: list[tuple[DraftResults, str]] = []
     changed = trio.Event()
 
-    def keep(found: Found, drafts: str) -> None:
+    def keep(found: DraftResults, drafts: str) -> None:
         kept.append((found, drafts))
         if drafts == GOOD:
             changed.set()
@@ -81,7 +81,7 @@ async def test_who_adds_nothing_gives_way_to_the_next(town: Town, monkeypatch: p
         Brake(node)
         leader = node.host.machine.roles[Role.LEADER]
         assert isinstance(leader, Leader)
-        found = Found.of("tm-1:v=512,s=7", [(BAD, 2.0), (GOOD, 1.5)], tried=True)
+        found = DraftResults.of("tm-1:v=512,s=7", [(BAD, 2.0), (GOOD, 1.5)], tried=True)
         nursery.start_soon(keep_looking, node, found, BAD, ONE_THREAD, said.append, keep)
         await changed.wait()
         assert await ask(node, 60) == {GOOD}
@@ -114,7 +114,7 @@ def test_what_a_leader_says_becomes_a_gain() -> None:
 
 
 def test_every_candidate_has_its_turn_and_the_best_stays() -> None:
-    found = Found.of("big", [("a", 3.0), ("b", 2.0), ("c", 1.5)], tried=True)
+    found = DraftResults.of("big", [("a", 3.0), ("b", 2.0), ("c", 1.5)], tried=True)
     order = []
     for brought in (1.0, 0.9, 1.02):
         best = found.best()

@@ -20,10 +20,10 @@ from dsdpmodels.files._peers import _index
 from dsdpmodels.files._store import Manifest, Origin, State, own_models, resolve, stored
 from dsdproto.registry import Role
 from reference_nodes.cli._line_editor import HISTORY_FILE, _PrivateHistory
-from reference_nodes.control._assignment import AS_ASKED, Part
+from reference_nodes.control._assignment import AS_ASKED, RoleAssignment
 from reference_nodes.control._local_models import weights_at
 from reference_nodes.control._model_register import DesiredModel, ModelRegister, Rollback
-from reference_nodes.control._saved_state import Memory, recall
+from reference_nodes.control._saved_state import SavedState, load_state
 from reference_nodes.control._sharing import DRAFT, TARGET, has_consent
 from tests.support.hub_server import allow_only, serving
 
@@ -95,10 +95,10 @@ def test_pending_model_change(root: Path) -> None:
     draft = f"{root.as_posix()}/tiny.gguf"
     committed = DesiredModel(1798000000, "mine", weights_at(model))
     pending = DesiredModel(1798000200, "acme/tiny")
-    saved = recall(root / NODE)
+    saved = load_state(root / NODE)
     assert saved.register == ModelRegister(committed, pending, abandoned=1798000100)
-    assert saved == Memory(
-        part=Part((Role.DRAFTER, Role.VERIFIER), model, draft, AS_ASKED),
+    assert saved == SavedState(
+        part=RoleAssignment((Role.DRAFTER, Role.VERIFIER), model, draft, AS_ASKED),
         peers=("192.0.2.1:7171",),
         wish=pending,
         sources={"mine": model},

@@ -15,11 +15,11 @@ import trio
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.wire.codec import encode_payload
 from reference_nodes.cli.main import main
-from reference_nodes.control._assignment import Part
-from reference_nodes.control._draft_results import Draft, Found
+from reference_nodes.control._assignment import RoleAssignment
+from reference_nodes.control._draft_results import Draft, DraftResults
 from reference_nodes.control._model_register import DesiredModel
 from reference_nodes.control._options import read_options
-from reference_nodes.control._saved_state import FILE, recall
+from reference_nodes.control._saved_state import FILE, load_state
 from reference_nodes.http.guests._registry import GuestRegistry
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.receipts import Receipt
@@ -60,21 +60,21 @@ def test_a_four_bit_receipt_of_0_4_0_is_checked_with_its_rounding(tmp_path: Path
 
 def test_what_up_kept(tmp_path: Path) -> None:
     shutil.copy(SAMPLES / "up-0.2.0.json", tmp_path / FILE)
-    kept = recall(tmp_path)
-    assert kept.part == Part((Role.DRAFTER,), "smollm2-1.7b", "smollm2:q4", "it drafts")
+    kept = load_state(tmp_path)
+    assert kept.part == RoleAssignment((Role.DRAFTER,), "smollm2-1.7b", "smollm2:q4", "it drafts")
     assert (kept.peers, kept.found) == (("192.0.2.1:7171",), None)
 
     shutil.copy(SAMPLES / "up-0.3.0.json", tmp_path / FILE)
-    kept, roles = recall(tmp_path), (Role.DRAFTER, Role.VERIFIER)
-    assert kept.part == Part(roles, "smollm2-1.7b", "smollm2:q4", "it has room for some layers", "0:12")
+    kept, roles = load_state(tmp_path), (Role.DRAFTER, Role.VERIFIER)
+    assert kept.part == RoleAssignment(roles, "smollm2-1.7b", "smollm2:q4", "it has room for some layers", "0:12")
     assert kept.peers == ("192.0.2.1:7171", "[2001:db8::1]:7171")
-    assert kept.found == Found("smollm2-1.7b", (Draft("smollm2:q4", 2.1, True, 1.9), Draft("ngram", 1.2)))
+    assert kept.found == DraftResults("smollm2-1.7b", (Draft("smollm2:q4", 2.1, True, 1.9), Draft("ngram", 1.2)))
 
 
 def test_options_model_and_guests_of_0_4_0() -> None:
     folder = SAMPLES / "node-0.4.0"
     assert read_options(folder) == {"model": "smollm2-1.7b:q4", "max-context": 4096, "no-mdns": True}
-    assert recall(folder).wish == DesiredModel(7, "smollm2-1.7b:q4")
+    assert load_state(folder).wish == DesiredModel(7, "smollm2-1.7b:q4")
     assert [guest.name for guest in GuestRegistry(folder).guests.values()] == ["phone"]
 
 

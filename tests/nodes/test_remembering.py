@@ -26,7 +26,7 @@ from dsdproto.wire.messages import Advance, Attach, Detach, Propose
 from reference_nodes.cli.main import main
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
-from reference_nodes.runtime._history_bias import BEGIN, MAX_MATCH_TOKENS, Recall
+from reference_nodes.runtime._history_bias import BEGIN, MAX_MATCH_TOKENS, HistoryBias
 from reference_nodes.runtime.offers import load_drafter
 from tests.live import TARGET, Town, drafter, in_trio
 
@@ -153,14 +153,14 @@ def test_tokens_are_lifted_in_the_order_of_their_votes(answers: list[list[int]],
             ends = range(1, min(at, len(said), MAX_MATCH_TOKENS) + 1)
             votes[text[at]] += max((n for n in ends if text[at - n : at] == said[-n:]), default=0) ** 2
     found = Candidates(np.arange(5, dtype=np.int32) if some else None, np.zeros(5, np.float32))
-    logits = Recall(answers, 5).mixed(answer, found).logits
+    logits = HistoryBias(answers, 5).mixed(answer, found).logits
     assert np.array_equal(np.sign(logits[:, None] - logits), np.sign(votes[:, None] - votes))
     assert not found.logits.any()
 
 
 def test_a_token_that_the_model_has_not_thought_of_can_come_first() -> None:
     found = Candidates(np.array([1, 9], np.int32), np.array([0.0, -1.0], np.float32))
-    mixed = Recall([[2, 3, 4, 5, 6]] * 40 + [[2, 3, 4, 5, 77]], 10).mixed([2, 3, 4, 5], found)
+    mixed = HistoryBias([[2, 3, 4, 5, 6]] * 40 + [[2, 3, 4, 5, 77]], 10).mixed([2, 3, 4, 5], found)
     assert mixed.ids is not None and mixed.ids.tolist() == [1, 6, 9] and mixed.logits.argmax() == 1
 
 

@@ -12,9 +12,9 @@ from pydantic import BaseModel
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError
 from reference_nodes.errors import UsageError
-from reference_nodes.text._reasoning import Afterwards, ThoughtReader
+from reference_nodes.text._reasoning import Afterwards, ReasoningParser
 from reference_nodes.text._structured_output import (
-    Shape,
+    OutputGrammar,
     behind_thought,
     choice_shape,
     json_shape,
@@ -22,7 +22,7 @@ from reference_nodes.text._structured_output import (
     schema_of,
     schema_text,
 )
-from reference_nodes.text._tool_grammars import Manner, Wanted, manner_of, shape_of_calls, told
+from reference_nodes.text._tool_grammars import Manner, ToolSettings, manner_of, shape_of_calls, told
 from tests.models.test_grammars import STOP, Tongue, tongue
 
 __all__ = ["tongue"]
@@ -48,7 +48,7 @@ def marked(call: str) -> str:
     return f"<tool_call>\n{call}\n</tool_call>"
 
 
-def taken(tongue: Tongue, shape: Shape, texts: Iterable[str]) -> list[str]:
+def taken(tongue: Tongue, shape: OutputGrammar, texts: Iterable[str]) -> list[str]:
     """Return the texts that the grammar accepts as complete responses."""
     matcher, found = tongue.engine.open(shape.kind, shape.text.encode(), (STOP,)), []
     for text in texts:
@@ -72,23 +72,23 @@ def test_calls_between_marks(tongue: Tongue) -> None:
     manner = Manner(marked=True, lines=True)
     one, two, wrong = marked(RIGHT), f"{marked(RIGHT)}\n{marked(TIME)}", marked(WRONG)
     texts = (one, two, wrong, "Hi", f"Hi {one}", f"Hi {wrong}", "a < b", f"{one} and so")
-    demanded, strict = Wanted(demanded=True), Wanted(strict=frozenset({"weather"}))
+    demanded, strict = ToolSettings(demanded=True), ToolSettings(strict=frozenset({"weather"}))
     assert taken(tongue, shape_of_calls(TOOLS, demanded, manner, True, None), texts) == [one, two]
     assert taken(tongue, shape_of_calls(TOOLS, demanded, manner, False, None), texts) == [one]
-    assert taken(tongue, shape_of_calls(TOOLS, Wanted(True, "time"), manner, True, None), [one, marked(TIME)]) == [
-        marked(TIME)
-    ]
+    assert taken(
+        tongue, shape_of_calls(TOOLS, ToolSettings(True, "time"), manner, True, None), [one, marked(TIME)]
+    ) == [marked(TIME)]
     free = taken(tongue, shape_of_calls(TOOLS, strict, manner, True, None), texts)
     assert free == [one, two, "Hi", f"Hi {one}", "a < b", f"{one} and so"]
     answer = json_shape({"enum": ["yes"]}, "")
-    assert taken(tongue, shape_of_calls(TOOLS, Wanted(), manner, True, answer), (*texts, '"yes"')) == [
+    assert taken(tongue, shape_of_calls(TOOLS, ToolSettings(), manner, True, answer), (*texts, '"yes"')) == [
         one, two, wrong, '"yes"'
     ]  # fmt: skip
 
 
 def test_bare_calls(tongue: Tongue) -> None:
-    texts, strict = (RIGHT, WRONG, TIME, "Hi {", '{"name": "yes"}'), Wanted(strict=frozenset({"weather"}))
-    assert taken(tongue, shape_of_calls(TOOLS, Wanted(True), Manner(False), True, None), texts) == [RIGHT, TIME]
+    texts, strict = (RIGHT, WRONG, TIME, "Hi {", '{"name": "yes"}'), ToolSettings(strict=frozenset({"weather"}))
+    assert taken(tongue, shape_of_calls(TOOLS, ToolSettings(True), Manner(False), True, None), texts) == [RIGHT, TIME]
     assert taken(tongue, shape_of_calls(TOOLS, strict, Manner(False), True, None), texts) == [RIGHT, TIME, "Hi {"]
     answer = json_shape({"type": "object", "properties": {"name": {"const": "yes"}}, "required": ["name"]}, "")
     assert taken(tongue, shape_of_calls(TOOLS, strict, Manner(False), True, answer), texts) == [
@@ -116,10 +116,10 @@ def test_tools_are_told_in_words_where_a_template_has_no_place() -> None:
         (json_shape(WEATHER, ""), '{"city": "Oslo"}'),
         (regex_shape(r"a/b+\/", ""), "a/bb/"),
         (choice_shape(["yes", 'the "start"'], ""), 'the "start"'),
-        (Shape(GrammarKind.LARK, 'start: "a" start? "start"', ""), "aastartstart"),
+        (OutputGrammar(GrammarKind.LARK, 'start: "a" start? "start"', ""), "aastartstart"),
     ],
 )
-def test_models_may_think_first(tongue: Tongue, shape: Shape, text: str) -> None:
+def test_models_may_think_first(tongue: Tongue, shape: OutputGrammar, text: str) -> None:
     ways = (text, f"<think>{{ a</think>\n\n{text}", f"hm </think>{text}", f"<think>{text}", f"</think>x{text}")
     assert taken(tongue, shape, ways) == [text]
     assert taken(tongue, behind_thought(shape, begun=False), ways) == list(ways[:2])
@@ -166,7 +166,7 @@ def test_thoughts_are_no_part_of_the_answer(said: str, begun: bool, shown: str) 
 )
 def test_thoughts_are_told_from_the_rest(said: str, begun: bool, thought: str, rest: str) -> None:
     for pieces in ([said], list(said)):
-        reader = ThoughtReader(begun)
+        reader = ReasoningParser(begun)
         found = [*map(reader.push, pieces), reader.finish()]
         assert ("".join(first for first, _ in found), "".join(last for _, last in found)) == (thought, rest)
 

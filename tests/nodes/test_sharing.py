@@ -9,7 +9,7 @@ from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from reference_nodes.config import NodeConfig
 from reference_nodes.control import _events as e
-from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._sharing import Sharing, consent_given, save_consent
 from reference_nodes.control._state import NodeState
@@ -43,11 +43,13 @@ def gguf(tmp_path, monkeypatch):
 )
 def test_only_a_new_choice_is_consent(tmp_path, options, configured, agreed):
     settings = replace(UpSettings(str(tmp_path / "my.gguf"), typed=TYPED), **options)
-    assert consent_given(settings, Memory(asked={"model": configured})) == ({"model": settings.model} if agreed else {})
+    assert consent_given(settings, SavedState(asked={"model": configured})) == (
+        {"model": settings.model} if agreed else {}
+    )
 
 
 def lookup(directory, settings, location, *roles):
-    state = NodeState("me", settings, Memory())
+    state = NodeState("me", settings, SavedState())
     state.models = [e.Model(e.Source(location, "my"), role, e.ALL, 0, b"") for role in roles]
     node = SimpleNamespace(weights=WeightsServer())
     Sharing(directory, ()).attach(node, state)
@@ -58,7 +60,7 @@ def test_a_private_target_is_shared_while_served_and_with_consent(tmp_path, gguf
     settings = UpSettings(gguf, typed=TYPED)
     with pytest.raises(ModelError, match="--share-weights on"):
         lookup(tmp_path, settings, gguf, Role.VERIFIER)("my")
-    save_consent(tmp_path, settings, Memory())
+    save_consent(tmp_path, settings, SavedState())
     assert lookup(tmp_path, settings, gguf, Role.VERIFIER, Role.DRAFTER)("my").is_target
     assert lookup(tmp_path, settings, gguf, Role.VERIFIER)(gguf) is None
     assert lookup(tmp_path, settings, gguf)("my") is None
@@ -77,7 +79,7 @@ def test_guests_get_a_private_model_only_if_it_was_named_as_draft_model(tmp_path
         ({"draft_model": gguf}, True),
         ({"share_weights": "off"}, False),
     ]:
-        save_consent(tmp_path, UpSettings(typed=TYPED, **options), Memory())
+        save_consent(tmp_path, UpSettings(typed=TYPED, **options), SavedState())
         assert _may_offer(gguf, config) is offered
 
 

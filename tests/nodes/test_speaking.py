@@ -21,7 +21,7 @@ from reference_nodes.cli._response_display import document, summary_text
 from reference_nodes.cli.main import main
 from reference_nodes.cli.output import Painter
 from reference_nodes.cli.status_command import overview_text
-from reference_nodes.control.placement import GRACE, Room
+from reference_nodes.control.placement import GRACE, ModelCapacity
 from reference_nodes.network._known_addresses import KnownAddresses, save_known
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
@@ -124,7 +124,7 @@ async def test_status_follows_machines_that_heal(swarm: Swarm) -> None:
     def status() -> str:
         return overview_text([status_document(each.node) for each in swarm.living])
 
-    room = Room(False, 8, 8)
+    room = ModelCapacity(False, 8, 8)
     await swarm.up(room=room, layers="0:8")
     await swarm.until(lambda: "lack the memory" in status(), GRACE)
     assert status().startswith("Not ready") and "dsdp serve" not in status()

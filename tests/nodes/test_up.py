@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdproto.registry import Role
-from reference_nodes.control._assignment import MOST_DRAFTS, Costs, DraftCost, Part, decide, speedup
-from reference_nodes.control._draft_results import Found
-from reference_nodes.control._saved_state import FILE, Memory, keep, keep_to, recall
+from reference_nodes.control._assignment import MOST_DRAFTS, Costs, DraftCost, RoleAssignment, decide, speedup
+from reference_nodes.control._draft_results import DraftResults
+from reference_nodes.control._saved_state import FILE, SavedState, keep_to, load_state, save_state
 
 NGRAM, SMALL = DraftCost(0.1, 1e-5), DraftCost(0.84, 0.005)
 
@@ -59,14 +59,14 @@ def test_a_speedup_has_bounds(acceptance: float, seconds: float, target: float, 
 
 
 def test_what_was_found_out_is_kept(tmp_path: Path) -> None:
-    assert recall(tmp_path) == Memory()
-    found = Found.of("big", [("small", 2.123), ("ngram", 1.2)], tried=True).noted("ngram", 1.04)
-    part = Part((Role.DRAFTER, Role.VOTER), "big", "small", "é")
-    memory = Memory(part, ("10.0.0.1:7171",), found)
-    keep(tmp_path, memory)
-    assert recall(tmp_path) == memory
+    assert load_state(tmp_path) == SavedState()
+    found = DraftResults.of("big", [("small", 2.123), ("ngram", 1.2)], tried=True).noted("ngram", 1.04)
+    part = RoleAssignment((Role.DRAFTER, Role.VOTER), "big", "small", "é")
+    memory = SavedState(part, ("10.0.0.1:7171",), found)
+    save_state(tmp_path, memory)
+    assert load_state(tmp_path) == memory
     keep_to(tmp_path, found, "ngram")
-    assert recall(tmp_path) == replace(memory, part=replace(part, draft_model="ngram"))
+    assert load_state(tmp_path) == replace(memory, part=replace(part, draft_model="ngram"))
     for damaged in ("", "[]", '{"v": 9}', '{"v": 1, "part": {"roles": ["king"]}, "peers": []}'):
         (tmp_path / FILE).write_text(damaged)
-        assert recall(tmp_path) == Memory()
+        assert load_state(tmp_path) == SavedState()

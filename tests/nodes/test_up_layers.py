@@ -18,12 +18,12 @@ from dsdproto.wire.messages import HeadReport, PeerReport
 from reference_nodes.cli.main import make_parser
 from reference_nodes.cli.options import home_of
 from reference_nodes.control import _initial_roles
-from reference_nodes.control._assignment import FOUNDER, Part
-from reference_nodes.control._events import ChoosePart
+from reference_nodes.control._assignment import FOUNDER, RoleAssignment
+from reference_nodes.control._events import ChooseRoles
 from reference_nodes.control._initial_roles import Preparation
 from reference_nodes.control._layer_assignment import choose, layers_here, missing_part, spare_part, whole_or_first
 from reference_nodes.control._membership import enter
-from reference_nodes.control._saved_state import Memory, keep, recall
+from reference_nodes.control._saved_state import SavedState, load_state, save_state
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.network._peer_reports import Peer
 from tests.backend_models import SMALL, free_memory, write_model
@@ -90,11 +90,11 @@ async def test_the_first_machine_takes_what_fits(small_memory: str) -> None:
     args = up("--model", small_memory, "--draft-model", "ngram")
     place = await enter(home_of(args), args.name, None)
     settings = UpSettings(small_memory, "ngram", first=True)
-    part, _ = await Preparation(settings, place.identity, (), None).run(ChoosePart(""))
+    part, _ = await Preparation(settings, place.identity, (), None).run(ChooseRoles(""))
     assert (part.roles, part.layers) == (FOUNDER, "0:1")
     assert part.why.startswith("it can hold only layer 0 of the 4 of ") and "other machines load the rest" in part.why
-    keep(place.identity.directory, Memory(part))
-    assert recall(place.identity.directory).part == part
+    save_state(place.identity.directory, SavedState(part))
+    assert load_state(place.identity.directory).part == part
 
 
 @in_trio
@@ -109,7 +109,7 @@ async def test_the_next_one_takes_what_is_missing(small_memory: str, monkeypatch
         return [head]
 
     monkeypatch.setattr(_initial_roles, "_peers_in_reach", peers_in_reach)
-    part, _ = await Preparation(UpSettings(small_memory), place.identity, ("10.0.0.1:7171",), None).run(ChoosePart(""))
+    part, _ = await Preparation(UpSettings(small_memory), place.identity, ("10.0.0.1:7171",), None).run(ChooseRoles(""))
     assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "1:3")
 
 
@@ -126,19 +126,19 @@ def test_a_peer_cannot_make_a_newcomer_load_a_path_or_a_limited_peers_model(smal
 @in_trio
 async def test_read_prompts_overrides_a_trial_that_chose_verifying(tmp_path, monkeypatch) -> None:
     async def explore(*_):
-        return Part((Role.VERIFIER, Role.VOTER), TARGET, None, "it is as fast"), None
+        return RoleAssignment((Role.VERIFIER, Role.VOTER), TARGET, None, "it is as fast"), None
 
     monkeypatch.setattr(_initial_roles, "explore", explore)
     monkeypatch.setattr("reference_nodes.control._probing._LISTEN_S", 0)
     monkeypatch.setattr("reference_nodes.control._prefill_assist._unsupported_reason", lambda files: "")
     identity = (await enter(tmp_path, "default", None)).identity
-    part, _ = await Preparation(UpSettings(read_prompts=True), identity, (), None).run(ChoosePart(""))
+    part, _ = await Preparation(UpSettings(read_prompts=True), identity, (), None).run(ChooseRoles(""))
     assert (part.roles, part.layers) == ((Role.VOTER, Role.STAGE), "8:16")
 
 
 def test_who_has_nothing_to_compute_holds_spare_layers(small_memory: str) -> None:
     nodes = [{"group": {"model": name_of(locate(small_memory)), "here": [0, 2], "elsewhere": [[2, 4]], "missing": ""}}]
-    idle = Part((Role.VOTER,), None, None, "no draft model runs here: it keeps votes")
+    idle = RoleAssignment((Role.VOTER,), None, None, "no draft model runs here: it keeps votes")
     part = spare_part(idle, nodes, small_memory, Compute(), print)
     assert (part.roles, part.layers, part.model) == ((Role.VOTER, Role.STAGE), "2:4", small_memory)
     assert part.why.startswith(idle.why) and "holds layers 2 to 3 of the 4 of" in part.why

@@ -19,7 +19,7 @@ import trio
 from reference_nodes.cli.asking import ask_status
 from reference_nodes.config import parse_address
 from reference_nodes.control._model_request import write_request
-from reference_nodes.control._saved_state import recall
+from reference_nodes.control._saved_state import load_state
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
 from reference_nodes.trust import begin, create_identity, load_identity
 from tests.live import TARGET
@@ -143,9 +143,9 @@ def test_home_of_a_release_opens(version: str, tmp_path: Path) -> None:
         else:
             one.start(released).stop()
             one.options = common
-        node_id, before = load_identity(one.home).node_id, recall(node_dir(one.home)).wish
+        node_id, before = load_identity(one.home).node_id, load_state(node_dir(one.home)).wish
         assert one.start().answer()
-        after = recall(node_dir(one.home)).wish
+        after = load_state(node_dir(one.home)).wish
         assert after.model == TARGET and before in (None, after)
         assert load_identity(one.home).node_id == node_id
     finally:

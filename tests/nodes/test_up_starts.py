@@ -17,12 +17,12 @@ from reference_nodes.cli._up_options import Options
 from reference_nodes.cli._up_start import settings_of
 from reference_nodes.cli.main import make_parser
 from reference_nodes.control import _initial_roles
-from reference_nodes.control._assignment import FOUNDER, Part
+from reference_nodes.control._assignment import FOUNDER, RoleAssignment
 from reference_nodes.control._controller import Controller
 from reference_nodes.control._initial_roles import Preparation
 from reference_nodes.control._membership import enter
 from reference_nodes.control._options import change_options
-from reference_nodes.control._saved_state import FILE, Memory, keep, recall
+from reference_nodes.control._saved_state import FILE, SavedState, load_state, save_state
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.node import open_node
 from reference_nodes.paths import node_dir
@@ -31,7 +31,7 @@ from tests.live import TARGET, Town, in_trio
 OTHER = "tm-1:v=256,s=3"
 
 
-async def start(home: Path, *words: str, joined: bool = False) -> tuple[Memory, bool]:
+async def start(home: Path, *words: str, joined: bool = False) -> tuple[SavedState, bool]:
     """Return the state after startup, and whether the node will request a model change."""
     args = make_parser().parse_args(["up", "--home", str(home), "--no-http", "--no-mdns", *words])
     options = Options(args, lambda args: None)
@@ -40,7 +40,7 @@ async def start(home: Path, *words: str, joined: bool = False) -> tuple[Memory, 
     controller = Controller(identity, settings, print)
     await controller.prepare(Preparation(settings, identity, (), None).run)
     options.took()
-    return recall(identity.directory), controller._reconciler._requested is not None
+    return load_state(identity.directory), controller._reconciler._requested is not None
 
 
 @in_trio
@@ -69,7 +69,7 @@ async def test_a_full_disk_allows_a_restart(tmp_path, monkeypatch, capsys) -> No
 
 @in_trio
 async def test_joining_machine_that_cannot_download_only_votes(tmp_path, monkeypatch) -> None:
-    verifier = Part((Role.VERIFIER, Role.VOTER), TARGET, None, "it is faster")
+    verifier = RoleAssignment((Role.VERIFIER, Role.VOTER), TARGET, None, "it is faster")
     monkeypatch.setattr(_initial_roles, "_peers_in_reach", AsyncMock(return_value=[]))
     monkeypatch.setattr(_initial_roles, "explore", AsyncMock(return_value=(verifier, None)))
     monkeypatch.setattr(_initial_roles, "ensure_model", Mock(side_effect=ModelError("the hub is unreachable")))
@@ -96,12 +96,12 @@ async def test_a_second_node_with_a_model_of_its_own_does_not_change_the_cluster
 @in_trio
 async def test_missing_model_is_fatal_only_if_newly_named(tmp_path: Path, keeps: bool) -> None:
     identity = (await enter(tmp_path, "default", None)).identity
-    part = Part((Role.LEADER, Role.VERIFIER, Role.VOTER), str(tmp_path / "gone"), None, "it stands by")
-    keep(identity.directory, Memory(part, keeps=keeps, asked={"model": None}))
+    part = RoleAssignment((Role.LEADER, Role.VERIFIER, Role.VOTER), str(tmp_path / "gone"), None, "it stands by")
+    save_state(identity.directory, SavedState(part, keeps=keeps, asked={"model": None}))
     controller = Controller(identity, UpSettings(), print)
     opening = await controller.prepare(Preparation(UpSettings(), identity, (), None).run)
     assert opening.roles == (Role.VOTER,)
-    assert recall(identity.directory).part == part
+    assert load_state(identity.directory).part == part
     with pytest.raises(ModelError):
         await start(tmp_path, "--model", str(tmp_path / "typo"))
 
@@ -123,7 +123,7 @@ async def test_what_version_0_3_0_kept_starts_as_it_did(
     released = json.loads((Path(__file__).parents[1] / "released" / "up-0.3.0.json").read_text())
     released["part"] |= {"roles": roles, "model": TARGET, "draft_model": draft, "layers": layers}
     (directory / FILE).write_text(json.dumps(released))
-    before = recall(directory)
+    before = load_state(directory)
     memory, _ = await start(tmp_path, joined=joined)
     assert (memory.part, memory.peers, memory.found, memory.keeps) == (before.part, before.peers, before.found, keeps)
     if "drafter" in roles and joined:

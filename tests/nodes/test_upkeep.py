@@ -18,12 +18,12 @@ from reference_nodes import assembly
 from reference_nodes.client import open_session
 from reference_nodes.control import _controller, _runner, _targets
 from reference_nodes.control._assignment import AS_ASKED, FOUNDER
-from reference_nodes.control._draft_results import Found
+from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._local_models import identify
 from reference_nodes.control._model_request import write_request
 from reference_nodes.control._options import read_options
-from reference_nodes.control._saved_state import recall
-from reference_nodes.control.placement import AGREE, GRACE, SETTLE, Room
+from reference_nodes.control._saved_state import load_state
+from reference_nodes.control.placement import AGREE, GRACE, SETTLE, ModelCapacity
 from reference_nodes.network import _keep_alive
 from reference_nodes.network._legacy_reports import to_facts
 from reference_nodes.node import NodeConfig, open_node
@@ -45,7 +45,7 @@ HEALS = GRACE + 10
 
 @in_swarm
 async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm: Swarm) -> None:
-    one, two = await swarm.up(), await swarm.up(room=Room())
+    one, two = await swarm.up(), await swarm.up(room=ModelCapacity())
     await trio.sleep(GRACE + AGREE)
     assert not two.parts and "requires three machines" in one.controller.document()["survival"]["text"]
     three = await swarm.up(seconds=0.9)
@@ -77,7 +77,7 @@ async def test_equal_machine_loads_the_target_and_keeps_it_while_busy(swarm: Swa
 
 @in_swarm
 async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swarm) -> None:
-    room = Room(False, 8, 8)
+    room = ModelCapacity(False, 8, 8)
     one, two = await swarm.up(room=room, layers="0:8"), await swarm.up(STAGE, room=room, layers="8:16")
     three = await swarm.up(room=room)
     await swarm.until(lambda: one.serves and one.state.room, 5)
@@ -86,7 +86,7 @@ async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swar
     await swarm.kill(two)
     await swarm.until(lambda: three.parts, HEALS)
     assert (three.parts[0].roles, three.parts[0].layers) == (STAGE, "8:16")
-    assert recall(three.identity.directory).part == three.parts[0]
+    assert load_state(three.identity.directory).part == three.parts[0]
     await trio.sleep(GRACE)
     await swarm.ask(three)
     await swarm.again(two)
@@ -98,9 +98,9 @@ async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swar
 
 @in_swarm
 async def test_the_head_dies_and_the_others_cut_the_model_anew(swarm: Swarm) -> None:
-    one = await swarm.up(room=Room(False, 10, 10), layers="0:10")
-    two = await swarm.up(STAGE, room=Room(False, 10, 12), layers="10:16")
-    three = await swarm.up(room=Room(False, 5, 6))
+    one = await swarm.up(room=ModelCapacity(False, 10, 10), layers="0:10")
+    two = await swarm.up(STAGE, room=ModelCapacity(False, 10, 12), layers="10:16")
+    three = await swarm.up(room=ModelCapacity(False, 5, 6))
     await swarm.until(lambda: one.serves and three.state.room, 5)
     await swarm.kill(one)
     await swarm.until(lambda: two.serves or three.serves, HEALS + AGREE)
@@ -111,7 +111,7 @@ async def test_the_head_dies_and_the_others_cut_the_model_anew(swarm: Swarm) -> 
 
 @in_swarm
 async def test_a_head_begins_anew_with_a_stage_that_has_less_room_for_texts(swarm: Swarm) -> None:
-    room = Room(False, 8, 8)
+    room = ModelCapacity(False, 8, 8)
     one, two = await swarm.up(room=room, layers="0:8"), await swarm.up(STAGE, room=room, layers="8:16")
     three = await swarm.up(room=room)
     object.__setattr__(three.compute, "cache_tokens", 1024)
@@ -139,8 +139,8 @@ async def test_slow_machine_is_benchmarked_only_before_it_opens(swarm: Swarm) ->
 @in_swarm
 async def test_a_third_machine_that_was_taken_for_faster_stands_by_and_drafts(swarm: Swarm) -> None:
     await swarm.up(seconds=0.1)
-    await swarm.up(room=Room())
-    three = await swarm.up(VERIFIER, seconds=0.1, found=Found.of(TARGET, [("ngram", 1.5)], tried=True))
+    await swarm.up(room=ModelCapacity())
+    three = await swarm.up(VERIFIER, seconds=0.1, found=DraftResults.of(TARGET, [("ngram", 1.5)], tried=True))
     await trio.sleep(60)
     assert [(part.roles, part.why[:16]) for part in three.parts] == [(FOUNDER, "it takes over if")]
 
@@ -179,7 +179,7 @@ async def test_a_verifier_that_was_asked_for_follows_the_clusters_model(swarm: S
 
 @in_swarm
 async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm: Swarm) -> None:
-    one, two, three = await swarm.up(), await swarm.up(room=Room()), await swarm.up()
+    one, two, three = await swarm.up(), await swarm.up(room=ModelCapacity()), await swarm.up()
     await swarm.until(lambda: one.safe, HEALS + AGREE)
     old = weakref.ref(one.models.get(Role.VERIFIER, TARGET).backend)
     write_request(two.identity.directory, OTHER)
@@ -198,7 +198,7 @@ async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm:
 
 @in_swarm
 async def test_no_other_model_answers_for_a_lost_default(swarm):
-    one, two = await swarm.up(), await swarm.up(room=Room(), sources={OTHER: OTHER})
+    one, two = await swarm.up(), await swarm.up(room=ModelCapacity(), sources={OTHER: OTHER})
     catalogue = Catalogue(two.node)
     await trio.sleep(AGREE)
     await catalogue.find(OTHER)
@@ -239,7 +239,7 @@ async def test_a_failed_download_is_retried_when_its_source_returns(swarm, monke
 async def test_a_request_loads_a_model_of_the_disk_for_a_while(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_targets, "IDLE_UNLOAD_S", 30.0)
     monkeypatch.setattr(_keep_alive, "IDLE_UNLOAD_S", 30.0)
-    one, two = await swarm.up(), await swarm.up(room=Room(), sources={OTHER: OTHER})
+    one, two = await swarm.up(), await swarm.up(room=ModelCapacity(), sources={OTHER: OTHER})
     async with open_node(swarm.town.config(Role.CLIENT, host=None, peers=(one.node.address, two.node.address))) as node:
         catalogue = Catalogue(node)
         await trio.sleep(AGREE)
@@ -308,7 +308,7 @@ async def test_a_model_that_cannot_be_had_changes_nothing(swarm: Swarm, monkeypa
 async def test_a_change_that_fails_to_load_is_undone_on_all_machines(
     swarm: Swarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one, two = await swarm.up(), await swarm.up(room=Room())
+    one, two = await swarm.up(), await swarm.up(room=ModelCapacity())
     await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
     monkeypatch.setattr(_runner, "load_verifier", lambda *_, **__: 1 / 0)
     await two.controller.wish(OTHER)
@@ -319,7 +319,7 @@ async def test_a_change_that_fails_to_load_is_undone_on_all_machines(
     assert "ZeroDivisionError" in two.controller.document()["refused"][OTHER]
     await trio.sleep(2 * SETTLE)
     await swarm.ask(two)
-    assert not one.parts and not two.parts and recall(two.identity.directory).rollback is None
+    assert not one.parts and not two.parts and load_state(two.identity.directory).rollback is None
 
 
 @in_swarm
@@ -331,7 +331,7 @@ async def test_failed_save_is_reported_and_retried(swarm: Swarm, monkeypatch: py
         await one.controller.wish(OTHER)
         await trio.sleep(AGREE)
         assert list(one.node.problems) == ["state-not-saved"]
-        assert recall(one.identity.directory).stale_option
+        assert load_state(one.identity.directory).stale_option
     await swarm.until(lambda: not one.node.problems, 10)
     assert read_options(one.identity.directory) == {"model": OTHER}
 
@@ -353,7 +353,7 @@ async def test_outage_of_the_default_model_is_retryable(swarm: Swarm, monkeypatc
 
 @in_swarm
 async def test_roles_do_not_change_under_a_request_that_began_during_a_load(swarm: Swarm) -> None:
-    one, two = await swarm.up(), await swarm.up(room=Room())
+    one, two = await swarm.up(), await swarm.up(room=ModelCapacity())
     await swarm.until(lambda: two.node.links_to(Role.LEADER), 5)
     async with open_session(two.node, contract()) as session:
         assert not await two.models.change(roles={Role.CLIENT, Role.VOTER})
@@ -392,10 +392,10 @@ async def test_a_better_draft_model_takes_over_and_is_saved(swarm: Swarm, monkey
         return found, None if current == DRAFT else DRAFT, "swapped"
 
     monkeypatch.setattr(_runner, "_better_drafter", compare)
-    one = await swarm.up(found=Found.of(TARGET, [("ngram", 1.1), (DRAFT, 1.5)], tried=True))
+    one = await swarm.up(found=DraftResults.of(TARGET, [("ngram", 1.1), (DRAFT, 1.5)], tried=True))
     await swarm.until(lambda: "swapped" in one.said, 40)
     await swarm.ask(one)
-    assert one.node.loaded[Role.DRAFTER].offer.name == recall(one.identity.directory).part.draft_model == DRAFT
+    assert one.node.loaded[Role.DRAFTER].offer.name == load_state(one.identity.directory).part.draft_model == DRAFT
 
 
 @in_swarm

@@ -598,7 +598,7 @@ def vars_of(request: Request) -> dict[str, Any]:
 
 
 def service_of(offer: Any) -> Any:
-    from dsdproto.roles._external_verifier import EngineSeats
+    from dsdproto.roles._external_verifier import ExternalVerifier
     from reference_nodes.engine.process import Service
 
-    return Service(EngineSeats(offer, DRAFTS), None)  # type: ignore[arg-type]
+    return Service(ExternalVerifier(offer, DRAFTS), None)  # type: ignore[arg-type]

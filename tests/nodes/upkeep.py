@@ -19,20 +19,20 @@ from dsdpmodels.compute import Compute
 from dsdproto.registry import CommitProfile, Role
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.control import _initial_roles, _runner
-from reference_nodes.control._assignment import AS_ASKED, FOUNDER, Part
+from reference_nodes.control._assignment import AS_ASKED, FOUNDER, RoleAssignment
 from reference_nodes.control._controller import Controller, with_part
 from reference_nodes.control._initial_roles import Preparation
 from reference_nodes.control._model_register import DesiredModel
-from reference_nodes.control._saved_state import Memory, keep
+from reference_nodes.control._saved_state import SavedState, save_state
 from reference_nodes.control._settings import UpSettings
-from reference_nodes.control.placement import Room
+from reference_nodes.control.placement import ModelCapacity
 from reference_nodes.draft_models import Forward
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import NodeIdentity
 from tests.live import PROMPT, TARGET, Town, alone, vocabulary
 
 LAYERS = 16
-WHOLE = Room(whole=True)
+WHOLE = ModelCapacity(whole=True)
 DRAFTER = (Role.DRAFTER, Role.VOTER)
 STEP = 0.25
 """Seconds by which the clock advances when all tasks are idle. Heartbeats time out after four seconds."""
@@ -44,11 +44,11 @@ class Member:
 
     identity: NodeIdentity
     first: bool
-    room: Room
+    room: ModelCapacity
     seconds: float | None
     """its forward pass time; None if it is never measured, so that no machine loads the model for speed"""
     compute: Compute = field(default_factory=Compute)
-    parts: list[Part] = field(default_factory=list)
+    parts: list[RoleAssignment] = field(default_factory=list)
     """history of its role assignments"""
     said: list[str] = field(default_factory=list)
     safe: bool = False
@@ -91,7 +91,7 @@ class Swarm:
     def _of(self, compute: Compute) -> Member:
         return next(each for each in self.living if each.compute is compute)
 
-    def _room(self, model: str, compute: Compute) -> tuple[Room, int]:
+    def _room(self, model: str, compute: Compute) -> tuple[ModelCapacity, int]:
         room = self._of(compute).room
         return room, 1 if room.whole else LAYERS
 
@@ -107,7 +107,7 @@ class Swarm:
         self,
         roles: tuple[Role, ...] = DRAFTER,
         *,
-        room: Room = WHOLE,
+        room: ModelCapacity = WHOLE,
         layers: str | None = None,
         seconds: float | None = None,
         why: str = "its trial says so",
@@ -116,11 +116,13 @@ class Swarm:
         """Start a new machine with this role assignment. ``more`` sets other fields of its saved state."""
         first = not self.town.made
         member = Member(self.town.identity(), first, room, seconds)
-        part = Part(FOUNDER if first else roles, TARGET, None, why, layers)
+        part = RoleAssignment(FOUNDER if first else roles, TARGET, None, why, layers)
         part = replace(part, draft_model="ngram" if Role.DRAFTER in part.roles else None)
         keeps = first or layers is not None or (why == AS_ASKED and Role.VERIFIER in roles)
-        memory = Memory(part, wish=DesiredModel(int(first), TARGET), sources={TARGET: TARGET}, keeps=keeps, asked={})
-        keep(member.identity.directory, replace(memory, pinned=why == AS_ASKED, **more))
+        memory = SavedState(
+            part, wish=DesiredModel(int(first), TARGET), sources={TARGET: TARGET}, keeps=keeps, asked={}
+        )
+        save_state(member.identity.directory, replace(memory, pinned=why == AS_ASKED, **more))
         await self.again(member)
         return member
 

@@ -275,3 +275,13 @@ def test_old_paths_are_package_attributes() -> None:
 def test_mutation_sites_need_the_current_path() -> None:
     with pytest.raises(ModuleNotFoundError, match="_micro_batching"):
         source_of("dsdproto.policy.abreast")
+
+
+def test_patched_modules_keep_their_old_names() -> None:
+    program = """
+from conformance.mutants.patching import Patch, install
+install([Patch("dsdproto.policy.gathering", "import annotations", "import annotations; PATCHED = True")])
+from dsdproto.policy.gathering import PATCHED, Gathering
+print(Gathering.__name__)
+"""
+    assert python("-c", program) == "BatchDelay\n"

@@ -17,8 +17,8 @@ import conformance
 from conformance import _retry
 from conformance.case import Case, Registry, Rung, case, load
 from conformance.door import dial
-from conformance.live._random_scenario import Life, act, tell
-from conformance.live.cases_lives.leader import LeaderLife
+from conformance.live._random_scenario import RandomScenario, act, tell
+from conformance.live.cases_lives.leader import LeaderScenario
 from conformance.live.joining import Line
 from conformance.live.sessions import Model, make_session
 from conformance.report.html import headline, page
@@ -181,7 +181,7 @@ def test_a_session_that_ends_while_the_suite_connects_is_not_opened_twice() -> N
     peer = SimpleNamespace(alive=nothing, hang_up=nothing)
     client: Any = SimpleNamespace(over=False, closes=False, left=50, stream=SimpleNamespace(peer=peer))
     t: Any = SimpleNamespace(trial=Trial(load()["lives/leader-1"], seed=1), own_model=lambda: None, connect=connect)
-    life = LeaderLife(t)
+    life = LeaderScenario(t)
     life.clients.append(client)
     assert trio.run(life.session_is_opened_twice) is None
     assert held == [True]
@@ -232,7 +232,7 @@ def test_patience_covers_the_first_words_of_a_node_that_is_dialed(monkeypatch: p
 # ---------------------------------------------------------------- retrying the same scenario
 
 
-class Sessions(Life):
+class Sessions(RandomScenario):
     def __init__(self, t: Any) -> None:
         super().__init__(t.trial)
         self.t = t

@@ -16,11 +16,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from conformance.case import CASES, load
-from conformance.chaos._node_assignment import Casting
+from conformance.chaos._node_assignment import NodeAssignment
 from conformance.chaos.pool import Stock
 from conformance.cli import main
 from conformance.door.exec import ExecDoor
-from conformance.door.mixed import MixedDoor
+from conformance.door.mixed import MixedAdapter
 from conformance.runner import Options, Runner
 from conformance.testee import About
 from conformance.verdict import Unsupported, Verdict
@@ -37,7 +37,7 @@ def stock(name: str, *roles: str) -> Stock:
 @given(seed=st.integers(0, 1 << 32), count=st.integers(2, 5), rounds=st.integers(1, 6))
 def test_each_testee_gets_a_node_before_one_gets_the_next(seed: int, count: int, rounds: int) -> None:
     stocks = [stock(str(number)) for number in range(count)]
-    cast = [Casting(stocks, random.Random(seed)) for _ in range(2)]
+    cast = [NodeAssignment(stocks, random.Random(seed)) for _ in range(2)]
     first, again = ([casting.next(["leader"]) for _ in range(rounds * count)] for casting in cast)
     assert first == again
     for start in range(0, len(first), count):
@@ -46,7 +46,7 @@ def test_each_testee_gets_a_node_before_one_gets_the_next(seed: int, count: int,
 
 def test_a_node_goes_to_a_testee_that_has_its_roles() -> None:
     stocks = [stock("drafts", "drafter"), stock("leads", "leader", "voter")]
-    casting = Casting(stocks, random.Random(1))
+    casting = NodeAssignment(stocks, random.Random(1))
     assert [casting.next(["leader", "voter"]).about.name for _ in range(3)] == ["leads"] * 3
     assert casting.next(["drafter"]).about.name == "drafts"
     with pytest.raises(Unsupported, match="no verifier role"):
@@ -61,7 +61,7 @@ def test_the_other_rungs_ask_one_testee(capsys: pytest.CaptureFixture[str]) -> N
 @pytest.mark.slow
 def test_nodes_of_either_testee_are_asked() -> None:
     load()
-    with MixedDoor([ExecDoor(EXAMPLE), ExecDoor(EXAMPLE)]) as door:
+    with MixedAdapter([ExecDoor(EXAMPLE), ExecDoor(EXAMPLE)]) as door:
         (result,) = Runner(door, Options(seed=1, patience=3.0)).run([CASES["chaos/promises-survive"]])
     assert result.outcome.verdict is Verdict.PASS
     assert result.outcome.notes == ["b (voter) is dsdproto example"]

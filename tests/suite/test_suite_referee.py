@@ -19,7 +19,7 @@ from conformance.case import load as load_cases
 from conformance.clauses import known
 from conformance.cli import main
 from conformance.commands import FAILED, PASSED
-from conformance.live._random_scenario import Life, act, drawn
+from conformance.live._random_scenario import RandomScenario, act, drawn
 from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, kept_aside
 from conformance.mutants.planted.nodes import EXAMPLES
 from conformance.referee import Link, Party, Referee
@@ -506,7 +506,7 @@ def test_a_captured_session_is_judged_from_a_file(tmp_path: Path, capsys: pytest
 # ---------------------------------------------------------------- randomized scenarios, injected errors
 
 
-class Weather(Life):
+class Weather(RandomScenario):
     length = 40
 
     @act(3)

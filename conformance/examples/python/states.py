@@ -7,7 +7,7 @@ from typing import Any
 
 from conformance.examples.python.answers import from_json
 from dsdproto.registry import STATE_BLOCK
-from dsdproto.state._receiver import Portion
+from dsdproto.state._receiver import FetchState
 from dsdproto.state.names import Form, block_names
 from dsdproto.testmodel import CONTEXT_START, advance, state_row
 from dsdproto.wire.messages import Held, Part
@@ -32,9 +32,9 @@ def tm1_state(given: Input) -> dict[str, Any]:
 
 
 def taker(given: Input) -> dict[str, Any]:
-    """Replay a download (`Portion`) of HELD, GRANT and PART messages. Return the blocks that each PART completes."""
+    """Replay a download (`FetchState`) of HELD, GRANT and PART messages. Return the blocks that each PART completes."""
     names = tuple(bytes([number]) * 32 for number in range(given["names"]))
-    portion = Portion(names, tuple(range(1, len(names) + 1)), given["size"], int(given["until"]))
+    portion = FetchState(names, tuple(range(1, len(names) + 1)), given["size"], int(given["until"]))
     results = []
     for step in given["steps"]:
         if "held" in step:

@@ -6,7 +6,7 @@ from typing import Any, ClassVar
 
 from conformance.live._pairwise import FAILURE, FRAGMENT_BYTES, LINK_FACTORS, Scenario, excluded, register
 from conformance.live.cases_client_quorum import circle
-from conformance.live.cases_lives.voter import Voting
+from conformance.live.cases_lives.voter import VotingScenario
 from conformance.live.peer import Peer
 from conformance.live.serving import Serving, serve
 from conformance.live.voting import Group, make_group, resume_at
@@ -14,7 +14,7 @@ from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Close
 
 
-class _Ledger(Voting):
+class _Ledger(VotingScenario):
     """The suite's record of the session, with a scenario's links."""
 
     def __init__(self, scenario: Scenario) -> None:

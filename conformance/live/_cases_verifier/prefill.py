@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from conformance.case import Rung, case
 from conformance.live import hands
-from conformance.live._mock_head import FEATURES, Place, Seating, chain, offer_of, seat
+from conformance.live._mock_head import FEATURES, MockHead, Place, chain, offer_of, seat
 from conformance.live.cases_leader import solo, whole
 from conformance.live.peer import described
 from conformance.live.testee import LiveTestee
@@ -22,7 +22,7 @@ ASSISTING = (*FEATURES, int(Feature.PREFILL), int(Feature.ASSIST))
 REFUSALS = (ErrorCode.MODEL_UNAVAILABLE, ErrorCode.CONTEXT_TOO_LONG, ErrorCode.OVERLOADED, ErrorCode.COMPUTE_FAILED)
 
 
-async def _state(t: LiveTestee, head: Seating, places: Sequence[Place]) -> None:
+async def _state(t: LiveTestee, head: MockHead, places: Sequence[Place]) -> None:
     """Check that KEPT messages carry the KV state of the positions ``places``, and that a correct PASSED follows."""
     got = b""
     while not isinstance((arrival := await head.peer.anything(head.channel, "PF-1", "KEPT")).message, Passed):
@@ -104,7 +104,7 @@ async def assists(t: LiveTestee) -> None:
         return
     if not isinstance(answer, Seated):
         raise Failed("PF-6", "SEAT (a request to run layers) gets an invalid answer", "SEATED", described(answer))
-    head = Seating(peer, channel, offer, 8, 16)
+    head = MockHead(peer, channel, offer, 8, 16)
     await head.ask(places, state=1)
     arrival = await peer.anything(channel, "PF-1", "KEPT")
     if not isinstance(arrival.message, Vacate):  # It may withdraw to serve another case's session.

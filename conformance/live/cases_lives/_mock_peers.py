@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from conformance.live import hands
-from conformance.live._random_scenario import FEATURES, Life, act
+from conformance.live._random_scenario import FEATURES, RandomScenario, act
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee
@@ -19,7 +19,7 @@ QUICK_MS = 400
 """Heartbeat interval in milliseconds of a peer that will hang. The leader detects that after four intervals."""
 
 
-class Surrounded(Life):
+class Surrounded(RandomScenario):
     """Base scenario for a leader. A run draws `@act` methods at random, by weight; a "hand" is a mock peer.
 
     Verifiers are slow until the last action, so that events happen mid-stream.

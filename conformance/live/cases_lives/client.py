@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from conformance.live._random_scenario import Life, act, life_cases
+from conformance.live._random_scenario import RandomScenario, act, life_cases
 from conformance.live.cases_client import content
 from conformance.live.cases_client_quorum import Circle, circle
 from conformance.live.serving import Resumed
@@ -11,7 +11,7 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Error
 
 
-class ClientLife(Life):
+class ClientScenario(RandomScenario):
     """One stream, which the client must receive completely while randomly drawn `@act` methods interrupt it."""
 
     length = 6
@@ -98,7 +98,7 @@ class ClientLife(Life):
 
 
 life_cases(
-    ClientLife,
+    ClientScenario,
     "The serving node fails repeatedly: the client resumes where it stopped, and only with the same model",
     "Q-50", "Q-53", "S-8", "S-14",
     role=Role.CLIENT, count=2,

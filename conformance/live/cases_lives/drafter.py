@@ -6,7 +6,7 @@ from functools import partial
 
 import trio
 
-from conformance.live._random_scenario import FEATURES, Life, act, life_cases, with_room
+from conformance.live._random_scenario import FEATURES, RandomScenario, act, life_cases, with_room
 from conformance.live.drafting import Attachment, attach
 from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee
@@ -18,7 +18,7 @@ A_MOMENT = 0.3
 """Seconds for the drafter to act on what it has read."""
 
 
-class DrafterLife(Life):
+class DrafterScenario(RandomScenario):
     length = 24  # Number of `@act` methods that a run draws at random, by weight.
 
     def __init__(self, t: LiveTestee) -> None:
@@ -122,7 +122,7 @@ class DrafterLife(Life):
 
 
 life_cases(
-    DrafterLife,
+    DrafterScenario,
     "Leaders attach a drafter, advance along or off its drafts, change its credit and die: all proposals conform",
     "D-2", "D-4", "D-6", "D-7", "D-10", "D-14",
     role=Role.DRAFTER, count=2,

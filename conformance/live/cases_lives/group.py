@@ -77,7 +77,7 @@ class Client:
             raise Failed("S-17", said, (len(stream), finish.name), (len(self.tokens), end.finish))
 
 
-class GroupLife(Surrounded):
+class GroupScenario(Surrounded):
     """The node under test founds sessions or takes them over in view 1. The suite plays the other members."""
 
     length = 14  # Number of `@act` methods drawn per run. `Surrounded` adds those for verifiers and drafters.
@@ -242,7 +242,7 @@ class GroupLife(Surrounded):
 
 
 life_cases(
-    GroupLife,
+    GroupScenario,
     "A `quorum` leader gains and loses views while its peers change: each stream is exact and ends once",
     "Q-31", "Q-32", "Q-37", "Q-40", "Q-43", "Q-45", "ROLE-1",
     role=Role.LEADER, count=2, name="group",

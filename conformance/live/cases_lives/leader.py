@@ -49,7 +49,7 @@ class Client:
         self.change.set()
 
 
-class LeaderLife(Surrounded):
+class LeaderScenario(Surrounded):
     """Adds client actions to `Surrounded`'s verifier and drafter actions. A run draws `@act` methods by weight."""
 
     def __init__(self, t: LiveTestee) -> None:
@@ -137,7 +137,7 @@ class LeaderLife(Surrounded):
 
 
 life_cases(
-    LeaderLife,
+    LeaderScenario,
     "Verifiers, drafters and clients come, go and fail: each stream is exact, and nothing stays open",
     "L-4", "L-5", "L-6", "L-7", "L-13", "S-17",
     role=Role.LEADER, count=2,

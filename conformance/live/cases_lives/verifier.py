@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
-from conformance.live._random_scenario import FEATURES, Life, act, life_cases, with_room
+from conformance.live._random_scenario import FEATURES, RandomScenario, act, life_cases, with_room
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee
@@ -30,7 +30,7 @@ class Work:
         return session.finish_at(session.tokens) is not None
 
 
-class VerifierLife(Life):
+class VerifierScenario(RandomScenario):
     length = 24  # Number of `@act` methods that a run draws at random, by weight.
 
     def __init__(self, t: LiveTestee) -> None:
@@ -159,7 +159,7 @@ class VerifierLife(Life):
 
 
 life_cases(
-    VerifierLife,
+    VerifierScenario,
     "Leaders send ASSIGN, VERIFY and FOLLOW, die and return: each verdict is exact, and capacity is freed",
     "V-2", "V-9", "V-10", "V-12",
     role=Role.VERIFIER, count=2, since="draft-2",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from conformance.live._random_scenario import Life, act, life_cases
+from conformance.live._random_scenario import RandomScenario, act, life_cases
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model
 from conformance.live.testee import LiveTestee
@@ -22,7 +22,7 @@ QUIET = 1.2
 BOTH = (Role.LEADER, Role.VOTER)
 
 
-class Voting(Life):
+class VotingScenario(RandomScenario):
     """One session at a time. The suite's two members lead in turn, because the node has no verifier for the target."""
 
     length = 20  # Number of `@act` methods that a run draws at random, by weight.
@@ -150,7 +150,7 @@ class Voting(Life):
             await reading.ends(int(Finish.CLOSED), within=FOUND_OUT)
 
 
-class VoterLife(Voting):
+class VoterScenario(VotingScenario):
     def __init__(self, t: LiveTestee) -> None:
         super().__init__(t.trial)
         self.t = t
@@ -183,7 +183,7 @@ class VoterLife(Voting):
 
 
 life_cases(
-    VoterLife,
+    VoterScenario,
     "Leaders propose, commit, die and succeed each other: clients read all committed tokens",
     "Q-10", "Q-20", "Q-50", "Q-51", "Q-60",
     role=Role.VOTER, count=2,

@@ -1,7 +1,8 @@
 """Simulate a server and a browser tab that drafts for it, using the role state machines and settings of real nodes.
 
 The tab is a *guest*: a drafter that serves only the sessions that name it. Each setting gets its own simulated cluster
-(`Stage`), which takes its prompts from `Asked` and returns each response, with its timing, as a `Told`.
+(`Stage`), which takes its prompts from `TextContracts` and returns each response, with its timing, as a
+`TimedResponse`.
 """
 
 from __future__ import annotations
@@ -12,10 +13,10 @@ from typing import Any
 
 from dsdplab.bench._phone.recording import Recording
 from dsdplab.bench._phone.stubs import Engine, StubModels
-from dsdplab.bench._simulated_cluster import HOUR, AsNodes, Nodes, Stage, Told
+from dsdplab.bench._simulated_cluster import HOUR, AsNodes, Nodes, Stage, TimedResponse
 from dsdplab.profile.measure import Report
 from dsdplab.simulator.cluster import node_id
-from dsdplab.simulator.plan.contracts import Asked
+from dsdplab.simulator.plan.contracts import TextContracts
 from dsdplab.simulator.plan.loader import parse
 from dsdplab.simulator.plan.scenario import Group, Scenario
 from dsdplab.simulator.plan.world import PlanNode
@@ -41,15 +42,15 @@ class Setting:
 
 def replay_all(
     recording: Recording, tab: Engine, native: Engine, rtts: Sequence[float], progress: Report
-) -> dict[Setting, list[Told]]:
+) -> dict[Setting, list[TimedResponse]]:
     """Replay every recorded prompt in every setting. Nodes keep their state between prompts. Raises StageError."""
     first, offer = recording.contracts[0], recording.offer
     prompts = [contract.prompt for contract in recording.contracts]
-    asked = Asked((offer.vocabulary_size, offer.vocabulary_digest), first.stop_tokens, prompts)
+    asked = TextContracts((offer.vocabulary_size, offer.vocabulary_digest), first.stop_tokens, prompts)
     settings = [Setting(rtt, own) for own in (False, True) for rtt in (None, *rtts)]
     engines = {TAB: tab, NATIVE: native}
     stages = {each: Stage(_scenario(each), StubModels(recording, engines), asked, _WithGuest) for each in settings}
-    told: dict[Setting, list[Told]] = {setting: [] for setting in settings}
+    told: dict[Setting, list[TimedResponse]] = {setting: [] for setting in settings}
     # Prompts are the outer loop, because the draft engines keep the KV cache of only one sequence.
     for number in range(len(prompts)):
         progress("replays", number, len(prompts))

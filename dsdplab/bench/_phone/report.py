@@ -1,8 +1,8 @@
 """Build the ``--json`` report of ``dsdp bench phone``, and format it as text.
 
-The benchmark measures how much a browser tab that drafts speeds up a server. A `Told` is one simulated response with
-its timing, and a `Setting` says which drafters took part. In the report, `apart` means that the tab is the only
-drafter, and `beside` that the server also has its own. `spread` gives a median with quartiles.
+The benchmark measures how much a browser tab that drafts speeds up a server. A `TimedResponse` is one simulated
+response with its timing, and a `Setting` says which drafters took part. In the report, `apart` means that the tab is
+the only drafter, and `beside` that the server also has its own. `spread` gives a median with quartiles.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 
 from dsdplab.bench._phone.replay import Setting
 from dsdplab.bench._phone.steps import NATIVE, POSITIONS, PROMPT, Times
-from dsdplab.bench._simulated_cluster import Told
+from dsdplab.bench._simulated_cluster import TimedResponse
 from dsdplab.bench.spread import by_class, spread, spread_text
 from dsdpmodels.browser import Image
 from dsdproto.wire.messages import Contract
@@ -28,7 +28,7 @@ SIMULATED = (
     "server's local drafter has a dedicated core, and does not slow down the target."
 )
 
-Replays = Mapping[Setting, Sequence[Told]]
+Replays = Mapping[Setting, Sequence[TimedResponse]]
 
 
 def summarize_steps(times: Mapping[str, Times], kind: str, image: Image) -> dict[str, Any]:
@@ -72,7 +72,7 @@ def summarize_replays(told: Replays, rtts: Sequence[float], kinds: Sequence[str]
     }
 
 
-def _cell(answers: Sequence[Told], without: Sequence[Told], kinds: Sequence[str]) -> dict[str, Any]:
+def _cell(answers: Sequence[TimedResponse], without: Sequence[TimedResponse], kinds: Sequence[str]) -> dict[str, Any]:
     """Return decoding speed relative to the baseline ``without``: the same responses with one drafter fewer."""
     # A response that arrived in one block has no inter-token time.
     timed = [at for at in range(len(kinds)) if answers[at].seconds_per_token and without[at].seconds_per_token]

@@ -11,14 +11,14 @@ from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from dsdproto.wire.messages import NodeReport, PeerReport
 from reference_nodes.control import _events as e
-from reference_nodes.control._assignment import FOUNDER, Part
+from reference_nodes.control._assignment import FOUNDER, RoleAssignment
 from reference_nodes.control._cluster_view import id_text
 from reference_nodes.control._reconciler import Reconciler
-from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._state import NodeState
 from reference_nodes.control._state_writer import StateWriter
-from reference_nodes.control.placement import Room
+from reference_nodes.control.placement import ModelCapacity
 from reference_nodes.network._peer_reports import Peer
 from reference_nodes.sessions import NoLeader
 
@@ -44,7 +44,7 @@ class Member:
     offline: bool = False
     """whether the hub is unreachable"""
     unwritable: tuple[str, ...] = ()
-    state_file: Memory | None = field(default_factory=Memory)
+    state_file: SavedState | None = field(default_factory=SavedState)
     """None if it is damaged"""
     option: str | None = None
     """the model in ``options.toml``"""
@@ -66,7 +66,7 @@ class Member:
         typed = frozenset({"model"} if self.command else ())
         settings = UpSettings(self.command or self.option, typed=typed, first=self.first)
         settings = replace(settings, recovering=self.state_file is None)
-        self.reconciler = Reconciler(id_text(node_id(self.name)), settings, self.state_file or Memory())
+        self.reconciler = Reconciler(id_text(node_id(self.name)), settings, self.state_file or SavedState())
         self._writer = StateWriter(settings, self._write_state, self._write_option)
         self._requests: dict[e.Request, float] = {}
         self._report: NodeReport | None = None
@@ -119,7 +119,7 @@ class Member:
             self._writer.write(self.state.saved, running=self.running)
             self.unsaved = False
 
-    def _write_state(self, saved: Memory) -> None:
+    def _write_state(self, saved: SavedState) -> None:
         if "up.json" in self.unwritable:
             raise OSError("no space left")
         self.state_file = saved
@@ -146,13 +146,15 @@ class Member:
         match request:
             case e.Identify(location):
                 return e.Source(location, location)
-            case e.ChoosePart(default, model) if self.first:
+            case e.ChooseRoles(default, model) if self.first:
                 self._download(model or default)
-                return Part(FOUNDER, model or default, "ngram", "it is the first"), None
-            case e.ChoosePart(_, model):
+                return RoleAssignment(FOUNDER, model or default, "ngram", "it is the first"), None
+            case e.ChooseRoles(_, model):
                 if self._served is None:
                     raise NoLeader("no leader was found.")
-                return Part((Role.DRAFTER,), model or self._served, "ngram", "it drafts", None, self.forward_s), None
+                return RoleAssignment(
+                    (Role.DRAFTER,), model or self._served, "ngram", "it drafts", None, self.forward_s
+                ), None
             case e.Restore(part) if part.model and Role.VERIFIER in part.roles:
                 self._download(part.model)
             case e.Fetch(location):
@@ -162,7 +164,7 @@ class Member:
                     raise ModelError("its weights are damaged")
                 return _target(name)
             case e.ProbeMemory(location):
-                return Room(self.has_memory), 1, location in self.stored, ""
+                return ModelCapacity(self.has_memory), 1, location in self.stored, ""
             case e.ForecastSpeed():
                 return self.forward_s
             case e.EstimateSize():

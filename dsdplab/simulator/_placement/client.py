@@ -15,7 +15,7 @@ from dsdproto.roles.client import Committed, Completed, Failed, Interrupted, Ses
 
 
 @dataclass(slots=True)
-class Answer(ClientDriver):
+class RequestDriver(ClientDriver):
     """One request and its response. Under `quorum` it is resumed until complete; under `solo` a failure ends it."""
 
     began: float = field(default=0.0, kw_only=True)
@@ -48,7 +48,7 @@ class Answer(ClientDriver):
             self.ended = self.cluster.world.now
 
 
-def ask(lan: Lan, checker: Checker, number: int, leader: str, tokens: int, quorum: bool) -> Answer:
+def ask(lan: Lan, checker: Checker, number: int, leader: str, tokens: int, quorum: bool) -> RequestDriver:
     """Open session `number` on a leader that the client has a link to."""
     scenario = Scenario(
         seed=0,
@@ -60,6 +60,6 @@ def ask(lan: Lan, checker: Checker, number: int, leader: str, tokens: int, quoru
         temperature=0.8,
     )
     cluster = SimCluster(scenario, lan, clients=lan.clients)
-    answer = Answer(cluster, checker, lan.rng, stream=1 + number % 8, sessions=number, began=lan.now)
+    answer = RequestDriver(cluster, checker, lan.rng, stream=1 + number % 8, sessions=number, began=lan.now)
     answer.attempt()
     return answer

@@ -2,7 +2,8 @@
 
 The Reconciler is the state machine that decides which roles and model layers a machine takes. This module passes it
 events and simulates the actions that it returns; `e` is the module that defines both. A `Span` is a range of layers,
-a `Room` says how many layers fit in a machine's memory, and a `Part` is an assignment of roles, models and layers.
+a `ModelCapacity` says how many layers fit in a machine's memory, and a `RoleAssignment` is an assignment of roles,
+models and layers.
 """
 
 from __future__ import annotations
@@ -22,15 +23,15 @@ from dsdproto.registry import Role
 from dsdproto.testmodel import LAYERS
 from dsdproto.wire.messages import NodeReport, PeerReport
 from reference_nodes.control import _events as e
-from reference_nodes.control._assignment import Part
+from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._cluster_view import id_text
-from reference_nodes.control._draft_results import Found
+from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._reconciler import Reconciler
 from reference_nodes.control._roles import HOLDING
-from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._state import NodeState
-from reference_nodes.control.placement import Machine, Room, Span
+from reference_nodes.control.placement import Machine, ModelCapacity, Span
 from reference_nodes.network._own_report import head_report
 from reference_nodes.network._peer_reports import Peer
 
@@ -105,7 +106,7 @@ class Computer:
 
     site: Site
     said: Machine
-    room: Room
+    room: ModelCapacity
     seconds: float
     loading: float
     first: bool
@@ -118,7 +119,7 @@ class Computer:
     gone: dict[str, float] = field(default_factory=dict)
     """For each unreachable machine, the time at which it is considered lost."""
     reconciler: Reconciler = field(init=False)
-    _saved: Memory = field(default_factory=Memory)
+    _saved: SavedState = field(default_factory=SavedState)
     _stored: bool = False
     _roles: frozenset[Role] = frozenset()
     _drafts: bool = False
@@ -164,7 +165,7 @@ class Computer:
                 case e.Restore(part) if self.fails and HOLDING & set(part.roles) and not self.said.keeps:
                     self.fails = False
                     actions += self.reconciler.handle(e.Done(action, error=ModelError("a file is damaged")), site.now)
-                case e.Identify() | e.Restore() | e.ChoosePart() | e.ForecastSpeed():
+                case e.Identify() | e.Restore() | e.ChooseRoles() | e.ForecastSpeed():
                     actions += self.reconciler.handle(e.Done(action, self._result(action)), site.now)
         part = self.state.opening
         self._forward_s = {}
@@ -176,12 +177,12 @@ class Computer:
         models = [_target(e.ALL if self.runs == WHOLE else self.runs)] if self.runs else []
         self._handle(replace(self._observe(), initial=(*models, *[_DRAFT_MODEL] * self._drafts)), starting=True)
 
-    def _first_part(self) -> Part:
+    def _first_part(self) -> RoleAssignment:
         holds, drafts = self.said.holds, self.said.drafts and (self.said.holds is None or self.first)
         roles = {Role.VOTER, *[Role.DRAFTER] * drafts, *[Role.LEADER] * self.first}
         roles |= set() if holds is None else {Role.STAGE} if holds[0] else {Role.LEADER, Role.VERIFIER}
         layers = None if holds is None or holds == WHOLE else f"{holds[0]}:{holds[1]}"
-        return Part(tuple(sorted(roles)), MODEL, DRAFTER if drafts else None, "it joins so", layers)
+        return RoleAssignment(tuple(sorted(roles)), MODEL, DRAFTER if drafts else None, "it joins so", layers)
 
     def _forecast(self) -> float | None:
         rng = self.site.rng
@@ -295,7 +296,7 @@ class Computer:
                 self._report = report
             case e.Cancel(request):
                 self._requests.remove(request)
-            case e.Say() | e.Discard():
+            case e.Notify() | e.Discard():
                 pass
             case _:
                 self._requests.add(action)
@@ -328,9 +329,9 @@ class Computer:
         match request:
             case e.Identify():
                 return e.Source(MODEL, MODEL)
-            case e.ChoosePart():
+            case e.ChooseRoles():
                 part = replace(self._first_part(), forward_s=None if self.first else self._forecast())
-                return part, Found.of(MODEL, [(DRAFTER, 1.5)], tried=True) if self.said.drafts else None
+                return part, DraftResults.of(MODEL, [(DRAFTER, 1.5)], tried=True) if self.said.drafts else None
             case e.ProbeMemory():
                 return self.room, 1 if self.room.whole else LAYERS, self._stored, ""
             case e.ForecastSpeed():

@@ -20,7 +20,7 @@ from math import inf
 from typing import Any
 
 from dsdplab.simulator._placement._model_changes import ModelChangeScenario
-from dsdplab.simulator._placement.client import Answer, ask
+from dsdplab.simulator._placement.client import RequestDriver, ask
 from dsdplab.simulator._placement.computer import NOISE, OBSERVE_S, Computer, Site
 from dsdplab.simulator._placement.limited import arbitrary_peer
 from dsdplab.simulator._placement.nodes import PEER_TIMEOUT_S, REDIAL, STEP, WHOLE, Lan
@@ -32,7 +32,7 @@ from dsdplab.simulator.violation import Violation
 from dsdproto.policy._layer_split import gaps
 from dsdproto.roles._pipeline_stages import SHUNNED
 from dsdproto.testmodel import LAYERS
-from reference_nodes.control.placement import AGREE, GRACE, Machine, Room, Span, copies, survival
+from reference_nodes.control.placement import AGREE, GRACE, Machine, ModelCapacity, Span, copies, survival
 
 PROPAGATION_S, RETRY_INTERVAL_S = 4 * OBSERVE_S, 1.0
 """Seconds for a report and its replies to propagate, and seconds between client retries."""
@@ -133,7 +133,7 @@ class PlacementScenario:
         """Time of each machine's last placement change."""
         self._owed: tuple[float, str] | None = None
         """If a response is due: since when, and after what."""
-        self._answer: Answer | None = None
+        self._answer: RequestDriver | None = None
         self._judged = True
         """Whether the latest request has ended and been checked."""
         self._calm = False
@@ -201,7 +201,7 @@ class PlacementScenario:
     def _join(self) -> None:
         rng, site = self.rng, self.site
         size, name = rng.choice(self._sizes), MEMBERS[len(site.computers)]
-        room = Room(size >= LAYERS + 2, min(max(size - 2, 0), LAYERS - 1), min(size, LAYERS - 1))
+        room = ModelCapacity(size >= LAYERS + 2, min(max(size - 2, 0), LAYERS - 1), min(size, LAYERS - 1))
         said = Machine(name, drafts=rng.random() < 0.7, stored=rng.random() < 0.4)
         held = [each.holds for each in self._living() if each.holds is not None]
         if not site.computers or (not copies(held, LAYERS) and rng.random() < 0.6):
@@ -287,7 +287,7 @@ class PlacementScenario:
             if self._answer is None or self._switched < self._answer.began or not self._owe(self.lan.now, "rest"):
                 break
         living = self._living()
-        able = sum(each.holds == WHOLE or (not each.fixed and (each.room or Room()).whole) for each in living)
+        able = sum(each.holds == WHOLE or (not each.fixed and (each.room or ModelCapacity()).whole) for each in living)
         if len(living) >= 3 and able >= 2 and (needed := survival(living, LAYERS)):
             raise Violation(
                 "second-copy",
@@ -397,7 +397,9 @@ class PlacementScenario:
 
     def _owe(self, since: float, after: str) -> bool:
         """If the machines can hold the model, keep sending requests until one succeeds, and return True."""
-        rooms = {name: Room() if each.state.failures else each.room for name, each in self.site.computers.items()}
+        rooms = {
+            name: ModelCapacity() if each.state.failures else each.room for name, each in self.site.computers.items()
+        }
         if not can_hold([replace(each, room=rooms[each.id]) for each in self._living()], LAYERS):
             return False
         self._owed = since, after
@@ -418,7 +420,7 @@ class PlacementScenario:
             self._ask(2, False, STEP)
         self.site.later(RETRY_INTERVAL_S, self._insist, owed)
 
-    def _ask(self, tokens: int, quorum: bool, forward: float, at: str = "") -> Answer | None:
+    def _ask(self, tokens: int, quorum: bool, forward: float, at: str = "") -> RequestDriver | None:
         """Send a request to a machine that serves the model, preferably ``at``. Return None if there is none."""
         lan = self.lan
         linked = [name_of(up.peer.node_id) for up in lan.nodes[CLIENT].machine.links.values()]

@@ -12,7 +12,7 @@ from reference_nodes.control import _events as e
 from reference_nodes.control import _startup
 from reference_nodes.control._model_register import ModelRegister
 from reference_nodes.control._reconciler import Reconciler
-from reference_nodes.control._saved_state import Memory
+from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._state import NodeState
 from reference_nodes.control._state_writer import StateWriter
 
@@ -46,7 +46,7 @@ def rollback_creates_a_version(original: Function) -> Function:
 def failed_option_write_is_forgotten(original: Function) -> Function:
     """A failed write of options.toml is neither retried nor recorded."""
 
-    def write(self: StateWriter, saved: Memory, *, running: bool) -> None:
+    def write(self: StateWriter, saved: SavedState, *, running: bool) -> None:
         with suppress(OSError):
             original(self, saved, running=running)
         if running:

@@ -1,4 +1,4 @@
-"""Injectable bugs in layer placement: the planner, and the controller (`Steward`) that applies its plan.
+"""Injectable bugs in layer placement: the planner, and the controller (`PlacementController`) that applies its plan.
 
 Each `@mutant` names the rule that the bug breaks and the attribute to patch. The function receives the original and
 returns its faulty replacement. The fault simulator must detect each bug in its ``--machines`` scenarios.
@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from dsdplab.simulator.mutants._injection import mutant
-from reference_nodes.control.placement import Change, Machine, Room, Speed, Steward, _plan
+from reference_nodes.control.placement import Change, Machine, ModelCapacity, PlacementController, Speed, _plan
 
 RULE = "healing"
 """Used in place of a clause id, since the protocol does not specify placement."""
@@ -24,7 +24,7 @@ def lost_layers_are_not_taken(original: Callable[..., Any]) -> Callable[..., Non
 
 
 @mutant(RULE, (_plan, "_room"), machines=True)
-def everybody_has_room(original: Callable[[Machine], Room]) -> Callable[[Machine], Room]:
+def everybody_has_room(original: Callable[[Machine], ModelCapacity]) -> Callable[[Machine], ModelCapacity]:
     """Every machine is assumed to have memory for the whole model."""
     return lambda each: replace(original(each), whole=True)
 
@@ -61,7 +61,7 @@ def one_measurement_is_believed(original: Callable[..., None]) -> Callable[..., 
     return measured
 
 
-@mutant(RULE, (Steward, "look"), machines=True)
+@mutant(RULE, (PlacementController, "look"), machines=True)
 def every_change_is_urgent(original: Callable[..., Change | None]) -> Callable[..., Change | None]:
     """A machine changes roles even while sessions are using it."""
 

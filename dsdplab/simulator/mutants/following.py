@@ -13,9 +13,9 @@ from typing import Any
 from dsdplab.simulator.mutants._injection import mutant
 from dsdproto.effects import Refuse
 from dsdproto.roles.leader import Leader, _failover, _followers, _worker_selection, workers
-from dsdproto.roles.leader.session import EVERYTHING, Answers, Session, VerifierSeat
+from dsdproto.roles.leader.session import EVERYTHING, Session, TargetInfo, VerifierHandle
 from dsdproto.roles.verifier import requests
-from dsdproto.roles.verifier.checks import Asked
+from dsdproto.roles.verifier.checks import SessionView
 from dsdproto.wire.messages import Follow
 
 
@@ -23,7 +23,7 @@ from dsdproto.wire.messages import Follow
 def follow_is_taken_without_its_base(original: Callable[..., None]) -> Callable[..., None]:
     """A follower appends the tokens of FOLLOW without checking the base that they name."""
 
-    def check(follow: Follow, session: Asked, max_context: int) -> None:
+    def check(follow: Follow, session: SessionView, max_context: int) -> None:
         original(replace(follow, position=session.chain.position, base=session.chain.short), session, max_context)
 
     return check
@@ -33,7 +33,7 @@ def follow_is_taken_without_its_base(original: Callable[..., None]) -> Callable[
 def changing_over_loses_tokens(original: Callable[..., None]) -> Callable[..., None]:
     """A follower that becomes the session's verifier is not told what was verified since the last FOLLOW."""
 
-    def catch_up(leader: Leader, session: Session, seat: VerifierSeat) -> None:
+    def catch_up(leader: Leader, session: Session, seat: VerifierHandle) -> None:
         seat.told = EVERYTHING  # mark the follower as up to date without sending it anything
 
     return catch_up
@@ -55,7 +55,7 @@ def silent_verifier_is_not_let_go(original: Callable[..., None]) -> Callable[...
 def another_profile_is_good_enough(original: Callable[..., bool]) -> Callable[..., Any]:
     """A verifier with a different numeric profile follows the session, and takes it over."""
 
-    def same_target(one: Answers, other: Answers) -> bool:
+    def same_target(one: TargetInfo, other: TargetInfo) -> bool:
         return one.model == other.model
 
     return same_target

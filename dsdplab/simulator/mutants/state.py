@@ -4,7 +4,7 @@ Each `@mutant` names the clauses that the bug breaks and the attributes to patch
 returns its faulty replacement, which the fault simulator must detect.
 
 `Tm1Target` runs the test model TM-1, whose KV cache is one integer (a *context*) per position. It sends blocks of that
-cache with `export` and imports them with `adopt`. A `Portion` tracks the download for one FETCH message.
+cache with `export` and imports them with `adopt`. A `FetchState` tracks the download for one FETCH message.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from dsdproto.effects import Key
 from dsdproto.registry import DIGEST_BYTES, STATE_BLOCK
 from dsdproto.roles.verifier import Verifier, leaving
 from dsdproto.roles.verifier._kv_transfer import Prefix
-from dsdproto.state._receiver import Portion
+from dsdproto.state._receiver import FetchState
 from dsdproto.wire.messages import Held
 
 
@@ -100,11 +100,11 @@ def seam_is_not_looked_at(original: Callable[..., int]) -> Callable[..., int]:
     return adopt
 
 
-@mutant("ST-7", (Portion, "held"), followers=True)
+@mutant("ST-7", (FetchState, "held"), followers=True)
 def zero_digest_counts_as_a_block(original: Callable[..., None]) -> Callable[..., None]:
     """A receiver waits for blocks that the holder has reported as missing."""
 
-    def held(self: Portion, message: Held) -> None:
+    def held(self: FetchState, message: Held) -> None:
         original(self, message)
         digests = [message.digests[at : at + DIGEST_BYTES] for at in range(0, len(message.digests), DIGEST_BYTES)]
         self.due = list(zip(self.numbers, digests, strict=True))

@@ -46,7 +46,7 @@ class Model:
 
 
 @dataclass(frozen=True, slots=True)
-class Wishes:
+class DeploymentSpec:
     """The available machines, the workload and the goal."""
 
     model: Model
@@ -79,7 +79,7 @@ def ready() -> dict[str, Path]:
     return {path.stem: path for path in sorted(READY.glob("*.toml"))}
 
 
-def load_wishes(name: str) -> Wishes:
+def load_wishes(name: str) -> DeploymentSpec:
     """Read a file, or a built-in example from :func:`ready`. Raises ScenarioError."""
     known = ready()
     path = Path(name) if Path(name).is_file() else known.get(name)
@@ -87,17 +87,17 @@ def load_wishes(name: str) -> Wishes:
         text = f"no such file; the built-in examples are {', '.join(known)}{nearest(name, list(known))}"
         raise ScenarioError("", text, name)
     try:
-        wishes = read(Wishes, tomllib.loads(text_files.read(path)))
+        wishes = read(DeploymentSpec, tomllib.loads(text_files.read(path)))
         _check(wishes)
     except (tomllib.TOMLDecodeError, text_files.TextError) as error:
         raise ScenarioError("", f"is not valid TOML: {error}", str(path)) from None
     except ScenarioError as error:
         raise ScenarioError(error.path, error.text, str(path)) from None
-    assert isinstance(wishes, Wishes)
+    assert isinstance(wishes, DeploymentSpec)
     return wishes
 
 
-def _check(wishes: Wishes) -> None:
+def _check(wishes: DeploymentSpec) -> None:
     names = [machine.name for machine in wishes.machine]
     for machine in wishes.machine:
         if names.count(machine.name) > 1:

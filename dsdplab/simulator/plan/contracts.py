@@ -53,7 +53,7 @@ class Planned:
         return _contract(prompt, request.output, (), self.vocabulary, seed, quorum)
 
 
-class Asked:
+class TextContracts:
     """Contracts with real text.
 
     :param stop_tokens: ids that end a response early.
@@ -90,7 +90,7 @@ STRIDE = 17
 """Offset in tokens between the slices of running text for consecutive requests."""
 
 
-def asked_of(scenario: Scenario, target: Live) -> Asked:
+def asked_of(scenario: Scenario, target: Live) -> TextContracts:
     """Return the contracts for a scenario with live devices. Raises ScenarioError for an unusable prompt file."""
     from reference_nodes.cli.options import Prompt, UsageError, read_prompts
     from reference_nodes.text._default_prompts import questions
@@ -105,7 +105,7 @@ def asked_of(scenario: Scenario, target: Live) -> Asked:
         except UsageError as error:
             raise ScenarioError("workload.prompt.file", str(error)) from None
     text = vocabulary.encode(Prompt("\n\n".join(prompt.text for prompt in questions()), raw=True))
-    return Asked((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, prompts, text)
+    return TextContracts((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, prompts, text)
 
 
 def _contract(

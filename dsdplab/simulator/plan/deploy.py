@@ -4,7 +4,7 @@ The input uses the scenario file syntax, with ``[[machine]]`` instead of ``[[gro
 machines that can each hold the target or, if none can, the fewest that hold its layers together. For each it tries no
 drafters, drafters on the users' machines, and drafters on all remaining machines.
 
-`Wishes` is the parsed input, in which a machine that `asks` is one where users send requests. A `Choice` is one
+`DeploymentSpec` is the parsed input, in which a machine that `asks` is one where users send requests. A `Choice` is one
 candidate deployment; if it splits the target, its `cuts` list (node, first layer, end layer) for each stage.
 """
 
@@ -20,7 +20,7 @@ from statistics import fmean
 from typing import Any
 
 from dsdplab.simulator.plan._deployment_spec import Choice as Choice
-from dsdplab.simulator.plan._deployment_spec import Wishes as Wishes
+from dsdplab.simulator.plan._deployment_spec import DeploymentSpec as DeploymentSpec
 from dsdplab.simulator.plan._deployment_spec import load_wishes as load_wishes
 from dsdplab.simulator.plan._deployment_spec import ready as ready
 from dsdplab.simulator.plan.loader import parse
@@ -40,7 +40,7 @@ GOALS = {
 class Planned:
     """The best deployment and its metric, next to those of the naive ("obvious") deployment."""
 
-    wishes: Wishes
+    wishes: DeploymentSpec
     choice: Choice
     value: float
     obvious: Choice
@@ -61,7 +61,7 @@ class Planned:
 # ---------------------------------------------------------------- candidate deployments
 
 
-def choices(wishes: Wishes) -> Iterator[Choice]:
+def choices(wishes: DeploymentSpec) -> Iterator[Choice]:
     """Yield every deployment that is worth simulating."""
     whole = [machine.name for machine in wishes.machine if machine.target and machine.memory >= wishes.model.memory]
     sets: list[tuple[tuple[str, ...], tuple[tuple[str, int, int], ...]]] = [
@@ -76,7 +76,7 @@ def choices(wishes: Wishes) -> Iterator[Choice]:
             yield Choice(targets, cuts, drafters)
 
 
-def cuts_of(wishes: Wishes) -> tuple[tuple[str, int, int], ...]:
+def cuts_of(wishes: DeploymentSpec) -> tuple[tuple[str, int, int], ...]:
     """Split the target's layers across the fewest machines, largest first. Raises ScenarioError.
 
     Each machine gets the layers that ``dsdp up`` would choose if the machines were started in this order.
@@ -107,7 +107,7 @@ def _busy(targets: Sequence[str], cuts: Sequence[tuple[str, int, int]]) -> set[s
     return {*targets, *[node.rpartition("-")[0] for node, _, _ in cuts]}
 
 
-def obvious_of(wishes: Wishes) -> Choice:
+def obvious_of(wishes: DeploymentSpec) -> Choice:
     """Return the naive deployment: the target nearest to the users, with all drafters and a window of four."""
     first = next(choices(wishes))
     asking = [machine.name for machine in wishes.machine if machine.asks]
@@ -120,7 +120,7 @@ def obvious_of(wishes: Wishes) -> Choice:
     return Choice(targets, first.cuts, drafters, window=4)
 
 
-def _round_trip(wishes: Wishes, one: str, other: str) -> float:
+def _round_trip(wishes: DeploymentSpec, one: str, other: str) -> float:
     if one == other:
         return 0.0
     return next((link.rtt for link in wishes.link if set(link.between) == {one, other}), inf)
@@ -129,7 +129,7 @@ def _round_trip(wishes: Wishes, one: str, other: str) -> float:
 # ---------------------------------------------------------------- evaluation
 
 
-def table_of(wishes: Wishes, choice: Choice, seed: int) -> dict[str, Any]:
+def table_of(wishes: DeploymentSpec, choice: Choice, seed: int) -> dict[str, Any]:
     """Return the scenario for a deployment. Machines without a role are switched off."""
     devices = {name: plain(device) for name, device in wishes.device.items()}
     leaders = set(choice.targets)
@@ -169,7 +169,7 @@ def table_of(wishes: Wishes, choice: Choice, seed: int) -> dict[str, Any]:
     }
 
 
-def _stages(wishes: Wishes, choice: Choice) -> dict[str, Any]:
+def _stages(wishes: DeploymentSpec, choice: Choice) -> dict[str, Any]:
     """Return the devices for a split target. Each takes its layers' share of the whole model's time on that machine."""
     by_name = {machine.name: machine for machine in wishes.machine}
     names = [node.rpartition("-")[0] for node, _, _ in choice.cuts]
@@ -195,7 +195,7 @@ def _stages(wishes: Wishes, choice: Choice) -> dict[str, Any]:
     return devices | {"parts": parts}
 
 
-def value_of(wishes: Wishes, choice: Choice, seeds: Sequence[int]) -> float:
+def value_of(wishes: DeploymentSpec, choice: Choice, seeds: Sequence[int]) -> float:
     """Return the goal's metric, averaged over the seeds. A run that completes no request gets the worst value."""
     figure, more = GOALS[wishes.goal]
     values = []
@@ -208,7 +208,7 @@ def value_of(wishes: Wishes, choice: Choice, seeds: Sequence[int]) -> float:
     return fmean(values)
 
 
-def plan(wishes: Wishes, seeds: Sequence[int] = (1, 2)) -> Planned:
+def plan(wishes: DeploymentSpec, seeds: Sequence[int] = (1, 2)) -> Planned:
     """Return the best deployment for the goal. Raises ScenarioError."""
     more = GOALS[wishes.goal][1]
     found = [(value_of(wishes, choice, seeds), choice) for choice in choices(wishes)]

@@ -15,7 +15,7 @@ from dsdplab.simulator.plan.measure import Meter
 
 
 @dataclass(slots=True)
-class Verifying:
+class VerifyTimer:
     """Times and counts one verifier's forward passes."""
 
     device: DeviceModel
@@ -59,7 +59,7 @@ class Verifying:
 
 
 @dataclass(slots=True)
-class Drafting:
+class DraftTimer:
     """Times and counts one drafter's forward passes."""
 
     device: DeviceModel

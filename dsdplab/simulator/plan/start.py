@@ -1,6 +1,7 @@
 """Turn a planned deployment into the commands that start it, in order.
 
-`Wishes` is the input of ``dsdp sim plan``: the model, the goal and the machines, of which those with `asks` have users.
+`DeploymentSpec` is the input of ``dsdp sim plan``: the model, the goal and the machines, of which those with `asks`
+have users.
 A `Choice` names the machines that hold the target or draft; its `cuts` give each node's layers if the target is split.
 """
 
@@ -8,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dsdplab.simulator.plan._deployment_spec import Choice, Wishes
+from dsdplab.simulator.plan._deployment_spec import Choice, DeploymentSpec
 from dsdplab.simulator.plan.deploy import GOALS, Planned
 from dsdplab.simulator.plan.results import rounded
 
@@ -16,7 +17,7 @@ UNITS = {"latency": "ms for an answer", "cost": "tokens per unit of money", "ene
 """The displayed unit of each goal's metric."""
 
 
-def commands(wishes: Wishes, choice: Choice) -> list[tuple[str, str]]:
+def commands(wishes: DeploymentSpec, choice: Choice) -> list[tuple[str, str]]:
     """Return (machine, command) for every machine with a role or users, in the order in which to run them.
 
     ``TOKEN`` stands for a join token printed by the first machine; each machine needs a new one.
@@ -35,7 +36,7 @@ def commands(wishes: Wishes, choice: Choice) -> list[tuple[str, str]]:
     return typed + [(node, "dsdp join TOKEN") for node in asking if node not in at_work]
 
 
-def _nodes(wishes: Wishes, groups: Sequence[str]) -> list[str]:
+def _nodes(wishes: DeploymentSpec, groups: Sequence[str]) -> list[str]:
     return [
         f"{machine.name}-{index}"
         for machine in wishes.machine

@@ -10,11 +10,11 @@ import numpy as np
 from llvmlite import ir
 
 from dsdpmodels.files._families import ShortConv
-from dsdpmodels.own._thread_pool import Part
+from dsdpmodels.own._thread_pool import RangeEmitter
 from dsdpmodels.own.jit import LANES, f32p, i32p, i64
 from dsdpmodels.own.panels import MANY, padded
 
-from ._kind import Kernel, Kind, Memory, Rows, Size, Words
+from ._kind import BlockState, Kernel, Kind, Rows, Size, Words
 
 
 class ConvKind(Kind[ShortConv]):
@@ -24,7 +24,7 @@ class ConvKind(Kind[ShortConv]):
     def width(self) -> int:
         return padded(3 * self.block.hidden)
 
-    def memory(self, size: Size) -> Memory:
+    def memory(self, size: Size) -> BlockState:
         return _Inputs(self.block, size)
 
     def emit(self, e: Kernel) -> None:
@@ -35,13 +35,13 @@ class ConvKind(Kind[ShortConv]):
         e.for_rows(self._convolve(e.module), given, MANY)
         e.output("out", hidden, (e.wide, self.width))
 
-    def _cached(self, e: Part, row: ir.Value, tap: int) -> ir.Value:
+    def _cached(self, e: RangeEmitter, row: ir.Value, tap: int) -> ir.Value:
         """Return the address of the input that a row multiplies by a tap. The last tap has the row's own input."""
         place = e.b.load(e.at(e.given[1], e.b.mul(row, i64(self.block.taps)), tap))
         return e.at(e.given[2], e.b.mul(e.b.sext(place, i64), i64(self.block.hidden)))
 
     def _store(self, module: ir.Module) -> ir.Function:
-        e = Part(module, "store_inputs", [f32p, i32p, f32p, f32p])
+        e = RangeEmitter(module, "store_inputs", [f32p, i32p, f32p, f32p])
         hidden = self.block.hidden
         with e.loop(e.first, e.last) as r:
             row = e.at(e.given[0], e.b.mul(r, i64(self.width)))
@@ -51,7 +51,7 @@ class ConvKind(Kind[ShortConv]):
         return e.finish()
 
     def _convolve(self, module: ir.Module) -> ir.Function:
-        e = Part(module, "convolve", [f32p, i32p, f32p, f32p])
+        e = RangeEmitter(module, "convolve", [f32p, i32p, f32p, f32p])
         hidden = self.block.hidden
         with e.loop(e.first, e.last) as r:
             row = e.at(e.given[0], e.b.mul(r, i64(self.width)))
@@ -64,7 +64,7 @@ class ConvKind(Kind[ShortConv]):
         return e.finish()
 
 
-class _Inputs(Memory):
+class _Inputs(BlockState):
     """The cached inputs of all convolution blocks. Row 0 holds the zeros that precede a sequence."""
 
     def __init__(self, block: ShortConv, size: Size) -> None:

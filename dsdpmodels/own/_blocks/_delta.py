@@ -9,7 +9,8 @@ The steps of a forward pass arrive as a table (see `_states`). The *tape* stores
 convolution reads earlier rows from it.
 
 The kernel is generated as LLVM IR, on vectors of `LANES` (8) floats. `wide` is its work buffer, with one row per token.
-Each phase is a `Part`, a function over a range of steps, strips or rows, which `share` divides among the threads.
+Each phase is a `RangeEmitter`, a function over a range of steps, strips or rows, which `share` divides among the
+threads.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ from llvmlite import ir
 
 from dsdpmodels.files._families import DeltaNet
 from dsdpmodels.own._steps import sigmoid, silu
-from dsdpmodels.own._thread_pool import Part, share
+from dsdpmodels.own._thread_pool import RangeEmitter, share
 from dsdpmodels.own.jit import LANES, Emitter, f32, f32p, i64, i64p
 from dsdpmodels.own.norms import rmsnorm
 from dsdpmodels.own.panels import GROUP, MANY, padded
 
-from ._kind import Kernel, Kind, Memory, Size
+from ._kind import BlockState, Kernel, Kind, Size
 from ._states import AFTER, BEFORE, ROW, TAPED, Sizes, States
 
 STRIPS = (32, 24, 16, 8)
@@ -68,7 +69,7 @@ class GatedDelta(Kind[DeltaNet]):
     def width(self) -> int:
         return padded(self.sizes.taped + self.block.values) + GROUP
 
-    def memory(self, size: Size) -> Memory:
+    def memory(self, size: Size) -> BlockState:
         return States(self.sizes, size)
 
     def emit(self, e: Kernel) -> None:
@@ -81,17 +82,17 @@ class GatedDelta(Kind[DeltaNet]):
         e.for_rows(self._finish(e.module), [e.wide, e.own("head norm")])
         e.output("out", self.block.values, (e.wide, self.width))
 
-    def _word(self, e: Part, step: ir.Value, word: int) -> ir.Value:
+    def _word(self, e: RangeEmitter, step: ir.Value, word: int) -> ir.Value:
         """Load a word of a step from the step table, which is the first argument of `e`."""
         return e.b.load(e.at(e.given[0], e.b.mul(step, i64(TAPED + self.block.taps)), word))
 
-    def _taped(self, e: Part, step: ir.Value, tap: int) -> ir.Value:
+    def _taped(self, e: RangeEmitter, step: ir.Value, tap: int) -> ir.Value:
         """Return a tape row's address for the block numbered in `e`'s second argument. The last tap is the step."""
         return e.at(e.b.inttoptr(self._word(e, step, TAPED + tap), f32p), e.b.mul(e.given[1], i64(self.sizes.taped)))
 
     def _record(self, module: ir.Module) -> ir.Function:
         """Emit a function that copies the rows of a range of steps to the tape."""
-        e = Part(module, "record", [i64p, i64, f32p])
+        e = RangeEmitter(module, "record", [i64p, i64, f32p])
         b = e.b
         with e.loop(e.first, e.last) as step:
             row, taped = self._word(e, step, ROW), self._taped(e, step, self.block.taps - 1)
@@ -101,7 +102,7 @@ class GatedDelta(Kind[DeltaNet]):
 
     def _prepare(self, module: ir.Module) -> ir.Function:
         """Emit the convolution, query and key normalization, and gates for a range of steps."""
-        e, d = Part(module, "prepare", [i64p, i64, f32p, f32p, f32p, f32p, f32p]), self.block
+        e, d = RangeEmitter(module, "prepare", [i64p, i64, f32p, f32p, f32p, f32p, f32p]), self.block
         b, (prepared, taps, slopes, biases) = e.b, e.given[3:]
         with e.loop(e.first, e.last) as step:
             out = e.at(prepared, b.mul(step, i64(self.sizes.taped)))
@@ -125,7 +126,7 @@ class GatedDelta(Kind[DeltaNet]):
 
     def _scan(self, module: ir.Module) -> ir.Function:
         """Emit the recurrence for a range of strips over all steps. A row's output overwrites the start of the row."""
-        e, d = Part(module, "scan", [i64p, i64, f32p, f32p, i64]), self.block
+        e, d = RangeEmitter(module, "scan", [i64p, i64, f32p, f32p, i64]), self.block
         b, (_, number, wide, prepared, steps) = e.b, e.given
         lanes = range(0, self._strip, LANES)
         with e.loop(e.first, e.last) as strip, e.loop(i64(0), steps) as step:
@@ -156,14 +157,14 @@ class GatedDelta(Kind[DeltaNet]):
                     e.store8(e.get(cell), e.at(wide, b.mul(row, i64(self.width)), column, at))
         return e.finish()
 
-    def _state(self, e: Part, step: ir.Value, place: int, strip: ir.Value) -> ir.Value:
+    def _state(self, e: RangeEmitter, step: ir.Value, place: int, strip: ir.Value) -> ir.Value:
         first, by_strip, by_thread = (self._word(e, step, place + word) for word in range(3))
         return e.at(e.b.inttoptr(first, f32p), e.b.mul(strip, by_strip), e.b.mul(e.worker, by_thread))
 
     def _finish(self, module: ir.Module) -> ir.Function:
         """Emit the per-head RMSNorm and output gate for a range of rows."""
         norm, size = rmsnorm(module, "head_norm", self.block.value_dim, self.block.eps), i64(self.block.value_dim)
-        e = Part(module, "finish", [f32p, f32p])
+        e = RangeEmitter(module, "finish", [f32p, f32p])
         with e.loop(e.first, e.last) as r:
             row = e.at(e.given[0], e.b.mul(r, i64(self.width)))
             e.b.call(norm, [row, size, i64(self.block.value_heads), e.given[1], row, size])

@@ -27,7 +27,7 @@ log = logging.getLogger("dsdp.models")
 
 
 class DraftHead:
-    """The multi-token prediction head of a `Llama`. Implements `_guessing.ComputesGuesses`."""
+    """The multi-token prediction head of a `Llama`. Implements `ComputesDrafts`."""
 
     def __init__(self, model: Llama, weights: Mapping[str, Matrix]) -> None:
         """`weights` are the head's tensors. Raises UnsupportedModel."""
@@ -51,7 +51,7 @@ class DraftHead:
     def forward(
         self, tokens: np.ndarray, before: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
     ) -> np.ndarray:
-        """Return the head's hidden state for each row. See `_guessing.ComputesGuesses`.
+        """Return the head's hidden state for each row. See `ComputesDrafts`.
 
         `before` holds each row's preceding hidden state, `slots` its cache slot, and `paths` the slots it attends to.
         """

@@ -15,7 +15,7 @@ from llvmlite import ir
 
 from dsdpmodels.files._families import Experts
 from dsdpmodels.own._steps import sigmoid
-from dsdpmodels.own._thread_pool import THREADS, Part, share
+from dsdpmodels.own._thread_pool import THREADS, RangeEmitter, share
 from dsdpmodels.own.jit import LANES, Emitter, f32, f32p, i32, i64, i64p
 from dsdpmodels.own.panels import GROUP, MANY, padded
 
@@ -114,7 +114,7 @@ class Mixture(Kind[Experts]):
 
     def _choose(self, module: ir.Module) -> ir.Function:
         """Emit top-k routing for a range of rows. Weights are a softmax over the chosen experts or over all."""
-        e, x = Part(module, "choose", [f32p, f32p, i64p, f32p]), self.block
+        e, x = RangeEmitter(module, "choose", [f32p, f32p, i64p, f32p]), self.block
         b = e.b
         with e.loop(e.first, e.last) as r:
             scores = e.at(e.given[0], b.mul(r, i64(self._widths.scores)))
@@ -145,7 +145,7 @@ class Mixture(Kind[Experts]):
 
     def _choose_by_sigmoid(self, module: ir.Module) -> ir.Function:
         """Like `_choose`, with the sigmoid of each score as its weight."""
-        e, x = Part(module, "choose", [f32p, f32p, i64p, f32p]), self.block
+        e, x = RangeEmitter(module, "choose", [f32p, f32p, i64p, f32p]), self.block
         b = e.b
         sigmoids = e.buffer(x.count)
         with e.loop(e.first, e.last) as r:
@@ -203,7 +203,9 @@ class Mixture(Kind[Experts]):
     def _compute(self, module: ir.Module) -> ir.Function:
         """Emit a function that runs a range of experts, each on all its rows."""
         x = self.block
-        e = Part(module, "experts", [i64p, i64p, f32p, f32p, f32p, f32p, i64, i64p, i64p, i64p, i64p, f32p, f32p])
+        e = RangeEmitter(
+            module, "experts", [i64p, i64p, f32p, f32p, f32p, f32p, i64, i64p, i64p, i64p, i64p, f32p, f32p]
+        )
         groups, sources, normed, gathered, between, scratch, scratch_floats, team, *rest = e.given
         gate, up, down, in_biases, down_biases = rest
         b, hidden = e.b, i64(x.hidden)
@@ -228,7 +230,7 @@ class Mixture(Kind[Experts]):
 
     def _add_up(self, module: ir.Module, with_shared: bool) -> ir.Function:
         """Emit a function that adds the weighted expert outputs to a range of rows."""
-        e, x = Part(module, "add_up", [f32p, f32p, f32p, i64p, f32p, f32p]), self.block
+        e, x = RangeEmitter(module, "add_up", [f32p, f32p, f32p, i64p, f32p, f32p]), self.block
         stream, scores, weights, places, made, shared = e.given
         b, hidden = e.b, i64(self.block.hidden)
         with e.loop(e.first, e.last) as r:

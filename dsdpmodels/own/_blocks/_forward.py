@@ -16,7 +16,7 @@ import numpy as np
 from llvmlite import ir
 
 from dsdpmodels.files import _families
-from dsdpmodels.own._thread_pool import Team
+from dsdpmodels.own._thread_pool import ThreadPool
 from dsdpmodels.own.jit import Emitter, Library, aligned, i64, i64p
 from dsdpmodels.own.kernels import compile_product
 from dsdpmodels.own.matrix16 import scratch_bytes
@@ -28,7 +28,7 @@ from ._attention import AttentionKind, KvCache
 from ._conv import ConvKind
 from ._delta import GatedDelta
 from ._experts import Mixture, MixtureBesideMlp
-from ._kind import KERNEL, MATRIX, Kind, Memory, Projection, Rows, Size, Words, compile_kind, record
+from ._kind import KERNEL, MATRIX, BlockState, Kind, Projection, Rows, Size, Words, compile_kind, record
 from ._layer_inputs import LayerInputKind
 from ._mlp import MlpKind
 from ._plan import Planned
@@ -83,7 +83,7 @@ def _fused_groups(projections: Sequence[Projection], words: Mapping[str, int]) -
 class _Common:
     """A kind's common record, and the memories that contribute to it."""
 
-    def __init__(self, kind: Kind[Any], memories: Sequence[Memory]) -> None:
+    def __init__(self, kind: Kind[Any], memories: Sequence[BlockState]) -> None:
         self.compiled = compile_kind(kind)
         self.memories = memories
         names = self.compiled.common
@@ -112,7 +112,7 @@ class Forward:
             if isinstance(kind.block, _families.Attention):
                 memories.append(self._caches[kind.block.cache])
             self._common[kind] = _Common(kind, memories)
-        self._readers: dict[Memory, list[_Common]] = {}
+        self._readers: dict[BlockState, list[_Common]] = {}
         for common in self._common.values():
             for memory in common.memories:
                 self._readers.setdefault(memory, []).append(common)
@@ -149,7 +149,7 @@ class Forward:
         """The KV cache, or None unless all attention blocks have the same `CacheShape`."""
         return next(iter(self._caches.values())).pool if len(self._caches) == 1 else None
 
-    def __call__(self, team: Team, given: np.ndarray, rows: Rows, blocks: slice = slice(None)) -> np.ndarray:
+    def __call__(self, team: ThreadPool, given: np.ndarray, rows: Rows, blocks: slice = slice(None)) -> np.ndarray:
         """Run the blocks on the residual stream. Input and output are float32 [rows, hidden].
 
         `blocks` limits the pass to that range of blocks.

@@ -22,7 +22,7 @@ from llvmlite import ir
 from dsdpmodels.files._families import Block
 from dsdpmodels.own._recurrent_cache import Route
 from dsdpmodels.own._steps import norm_rows
-from dsdpmodels.own._thread_pool import Part, share
+from dsdpmodels.own._thread_pool import RangeEmitter, share
 from dsdpmodels.own._windows import Windows
 from dsdpmodels.own.jit import LANES, Emitter, Library, f32p, i32p, i64, i64p
 from dsdpmodels.own.norms import rmsnorm
@@ -73,7 +73,7 @@ class Size(NamedTuple):
     """Maps slots to the rows of caches that keep only the latest positions. None: they keep all."""
 
 
-class Memory:
+class BlockState:
     """State that all blocks of one kind keep between forward passes. This base class keeps none."""
 
     constants: Words = MappingProxyType({})
@@ -114,9 +114,9 @@ class Kind(ABC, Generic[B]):
         """The input projections, from left to right. `Kernel.project` computes neighbors in one product."""
         return ()
 
-    def memory(self, size: Size) -> Memory:
+    def memory(self, size: Size) -> BlockState:
         """Allocate this kind's state. Raises ModelError if it does not fit."""
-        return Memory()
+        return BlockState()
 
     @abstractmethod
     def emit(self, e: Kernel) -> None:
@@ -187,7 +187,7 @@ class Kernel(Emitter):
     def elementwise(self, columns: int, function: Callable[..., ir.Value], out: Array, *more: Array) -> None:
         """Emit `out = function(emitter, out, *more)` on the vectors of all rows. A stride of 0 repeats one row."""
         arrays = out, *more
-        e = Part(self.module, self.module.get_unique_name("elementwise"), [f32p] * len(arrays))
+        e = RangeEmitter(self.module, self.module.get_unique_name("elementwise"), [f32p] * len(arrays))
         with e.loop(e.first, e.last) as r, e.loop(i64(0), i64(columns), LANES) as i:
             places = [e.at(first, e.b.mul(r, i64(stride)), i) for first, (_, stride) in zip(e.given, arrays)]
             e.store8(function(e, *map(e.load8, places)), places[0])
@@ -223,7 +223,7 @@ class Kernel(Emitter):
         return [self._place(self._own, self.own_names, f"{name} {word}") for word in MATRIX][0]  # noqa: RUF015
 
     def for_rows(self, work: ir.Function, given: Sequence[ir.Value], least: int = 2) -> None:
-        """Run a `Part` over all rows, in parallel if there are at least `least` rows."""
+        """Run a `RangeEmitter` over all rows, in parallel if there are at least `least` rows."""
         share(self, self.team, work, given, self.rows, least)
 
     def _place(self, record: ir.Value, names: list[str], name: str) -> ir.Value:

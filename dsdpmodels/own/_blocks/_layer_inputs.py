@@ -12,7 +12,7 @@ from dsdpmodels.own.llama import Head, Llama
 from dsdpmodels.own.norms import compile_norm
 from dsdpmodels.own.panels import padded
 
-from ._kind import Kernel, Kind, Memory, Rows, Size, Words
+from ._kind import BlockState, Kernel, Kind, Rows, Size, Words
 
 
 class LayerInputKind(Kind[LayerInput]):
@@ -20,7 +20,7 @@ class LayerInputKind(Kind[LayerInput]):
     def width(self) -> int:
         return padded(self.block.inner)
 
-    def memory(self, size: Size) -> Memory:
+    def memory(self, size: Size) -> BlockState:
         return _Given()
 
     def emit(self, e: Kernel) -> None:
@@ -32,7 +32,7 @@ class LayerInputKind(Kind[LayerInput]):
         e.output("out", inner, wide)
 
 
-class _Given(Memory):
+class _Given(BlockState):
     def of_block(self, number: int) -> Words:
         return {"number": number}
 

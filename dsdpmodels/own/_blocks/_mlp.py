@@ -8,7 +8,7 @@ from llvmlite import ir
 
 from dsdpmodels.files._families import Experts, Mlp
 from dsdpmodels.own._steps import gelu, sigmoid, silu
-from dsdpmodels.own._thread_pool import Part, share
+from dsdpmodels.own._thread_pool import RangeEmitter, share
 from dsdpmodels.own.jit import LANES, Emitter, f32p, i64
 from dsdpmodels.own.panels import GROUP, padded
 
@@ -66,7 +66,7 @@ def _emit_activation(
 ) -> Array:
     """Emit the activation of rows [gate | up], which replaces their gates."""
     stride = intermediate_stride(inner)
-    e = Part(product.e.module, product.e.module.get_unique_name("activate"), [f32p, f32p])
+    e = RangeEmitter(product.e.module, product.e.module.get_unique_name("activate"), [f32p, f32p])
     with e.loop(e.first, e.last) as r, e.loop(i64(0), i64(inner), LANES) as i:
         place = e.at(e.given[0], e.b.mul(r, i64(stride)), i)
         values = [e.load8(e.at(place, first)) for first in (0, inner)]

@@ -19,7 +19,7 @@ from dsdpmodels.files._tensors import Tensors
 from dsdpmodels.files.hf_files import LlamaConfig
 from dsdpmodels.memory import MOST_CONTEXTS
 from dsdpmodels.own._image_tokens import detach_rows, text_ids
-from dsdpmodels.own._recurrent_cache import Advice, Route, Trail
+from dsdpmodels.own._recurrent_cache import Advice, RecurrentCache, Route
 from dsdpmodels.own._windows import Windows
 from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.llama import Llama
@@ -44,7 +44,7 @@ class StackModel(Llama):
     """
 
     more_kernels = (KERNEL_CLASS,)
-    trail: Trail | None
+    trail: RecurrentCache | None
     """The cache of recurrent states, or None without recurrent layers. It plans each forward pass as a `Route`."""
     windows: Windows | None
     """The rows of the layers that keep only the latest positions, which an `Engine` assigns. None: they keep all."""
@@ -87,7 +87,7 @@ class StackModel(Llama):
         self.part, self.slots = part or self._held, slots
         self.max_context = min(max_context, self.config.max_positions)
         contexts = min(max(1, slots // self.max_context), MOST_CONTEXTS)
-        self.trail = Trail(self._sessions or contexts) if self.recurs else None
+        self.trail = RecurrentCache(self._sessions or contexts) if self.recurs else None
         grid = any(block.rope_sections for block in self._stack.blocks(Attention))
         bidirectional = any(block.bidirectional for block in self._stack.blocks(Attention))
         self.coordinates = Coordinates(slots, grid, bidirectional) if grid or bidirectional else None

@@ -15,7 +15,7 @@ import numpy as np
 
 from dsdpmodels.own.jit import aligned
 
-from ._kind import Memory, Rows, Size, Words
+from ._kind import BlockState, Rows, Size, Words
 
 BEFORE, AFTER, ROW, TAPED = 0, 3, 6, 7
 """Word offsets in a step: two `Place`s, its row or -1, and from `TAPED` on the addresses of its convolution window."""
@@ -46,8 +46,10 @@ class Place(NamedTuple):
 Window = tuple[np.ndarray, ...]
 
 
-class States(Memory):
-    """The states of all blocks of a recurrent kind. Persistent data lives in the `Trail`'s checkpoints and tape."""
+class States(BlockState):
+    """The states of all blocks of a recurrent kind. Persistent data lives in the `RecurrentCache`'s checkpoints and
+    tape.
+    """
 
     def __init__(self, sizes: Sizes, size: Size) -> None:
         self._sizes, self._blocks, self._threads = sizes, size.blocks, size.threads

@@ -9,7 +9,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from dsdproto.effects import Key
-from dsdproto.roles.leader.session import Answers
+from dsdproto.roles.leader.session import TargetInfo
 from dsdproto.wire.messages import Contract
 
 MOST_TOKENS = 1 << 18
@@ -42,12 +42,12 @@ class Contradiction:
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class AuditSpan:
     """The span of a response that one verifier produced, to be audited by another."""
 
     session: bytes
     contract: Contract
-    answers: Answers
+    answers: TargetInfo
     tokens: tuple[int, ...]
     """response tokens up to the end of this part"""
     start: int
@@ -67,10 +67,10 @@ class Part:
 
 
 @dataclass(slots=True)
-class Running:
+class RunningAudit:
     """An audit in progress."""
 
-    part: Part
+    part: AuditSpan
     judge: bytes
     """node id of the auditing verifier"""
     since: float
@@ -90,7 +90,7 @@ class Tally:
 
 
 @dataclass(slots=True)
-class AuditBook:
+class AuditQueue:
     """All audit state of one leader."""
 
     seen: int = 0
@@ -99,8 +99,8 @@ class AuditBook:
     """number of those that were randomly selected"""
     left_out: int = 0
     """number of sampled parts that were dropped before a verifier had time for them"""
-    waiting: list[Part] = field(default_factory=list)
-    running: dict[Key, Running] = field(default_factory=dict)
+    waiting: list[AuditSpan] = field(default_factory=list)
+    running: dict[Key, RunningAudit] = field(default_factory=dict)
     """audits in progress, by channel"""
     full: dict[bytes, float] = field(default_factory=dict)
     """end of the cooldown for each verifier that was overloaded, by node id"""
@@ -112,7 +112,7 @@ class AuditBook:
     """results by node id"""
     contradictions: deque[Contradiction] = field(default_factory=lambda: deque(maxlen=LATEST))
 
-    def add(self, part: Part) -> None:
+    def add(self, part: AuditSpan) -> None:
         """Queue a part, and drop the lowest-priority parts if the queue is over its limit."""
         self.waiting.append(part)
         self.waiting.sort(key=lambda each: each.draw)

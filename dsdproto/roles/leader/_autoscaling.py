@@ -9,7 +9,7 @@ from __future__ import annotations
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.autoscaling import CapacityModel, Load
 from dsdproto.policy._bounds import touch
-from dsdproto.roles.leader.session import Session, VerifierSeat
+from dsdproto.roles.leader.session import Session, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Verdict
 
@@ -35,7 +35,7 @@ def drafters_needed(leader: LeaderState) -> float:
     return sum([session.max_drafters > 0 for session in leader.sessions.values()]) / tuning.SESSIONS_PER_DRAFTER
 
 
-def computed(leader: LeaderState, session: Session, seat: VerifierSeat, verdict: Verdict, now: float) -> None:
+def computed(leader: LeaderState, session: Session, seat: VerifierHandle, verdict: Verdict, now: float) -> None:
     """Record the limits and the prefill that a verdict shows."""
     need, said = _need(leader, session), leader.links[seat.key[0]].load
     if said is not None and said.room:

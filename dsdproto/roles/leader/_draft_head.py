@@ -1,7 +1,7 @@
 """Request tokens (*guesses*) from a verifier's draft head and add them to the draft trie (spec/guesses.md).
 
-A draft head is a small predictor built into the target model. A ``Neighbour`` is the leader's record of a connected
-peer, and a ``VerifierSeat`` is that verifier's state in one session.
+A draft head is a small predictor built into the target model. A ``Peer`` is the leader's record of a connected
+peer, and a ``VerifierHandle`` is that verifier's state in one session.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from dsdproto._scheduler.planner import DraftPlanner
 from dsdproto.errors import PeerError
 from dsdproto.policy.acceptance import UNSCORED
 from dsdproto.registry import ErrorCode, Feature, Role
-from dsdproto.roles.leader.links import Neighbour
-from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER, Guess, Session, VerifierSeat
+from dsdproto.roles.leader.links import Peer
+from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER, HeadDraft, Session, VerifierHandle
 from dsdproto.session import check_token_ids
 from dsdproto.wire.messages import DrafterEntry, Verdict
 
@@ -20,14 +20,14 @@ DRAFT_HEAD_MODEL = "draft head"
 """Model name under which a draft head is listed among a session's drafters."""
 
 
-def offered(verifier: Neighbour, session: Session) -> int:
+def offered(verifier: Peer, session: Session) -> int:
     """Return the maximum number of guesses that the verifier offers for the session's target."""
     if not verifier.has(Feature.GUESSES):
         return 0
     return next((offer.guesses or 0 for offer in verifier.offers(Role.VERIFIER) if offer.name == session.model), 0)
 
 
-def wanted(verifier: Neighbour, session: Session, seat: VerifierSeat, planner: DraftPlanner) -> int:
+def wanted(verifier: Peer, session: Session, seat: VerifierHandle, planner: DraftPlanner) -> int:
     """Return the number of guesses to request in the next VERIFY."""
     most = min(offered(verifier, session), seat.max_nodes)
     if not most or not session.max_drafters or not _number(verifier, session):
@@ -36,7 +36,7 @@ def wanted(verifier: Neighbour, session: Session, seat: VerifierSeat, planner: D
     return policy.count(planner.rounds(most), cost.price, planner.budget)
 
 
-def _number(verifier: Neighbour, session: Session) -> int:
+def _number(verifier: Peer, session: Session) -> int:
     """Return the draft head's drafter number, allocating one if needed, or 0 if none is left (clause S-18)."""
     number = len(session.entries) + 1
     if verifier.node_id not in session.heads and number <= MAX_DRAFTER_NUMBER:
@@ -66,7 +66,7 @@ def check(session: Session, asked: int, verdict: Verdict) -> None:
 
 
 def take(
-    verifier: Neighbour, session: Session, seat: VerifierSeat, tokens: tuple[int, ...], verdict: Verdict, asked: int
+    verifier: Peer, session: Session, seat: VerifierHandle, tokens: tuple[int, ...], verdict: Verdict, asked: int
 ) -> None:
     """Score the previous guesses against a verdict's ``tokens``, and add its new guesses to the re-rooted trie."""
     earlier, seat.guesses = seat.guesses, ()
@@ -89,4 +89,4 @@ def take(
     costs, trie = [policy.acceptance.cost(score, True) for score in scores], session.trie
     grafted = trie.graft(trie.position, trie.digest, verdict.guesses, None, session.heads[verifier.node_id], costs)
     nodes = [None if number is None else trie.node(number) for number in grafted.nodes]
-    seat.guesses = tuple(Guess(node.token, score, node.sources) for node, score in zip(nodes, scores) if node)
+    seat.guesses = tuple(HeadDraft(node.token, score, node.sources) for node, score in zip(nodes, scores) if node)

@@ -17,12 +17,12 @@ from dsdproto._scheduler.forward_time import Contender
 from dsdproto._scheduler.planner import BASELINE, DraftPlanner, Mode, Option
 from dsdproto.effects import LOCAL_NEAR, Key
 from dsdproto.policy._draft_context import tokens_to_prefill
-from dsdproto.policy._drafter_backoff import Worth
+from dsdproto.policy._drafter_backoff import MarginalGain
 from dsdproto.policy.lag import GIVE_UP
 from dsdproto.policy.windows import Adaptive
 from dsdproto.registry import Role
 from dsdproto.roles.leader._scheduling import may_assist, uncached
-from dsdproto.roles.leader.session import DrafterSeat, Session, VerifierSeat
+from dsdproto.roles.leader.session import DrafterHandle, Session, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Verdict
 
@@ -39,12 +39,12 @@ def planner_of(leader: LeaderState, session: Session) -> DraftPlanner:
     return planner
 
 
-def _bind(planner: DraftPlanner, session: Session, drafter: DrafterSeat) -> None:
+def _bind(planner: DraftPlanner, session: Session, drafter: DrafterHandle) -> None:
     drafter.pairing = planner.pair((drafter.entry.node_id, drafter.entry.model), _contender(session, drafter))
     drafter.costs = drafter.pairing.drafter
 
 
-def recall_lag(leader: LeaderState, session: Session, drafter: DrafterSeat) -> None:
+def recall_lag(leader: LeaderState, session: Session, drafter: DrafterHandle) -> None:
     """Start a newly attached drafter from what was measured in earlier sessions."""
     _bind(planner_of(leader, session), session, drafter)
     drafter.lag = drafter.pairing.lag.for_next_session()
@@ -75,7 +75,7 @@ def give_way(leader: LeaderState, session: Session) -> None:
         guest.gives_way = any(other is None or not other.lag.keeps_up for other in others)
 
 
-def _competes(leader: LeaderState, session: Session, drafter: DrafterSeat) -> bool:
+def _competes(leader: LeaderState, session: Session, drafter: DrafterHandle) -> bool:
     link = drafter.key[0]
     if _contender(session, drafter) is Contender.REMOTE:
         return bool(leader.links[link].served) or link in leader.probes
@@ -84,12 +84,12 @@ def _competes(leader: LeaderState, session: Session, drafter: DrafterSeat) -> bo
     return planner_of(leader, session).forward.slowdown(Contender.COLOCATED) > tuning.MAX_SHARED_SLOWDOWN
 
 
-def _contender(session: Session, drafter: DrafterSeat) -> Contender:
+def _contender(session: Session, drafter: DrafterHandle) -> Contender:
     colocated = session.verifier is not None and drafter.key[0] == session.verifier.key[0]
     return Contender.COLOCATED if colocated or drafter.shares_cores else Contender.REMOTE
 
 
-def _remote(session: Session) -> list[DrafterSeat]:
+def _remote(session: Session) -> list[DrafterHandle]:
     drafters = session.drafters.values()
     return [each for each in drafters if not each.gives_way and _contender(session, each) is Contender.REMOTE]
 
@@ -97,7 +97,7 @@ def _remote(session: Session) -> list[DrafterSeat]:
 # ---------------------------------------------------------------- measuring
 
 
-def time_forward(leader: LeaderState, session: Session, seat: VerifierSeat, verdict: Verdict, seconds: float) -> None:
+def time_forward(leader: LeaderState, session: Session, seat: VerifierHandle, verdict: Verdict, seconds: float) -> None:
     """Record the duration of a forward pass whose rows were all computed. ``seconds``: since its VERIFY."""
     planner, state = planner_of(leader, session), session.drafting
     drafters = [each for each in session.drafters.values() if not each.rests and not each.takes_turns]
@@ -120,7 +120,7 @@ def time_forward(leader: LeaderState, session: Session, seat: VerifierSeat, verd
         planner.budget.earn(session.pace / planner.forward.single_row / state.sessions)
 
 
-def weigh(leader: LeaderState, session: Session, seat: VerifierSeat, added: Counter[int]) -> None:
+def weigh(leader: LeaderState, session: Session, seat: VerifierHandle, added: Counter[int]) -> None:
     """Record what each drafter adds to the others (L-21). ``added``: tokens that it alone proposed, by its number."""
     remote = _remote(session) if planner_of(leader, session).forward.single_row >= tuning.MIN_PASS_S else []
     active = [each for each in remote if not each.rests and each.rounds and each.lag.missed < GIVE_UP]
@@ -135,7 +135,7 @@ def weigh(leader: LeaderState, session: Session, seat: VerifierSeat, added: Coun
             if _contender(session, drafter) is Contender.REMOTE:
                 drafter.costs.step.age()
         if session.guest_seat is None:
-            leader.links[drafter.key[0]].worth = Worth(resting=drafter.rests)
+            leader.links[drafter.key[0]].worth = MarginalGain(resting=drafter.rests)
 
 
 # ---------------------------------------------------------------- deciding
@@ -199,7 +199,7 @@ def _options(session: Session, planner: DraftPlanner) -> list[Option]:
     return options
 
 
-def _working(session: Session) -> list[DrafterSeat]:
+def _working(session: Session) -> list[DrafterHandle]:
     return [each for each in _remote(session) if not each.pairing.redundant] or _remote(session)
 
 
@@ -208,7 +208,7 @@ def resting(leader: LeaderState, session: Session) -> bool:
     return session.drafting.mode is Mode.NONE
 
 
-def takes_turns(session: Session, drafter: DrafterSeat) -> bool:
+def takes_turns(session: Session, drafter: DrafterHandle) -> bool:
     """Return whether this drafter may run only when the leader gives it a turn, which a paused one never gets."""
     own = drafter.key[0] == LOCAL_NEAR and _contender(session, drafter) is Contender.COLOCATED
     return own and session.drafting.mode not in (None, Mode.CONCURRENT)

@@ -10,8 +10,8 @@ from __future__ import annotations
 from dsdproto.effects import LOCAL_NEAR, Send, SetTimer
 from dsdproto.prefix import short_digest
 from dsdproto.registry import Role
-from dsdproto.roles.leader.session import EVERYTHING, Session, VerifierSeat
-from dsdproto.roles.leader.state import LeaderState, Seat
+from dsdproto.roles.leader.session import EVERYTHING, Session, VerifierHandle
+from dsdproto.roles.leader.state import ChannelOwner, LeaderState
 from dsdproto.wire.messages import Follow, Release
 
 ABREAST = 32
@@ -25,22 +25,22 @@ QUIET_ROUNDS, QUIET_LEAST = 8.0, 1.0
 # ---------------------------------------------------------------- readiness
 
 
-def abreast(session: Session) -> VerifierSeat | None:
+def abreast(session: Session) -> VerifierHandle | None:
     """Return the follower that can take over immediately, if there is one."""
     best = _best(session)
     return best if best is not None and is_abreast(session, best) else None
 
 
-def is_abreast(session: Session, seat: VerifierSeat) -> bool:
+def is_abreast(session: Session, seat: VerifierHandle) -> bool:
     """Return whether a follower lags so little that its first round would take hardly longer than usual."""
     return seat.ready and session.chain.position - seat.computed <= ABREAST
 
 
-def _best(session: Session) -> VerifierSeat | None:
+def _best(session: Session) -> VerifierHandle | None:
     return max(session.followers.values(), key=lambda seat: (seat.ready, seat.computed), default=None)
 
 
-def is_close(session: Session, seat: VerifierSeat) -> bool:
+def is_close(session: Session, seat: VerifierHandle) -> bool:
     """Return whether now is a good moment to switch to a follower. It must have computed all that it was sent, and its
     lag must be tiny or no longer shrinking.
     """
@@ -75,7 +75,7 @@ def unseat_verifier(leader: LeaderState, session: Session) -> None:
     session.trie.pinned = frozenset()
 
 
-def change_over(leader: LeaderState, session: Session, now: float, seat: VerifierSeat | None = None) -> bool:
+def change_over(leader: LeaderState, session: Session, now: float, seat: VerifierHandle | None = None) -> bool:
     """Promote the follower ``seat``, or else the best one, for a session that has no verifier (clause L-4).
 
     Return False if there is no follower, or none has sent ASSIGNED yet.
@@ -84,7 +84,7 @@ def change_over(leader: LeaderState, session: Session, now: float, seat: Verifie
     if seat is None or not seat.ready:
         return False
     forget(leader, session, seat)
-    session.verifier, leader.seats[seat.key] = seat, Seat(Role.VERIFIER, session)
+    session.verifier, leader.seats[seat.key] = seat, ChannelOwner(Role.VERIFIER, session)
     leader.links[seat.key[0]].served[session.id] = session
     seat.since, seat.owed, seat.followed, seat.reads = now, 0, True, False
     session.verified_at = now
@@ -103,9 +103,9 @@ def move(leader: LeaderState, session: Session, now: float) -> None:
 def leave(
     leader: LeaderState,
     session: Session,
-    seat: VerifierSeat,
+    seat: VerifierHandle,
     now: float,
-    to: VerifierSeat | None = None,
+    to: VerifierHandle | None = None,
 ) -> None:
     """Release the session's verifier and promote the follower ``to``, or else the best one."""
     leader.out.append(Send(*seat.key, Release()))
@@ -113,7 +113,7 @@ def leave(
     change_over(leader, session, now, to)
 
 
-def follow_up(session: Session, seat: VerifierSeat) -> Send:
+def follow_up(session: Session, seat: VerifierHandle) -> Send:
     """Return a FOLLOW with the verified tokens that a follower has not been sent yet."""
     chain, told = session.chain, seat.told
     seat.told, seat.step = chain.position, chain.position - told
@@ -122,7 +122,7 @@ def follow_up(session: Session, seat: VerifierSeat) -> Send:
     )
 
 
-def catch_up(leader: LeaderState, session: Session, seat: VerifierSeat) -> None:
+def catch_up(leader: LeaderState, session: Session, seat: VerifierHandle) -> None:
     """Send a promoted follower the tokens that it lacks. Call it before each VERIFY (clause L-16)."""
     if seat.told < session.chain.position:
         leader.out.append(follow_up(session, seat))
@@ -132,14 +132,14 @@ def catch_up(leader: LeaderState, session: Session, seat: VerifierSeat) -> None:
 # ---------------------------------------------------------------- releasing followers
 
 
-def dismiss(leader: LeaderState, session: Session, seat: VerifierSeat) -> None:
+def dismiss(leader: LeaderState, session: Session, seat: VerifierHandle) -> None:
     """Release a follower that is no longer needed."""
     forget(leader, session, seat)
     if seat.key[0] in leader.links:
         leader.out.append(Send(*seat.key, Release()))
 
 
-def forget(leader: LeaderState, session: Session, seat: VerifierSeat) -> None:
+def forget(leader: LeaderState, session: Session, seat: VerifierHandle) -> None:
     """Remove a follower from the session without notifying it, and cancel any migration to it."""
     if session.moves_to == seat.key[0]:
         session.moves_to = None

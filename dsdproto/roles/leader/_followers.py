@@ -38,9 +38,9 @@ from dsdproto.roles.leader._worker_selection import (
     same_target,
     sources_of,
 )
-from dsdproto.roles.leader.links import Neighbour
-from dsdproto.roles.leader.session import EVERYTHING, Session, VerifierSeat
-from dsdproto.roles.leader.state import LeaderState, Seat, unexpected
+from dsdproto.roles.leader.links import Peer
+from dsdproto.roles.leader.session import EVERYTHING, Session, VerifierHandle
+from dsdproto.roles.leader.state import ChannelOwner, LeaderState, unexpected
 from dsdproto.wire.messages import Assigned, Capacity, Error, Followed, ModelOffer, Progress
 
 GATHER, GATHER_SECONDS = 16, 1.0
@@ -89,8 +89,8 @@ def begin(leader: LeaderState, session: Session, link: int, now: float, moving: 
     """
     key = (link, leader.open_channel(link))
     sources = sources_of(session, leader.links, link)
-    seat = VerifierSeat(key, now, told=session.chain.position, told_at=now, owed=int(not moving), reads=moving)
-    session.followers[key], leader.seats[key] = seat, Seat(Role.VERIFIER, session)
+    seat = VerifierHandle(key, now, told=session.chain.position, told_at=now, owed=int(not moving), reads=moving)
+    session.followers[key], leader.seats[key] = seat, ChannelOwner(Role.VERIFIER, session)
     assist = leader.links[link].has(Feature.ASSIST)
     retention_s = session.retention_for(leader.links[link].up.features)
     leader.out.append(Send(*key, assign_of(session, now, None if moving else 1, sources, assist, retention_s)))
@@ -157,7 +157,7 @@ def destinations(leader: LeaderState, session: Session, now: float) -> list[int]
     return links
 
 
-def _applies(session: Session, neighbour: Neighbour, offer: ModelOffer) -> bool:
+def _applies(session: Session, neighbour: Peer, offer: ModelOffer) -> bool:
     try:
         check_wishes(session, neighbour, offer)
     except PeerError:
@@ -184,7 +184,7 @@ def _next_leader(session: Session) -> bytes | None:
     return members[(session.view + 1) % len(members)]
 
 
-def _tell(leader: LeaderState, session: Session, seat: VerifierSeat, now: float) -> None:
+def _tell(leader: LeaderState, session: Session, seat: VerifierHandle, now: float) -> None:
     """Send the tokens verified since the last FOLLOW, if they are worth a forward pass (clause L-15)."""
     missing = session.chain.position - seat.told
     if not seat.ready or seat.owed or seat.reads or not missing:
@@ -205,7 +205,7 @@ def _tell(leader: LeaderState, session: Session, seat: VerifierSeat, now: float)
 # ---------------------------------------------------------------- messages from followers
 
 
-def from_follower(leader: LeaderState, session: Session, seat: VerifierSeat, message: object, now: float) -> None:
+def from_follower(leader: LeaderState, session: Session, seat: VerifierHandle, message: object, now: float) -> None:
     """Handle a message from a follower. Raises PeerError for a protocol violation."""
     match message:
         case Assigned() if not seat.ready:
@@ -238,7 +238,7 @@ def from_follower(leader: LeaderState, session: Session, seat: VerifierSeat, mes
             raise unexpected(message, "V-1", "a follower")
 
 
-def _contradicted(leader: LeaderState, session: Session, seat: VerifierSeat, at: int) -> None:
+def _contradicted(leader: LeaderState, session: Session, seat: VerifierHandle, at: int) -> None:
     """Warn that two verifiers with the same numeric profile disagree, and release the follower (clause L-18)."""
     assert session.answers is not None
     seats = [each for each in (session.verifier, seat) if each is not None]
@@ -252,14 +252,14 @@ def _contradicted(leader: LeaderState, session: Session, seat: VerifierSeat, at:
     dismiss(leader, session, seat)
 
 
-def gone(leader: LeaderState, session: Session, seat: VerifierSeat, code: int | None, now: float) -> None:
+def gone(leader: LeaderState, session: Session, seat: VerifierHandle, code: int | None, now: float) -> None:
     """Remove a follower whose channel has ended. ``code`` is the error code, if there was one."""
     forget(leader, session, seat)
     if code is not None:
         failed(session, seat, code, now)
 
 
-def failed(session: Session, seat: VerifierSeat, code: int, now: float) -> None:
+def failed(session: Session, seat: VerifierHandle, code: int, now: float) -> None:
     """Record a verifier's error, and whether the session may retry that verifier later (clause L-9)."""
     link, follows = seat.key[0], seat.followed or seat.told != EVERYTHING
     if code == ErrorCode.OVERLOADED and follows:

@@ -11,13 +11,13 @@ from dsdproto._scheduler.estimates import Finding
 from dsdproto._scheduler.planner import DraftPlanner, Mode, Option
 from dsdproto.policy._draft_speedup import Mean, Pace
 from dsdproto.registry import Role
-from dsdproto.roles.leader.links import Neighbour
-from dsdproto.roles.leader.session import Session, VerifierSeat
+from dsdproto.roles.leader.links import Peer
+from dsdproto.roles.leader.session import Session, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
 
 
 def compare(
-    leader: LeaderState, session: Session, seat: VerifierSeat, tokens: int, drafts: int, waited: float = 0.0
+    leader: LeaderState, session: Session, seat: VerifierHandle, tokens: int, drafts: int, waited: float = 0.0
 ) -> None:
     """Update the speed that status reports with a round that yielded ``tokens`` tokens from ``drafts`` drafts.
 
@@ -55,7 +55,7 @@ def compare(
     pace.alone = Mean(gain.alone_s / gain.tokens if gain.tokens else token_s, 1.0, planner.forward.passes)
 
 
-def over_own(planner: DraftPlanner, verifier: Neighbour, model: str, pairing: Pairing) -> tuple[float, float]:
+def over_own(planner: DraftPlanner, verifier: Peer, model: str, pairing: Pairing) -> tuple[float, float]:
     """Return a drafter's measured speedup over the verifier with its own drafts, if any, and the standard error."""
     gain = pairing.gain
     if not verifier.offers(Role.DRAFTER):
@@ -71,6 +71,6 @@ def over_own(planner: DraftPlanner, verifier: Neighbour, model: str, pairing: Pa
     return speedup, speedup * hypot(gain.error / gain.speedup, own.gain.error / own.gain.speedup)
 
 
-def planner_for(leader: LeaderState, verifier: Neighbour) -> DraftPlanner:
+def planner_for(leader: LeaderState, verifier: Peer) -> DraftPlanner:
     """Return the measurements of a verifier's current target. They are empty if there are none."""
     return leader.planners.get((verifier.node_id, verifier.default_target)) or DraftPlanner()

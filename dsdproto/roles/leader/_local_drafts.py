@@ -19,21 +19,21 @@ from dsdproto.registry import Role
 from dsdproto.roles._turns import Turn
 from dsdproto.roles.leader._drafting import takes_turns
 from dsdproto.roles.leader.rounds import reach_of
-from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER, DrafterSeat, Session, Step, VerifierSeat
+from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER, DrafterHandle, Session, Step, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import DrafterEntry
 
 LOOKUP_MODEL = "ngram"
 
 
-def schedule(leader: LeaderState, session: Session, drafter: DrafterSeat) -> None:
+def schedule(leader: LeaderState, session: Session, drafter: DrafterHandle) -> None:
     """Tell the node's own drafter whether it runs freely or waits for its turns, if that has changed."""
     if drafter.takes_turns != takes_turns(session, drafter):
         drafter.takes_turns, drafter.step, drafter.busy = not drafter.takes_turns, None, not drafter.rests
         leader.out.append(Tell(Role.DRAFTER, Turn(drafter.key[1], 0 if drafter.takes_turns else None)))
 
 
-def take_turn(leader: LeaderState, session: Session, seat: VerifierSeat, now: float) -> float | None:
+def take_turn(leader: LeaderState, session: Session, seat: VerifierHandle, now: float) -> float | None:
     """Start another draft step if it is worth its time. Return until when to wait for it, or None to verify now."""
     drafter = next((each for each in session.drafters.values() if each.takes_turns and not each.rests), None)
     planner = session.drafting.planner
@@ -49,7 +49,7 @@ def take_turn(leader: LeaderState, session: Session, seat: VerifierSeat, now: fl
     return drafter.step.deadline if drafter.step is not None and now < drafter.step.deadline else None
 
 
-def _nodes_worth_expanding(session: Session, seat: VerifierSeat, drafter: DrafterSeat) -> int:
+def _nodes_worth_expanding(session: Session, seat: VerifierHandle, drafter: DrafterHandle) -> int:
     """Return how many draft tree nodes the next step should expand, or 0 if verifying now is better.
 
     A node's ``reach`` is the probability that it is accepted.

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dsdproto.effects import LOCAL_NEAR
-from dsdproto.roles.leader.session import DrafterSeat, Session
+from dsdproto.roles.leader.session import DrafterHandle, Session
 from dsdproto.wire.messages import Propose
 
 
-def proposal(session: Session, seat: DrafterSeat, message: Propose, parents: Sequence[int], now: float) -> None:
+def proposal(session: Session, seat: DrafterHandle, message: Propose, parents: Sequence[int], now: float) -> None:
     """Time the draft steps of a proposal that follows an ADVANCE, and score it if the target got there first."""
     if seat.takes_turns and seat.step is None:
         seat.busy = False

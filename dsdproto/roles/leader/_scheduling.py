@@ -20,7 +20,7 @@ from dsdproto.effects import LOCAL_NEAR
 from dsdproto.policy.batching import PREFILL_CHUNK
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.leader.config import _Scheduled
-from dsdproto.roles.leader.session import Answers, Session
+from dsdproto.roles.leader.session import Session, TargetInfo
 from dsdproto.roles.leader.state import LeaderState
 
 
@@ -37,7 +37,7 @@ def is_private(leader: LeaderState, session: Session) -> bool:
     return bool(leader.preferred) and not session.max_followers
 
 
-def choose(leader: LeaderState, session: Session, targets: Sequence[tuple[int, Answers]]) -> int:
+def choose(leader: LeaderState, session: Session, targets: Sequence[tuple[int, TargetInfo]]) -> int:
     """Return the index of the link and target that should finish ``session`` first. The first is the default."""
     default = targets[0][0]
     if len(targets) == 1 or default not in scheduled_links(leader):

@@ -1,6 +1,6 @@
 """Select a session's verifier and drafters, and validate the verifier's ASSIGNED (SPEC.md, "Leader").
 
-A ``Neighbour`` is a connected peer. ``Answers`` identifies a target: its model name and *numeric profile*, a digest of
+A ``Peer`` is a connected peer. ``TargetInfo`` identifies a target: its model name and *numeric profile*, a digest of
 everything that determines its exact logits. ``session.answers`` is the target that the session began with.
 """
 
@@ -13,19 +13,19 @@ from dsdproto._images import check_images
 from dsdproto.effects import LOCAL_NEAR
 from dsdproto.errors import PeerError
 from dsdproto.policy.routing import Candidate, ShortestQueue
-from dsdproto.policy.transfer import Transferring
+from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import MAX_GROUP, ErrorCode, Feature, Role
 from dsdproto.roles.leader import _scheduling
 from dsdproto.roles.leader._context_limits import reachable_position
-from dsdproto.roles.leader.links import Neighbour
-from dsdproto.roles.leader.session import Answers, Session
+from dsdproto.roles.leader.links import Peer
+from dsdproto.roles.leader.session import Session, TargetInfo
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.session import check_engine, check_vocabulary, parameters_of
 from dsdproto.wire.messages import Assign, Assigned, Contract, Hello, ModelOffer
 
 MAX_AGE = (1 << 32) - 1
 """Largest session age that ASSIGN can carry, in milliseconds."""
-WORTH_FETCHING = Transferring().least
+WORTH_FETCHING = TransferPolicy().least
 """Additional cached positions that another verifier needs to be worth a KV cache download (clause ST-6)."""
 NO_PROFILE = bytes(32)
 """Profile sent by a verifier that claims no numeric profile (clause S-16)."""
@@ -37,13 +37,13 @@ class _Eligible(NamedTuple):
     drawbacks: tuple[bool, bool, bool]
     """whether it has another profile, is too short for the prefix, and is draining or contradicted"""
     link: int
-    answers: Answers
+    answers: TargetInfo
     context: int
 
 
 def choose_verifier(
     leader: LeaderState, session: Session, any_profile: bool = False, without: Set[int] = frozenset()
-) -> tuple[int, Answers]:
+) -> tuple[int, TargetInfo]:
     """Return the link of the best verifier for ``session``, and the target that it offers (clauses L-1, L-5, L-9).
 
     Unless the session is bound to a profile, only verifiers with the :func:`weights_in_use` of their model qualify.
@@ -103,7 +103,7 @@ def choose_verifier(
     return fit[_scheduling.choose(leader, session, fit)]
 
 
-def _best_ranked(session: Session, found: list[_Eligible], without: Set[int]) -> list[tuple[int, Answers]]:
+def _best_ranked(session: Session, found: list[_Eligible], without: Set[int]) -> list[tuple[int, TargetInfo]]:
     """Return link and target of the verifiers that share the best rank; see :func:`choose_verifier`."""
 
     def reach(one: _Eligible) -> int:
@@ -148,7 +148,7 @@ def _is_bound_to(session: Session, offer: ModelOffer) -> bool:
     return session.contract.profile is not None and session.contract.profile == offer.profile
 
 
-def check_wishes(session: Session, neighbour: Neighbour, offer: ModelOffer) -> None:
+def check_wishes(session: Session, neighbour: Peer, offer: ModelOffer) -> None:
     """Raise PeerError if a verifier lacks a feature that the session requests (clauses S-PAR-1, S-PAR-3, S-23)."""
     contract = session.contract
     if session.logprobs is not None and not neighbour.has(Feature.LOGPROBS):
@@ -177,14 +177,14 @@ def speaks_of(contract: Contract, features: Collection[int]) -> bool:
     return contract.parameters is None or Feature.PARAMETERS in features
 
 
-def _candidate(session: Session, neighbour: Neighbour) -> Candidate:
+def _candidate(session: Session, neighbour: Peer) -> Candidate:
     cost, holds = neighbour.cost, _holds(session, neighbour)
     if cost is None:
         return Candidate(len(neighbour.served), holds=holds)
     return Candidate(len(neighbour.served), cost.queue, cost.forward, holds=holds, reading=cost.reading(1))
 
 
-def _holds(session: Session, neighbour: Neighbour) -> int:
+def _holds(session: Session, neighbour: Peer) -> int:
     return session.held.get(neighbour.node_id, 0)
 
 
@@ -203,16 +203,16 @@ def drafters_in_turn(session: Session, peers: Iterable[int], busy: Mapping[int, 
     return sorted(peers, key=lambda link: (link != own, busy.get(link, 0)))
 
 
-def answers_of(offer: ModelOffer) -> Answers:
+def answers_of(offer: ModelOffer) -> TargetInfo:
     """Return the target identity from a verifier's HELLO offer, as its ASSIGNED will report it."""
-    return Answers(offer.name, offer.profile or NO_PROFILE, offer.profile_text or "")
+    return TargetInfo(offer.name, offer.profile or NO_PROFILE, offer.profile_text or "")
 
 
-def _may_follow(began: Answers, answers: Answers, any_profile: bool) -> bool:
+def _may_follow(began: TargetInfo, answers: TargetInfo, any_profile: bool) -> bool:
     return began.model == answers.model if any_profile else same_target(began, answers)
 
 
-def same_target(one: Answers, other: Answers) -> bool:
+def same_target(one: TargetInfo, other: TargetInfo) -> bool:
     """Return whether two targets are equivalent, so that a session may move between them (clause L-5)."""
     if one.profile == NO_PROFILE:
         # Without a profile, only profile_text distinguishes other weights or another group of stages.
@@ -220,7 +220,7 @@ def same_target(one: Answers, other: Answers) -> bool:
     return (one.model, one.profile) == (other.model, other.profile)
 
 
-def sources_of(session: Session, links: Mapping[int, Neighbour], link: int) -> bytes | None:
+def sources_of(session: Session, links: Mapping[int, Peer], link: int) -> bytes | None:
     """Return the joined node ids from which the verifier on ``link`` may download the KV cache (clause ST-8)."""
     if not links[link].has(Feature.STATE):
         return None
@@ -233,7 +233,7 @@ def sources_of(session: Session, links: Mapping[int, Neighbour], link: int) -> b
     return b"".join(nodes[:MAX_GROUP]) or None
 
 
-def _prefix_holders(session: Session, links: Mapping[int, Neighbour], link: int) -> list[bytes]:
+def _prefix_holders(session: Session, links: Mapping[int, Peer], link: int) -> list[bytes]:
     """Return the node ids of verifiers that have cached clearly more of the session's prefix than the one on ``link``,
     longest first. They computed it for other sessions in the same cache domain (clause V-20).
     """
@@ -243,7 +243,7 @@ def _prefix_holders(session: Session, links: Mapping[int, Neighbour], link: int)
     return [each.node_id for each in sorted(known, key=lambda each: -_holds(session, each))]
 
 
-def _profiles(neighbour: Neighbour) -> set[bytes]:
+def _profiles(neighbour: Peer) -> set[bytes]:
     """Return a verifier's numeric profiles. KV state is transferable only between equal ones (clause ST-14)."""
     return {offer.profile for offer in neighbour.offers(Role.VERIFIER) if offer.profile is not None}
 
@@ -289,7 +289,7 @@ def check_assigned(session: Session, message: Assigned) -> None:
     if model not in ("", message.model):
         raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "S-14", f"{said}, but the client asked for model {model!r}")
     began = session.answers
-    if began is not None and not same_target(began, Answers(message.model, message.profile, message.profile_text)):
+    if began is not None and not same_target(began, TargetInfo(message.model, message.profile, message.profile_text)):
         text = (
             f"the target model must not change mid-stream: {said}, but the stream began with "
             f"{began.model!r}, profile {began.profile.hex()[:16]}"

@@ -17,10 +17,10 @@ from hashlib import sha256
 from dsdproto.effects import Key, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Feature, Method, Role, Scope
-from dsdproto.roles.leader._audit_queue import Contradiction, Part, Running
+from dsdproto.roles.leader._audit_queue import AuditSpan, Contradiction, RunningAudit
 from dsdproto.roles.leader._worker_selection import answers_of, same_target, speaks_of
-from dsdproto.roles.leader.links import Neighbour
-from dsdproto.roles.leader.session import Answers, Session, VerifierSeat
+from dsdproto.roles.leader.links import Peer
+from dsdproto.roles.leader.session import Session, TargetInfo, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState, unexpected
 from dsdproto.session import check_engine, parameters_of
 from dsdproto.wire.messages import Assign, Assigned, Error, Followed, Progress, Release
@@ -40,7 +40,7 @@ WHOLE = 1 << 16
 # ---------------------------------------------------------------- sampling
 
 
-def said(leader: LeaderState, session: Session, seat: VerifierSeat, tokens: int) -> None:
+def said(leader: LeaderState, session: Session, seat: VerifierHandle, tokens: int) -> None:
     """Record that the session's verifier produced the last ``tokens`` tokens."""
     if not leader.config.audit or not session.max_followers:
         return
@@ -67,7 +67,7 @@ def ended(leader: LeaderState, session: Session) -> None:
     book.drawn += 1
     for node, start, end in session.said:
         tokens = session.chain.tokens[prompt:end]
-        book.add(Part(session.id, session.contract, answers, tokens, start, node, draw, frozenset((node,))))
+        book.add(AuditSpan(session.id, session.contract, answers, tokens, start, node, draw, frozenset((node,))))
     book.looks = 0.0
 
 
@@ -98,7 +98,7 @@ def look(leader: LeaderState, now: float) -> None:
         read.add(part.session)
         book.waiting.remove(part)
         key = (link, leader.open_channel(link))
-        book.running[key] = Running(part, leader.links[link].node_id, now)
+        book.running[key] = RunningAudit(part, leader.links[link].node_id, now)
         leader.out.append(Send(*key, _assign(part)))
     if book.running or (book.waiting and len(idle) < len(judges)):
         leader.out.append(SetTimer((AUDIT, b""), book.looks))
@@ -118,13 +118,13 @@ def _idle(leader: LeaderState, judges: Sequence[int], now: float) -> list[int]:
     return [link for *_, link in sorted(found)]
 
 
-def judges_at_all(neighbour: Neighbour) -> bool:
+def judges_at_all(neighbour: Peer) -> bool:
     """Return whether a node is a verifier that supports audits and is not draining."""
     knows = neighbour.has(Feature.AUDITS) and neighbour.has(Feature.FOLLOWERS)
     return knows and neighbour.does(Role.VERIFIER) and not neighbour.leaves
 
 
-def can_judge(neighbour: Neighbour, part: Part) -> bool:
+def can_judge(neighbour: Peer, part: AuditSpan) -> bool:
     """Return whether a verifier has the same target, enough context, and support for the contract's parameters."""
     if neighbour.node_id in part.without or not speaks_of(part.contract, neighbour.up.features):
         return False
@@ -138,7 +138,7 @@ def can_judge(neighbour: Neighbour, part: Part) -> bool:
     return False
 
 
-def _assign(part: Part) -> Assign:
+def _assign(part: AuditSpan) -> Assign:
     """Build the audit's ASSIGN. It omits `domain` and `sources`: reused KV state would prove nothing (clause V-25)."""
     return Assign(
         session=part.session,
@@ -184,7 +184,7 @@ def from_judge(leader: LeaderState, key: Key, message: object, now: float) -> No
             raise unexpected(message, "V-25", "an auditing verifier")
 
 
-def _check(message: Followed, part: Part) -> None:
+def _check(message: Followed, part: AuditSpan) -> None:
     if message.differs is None:
         fits = message.position == part.end
     else:
@@ -206,7 +206,7 @@ def gone(leader: LeaderState, key: Key, failed: bool = False) -> None:
     book.add(replace(part, without=part.without | {running.judge}) if failed else part)
 
 
-def _unable(leader: LeaderState, judge: bytes, answers: Answers) -> None:
+def _unable(leader: LeaderState, judge: bytes, answers: TargetInfo) -> None:
     """Record that a verifier's target is not batch-invariant, so that it cannot audit. This excludes only that
     verifier. Otherwise a dishonest one could disable all audits with this claim.
     """
@@ -216,7 +216,7 @@ def _unable(leader: LeaderState, judge: bytes, answers: Answers) -> None:
     leader.audits.unable.add(judge)
 
 
-def _judged(leader: LeaderState, part: Part, judge: bytes, message: Followed) -> None:
+def _judged(leader: LeaderState, part: AuditSpan, judge: bytes, message: Followed) -> None:
     if part.doubt is not None:
         _decided(leader, part, part.doubt, judge, message)
         return
@@ -240,7 +240,7 @@ def _judged(leader: LeaderState, part: Part, judge: bytes, message: Followed) ->
     leader.audits.add(asked)
 
 
-def _decided(leader: LeaderState, part: Part, doubt: Contradiction, judge: bytes, message: Followed) -> None:
+def _decided(leader: LeaderState, part: AuditSpan, doubt: Contradiction, judge: bytes, message: Followed) -> None:
     """Resolve a contradiction with the result of a third verifier."""
     doubt.third = judge
     right = message.differs != part.start

@@ -13,10 +13,10 @@ from heapq import nsmallest
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.migration import Move, compare, plan_move
 from dsdproto.policy._migration import Stay
-from dsdproto.policy.transfer import Transferring
+from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import Feature
 from dsdproto.roles.leader import _failover, _followers, _scheduling
-from dsdproto.roles.leader.session import Session, VerifierSeat
+from dsdproto.roles.leader.session import Session, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
 
 # Released names.
@@ -105,7 +105,7 @@ def _time_migration(leader: LeaderState, to: int, now: float) -> None:
         leader.balance.prefill_s = 0.0
 
 
-def _is_ready(session: Session, follower: VerifierSeat) -> bool:
+def _is_ready(session: Session, follower: VerifierHandle) -> bool:
     """Return whether the destination verifier has prefilled the session."""
     if follower.reads:  # the last position belongs to its first VERIFY
         return follower.ready and follower.computed >= follower.told - 1
@@ -153,7 +153,7 @@ def _move(leader: LeaderState, session: Session, to: int) -> Move | None:
     if leader.config.placement is None or (stay := _estimate(leader, session, to)) is None:
         return None
     there = leader.links[to]
-    transfers = there.has(Feature.STATE) and Transferring().pays(_scheduling.uncached(leader, session, to))
+    transfers = there.has(Feature.STATE) and TransferPolicy().pays(_scheduling.uncached(leader, session, to))
     transfer = there.migration.estimate(tuning.PRIOR_TRANSFER) if transfers and session.rounds else 1.0
     return plan_move(leader.config.placement, to, stay, transfer, idle=not there.served and not there.foreign_sessions)
 

@@ -17,9 +17,9 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role, Scope
 from dsdproto.roles.leader import ending, workers
 from dsdproto.roles.leader._worker_selection import speaks_of
-from dsdproto.roles.leader.links import Neighbour
+from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.leader.session import Key, Session
-from dsdproto.roles.leader.state import LeaderState, Seat, unexpected
+from dsdproto.roles.leader.state import ChannelOwner, LeaderState, unexpected
 from dsdproto.wire.groups import join_group
 from dsdproto.wire.messages import Block, Contract, Enlist, Enlisted, Error, Hello, Prepare, Vote
 
@@ -37,7 +37,7 @@ def meet(met: dict[bytes, Hello], hello: Hello) -> None:
 
 
 def form_group(
-    links: Mapping[int, Neighbour], met: Mapping[bytes, Hello], size: int, contract: Contract | None = None
+    links: Mapping[int, Peer], met: Mapping[bytes, Hello], size: int, contract: Contract | None = None
 ) -> tuple[bytes, ...]:
     """Return a voter group: this node, connected voters, then past ones, each with leaders first (clause Q-4).
 
@@ -96,7 +96,7 @@ def ask_members(leader: LeaderState, session: Session, ballot: Ballot, now: floa
             continue
         key = (link, leader.open_channel(link))
         member.key, member.waiting = key, now + transfer_timeout_s(session.contract)
-        leader.seats[key] = Seat(Role.VOTER, session)
+        leader.seats[key] = ChannelOwner(Role.VOTER, session)
         enlist = Enlist(
             session=session.id,
             contract=session.contract,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from dsdproto.policy._followers import Following
+from dsdproto.policy._followers import FollowerPolicy
 from dsdproto.policy._migration import Placement
 from dsdproto.policy.routing import Router, ShortestQueue
 from dsdproto.policy.windows import Adaptive, WindowPolicy
@@ -59,7 +59,7 @@ class LeaderConfig:
     """seconds without a majority before the leader gives up (clause Q-43)"""
     max_followers: int = 2
     """maximum hot standby verifiers per session; the client may allow fewer (clause L-1)"""
-    following: Following = field(default_factory=Following)
+    following: FollowerPolicy = field(default_factory=FollowerPolicy)
     """policy for when to use a follower, and which verifier"""
     placement: Placement | None = field(default_factory=Placement)
     """policy for migrating running sessions to a less loaded verifier; None disables migration"""

@@ -10,7 +10,7 @@ from dsdproto._scheduler.draft_head import DraftHeadStats
 from dsdproto._scheduler.estimates import Ratio
 from dsdproto.effects import LinkUp
 from dsdproto.policy._draft_speedup import Pace
-from dsdproto.policy._drafter_backoff import Worth
+from dsdproto.policy._drafter_backoff import MarginalGain
 from dsdproto.policy.cost import CostModel
 from dsdproto.registry import Role
 from dsdproto.roles.leader.session import Session
@@ -18,7 +18,7 @@ from dsdproto.wire.messages import Capacity, ModelOffer
 
 
 @dataclass(slots=True)
-class Neighbour:
+class Peer:
     """The node at the other end of a link."""
 
     up: LinkUp
@@ -29,7 +29,7 @@ class Neighbour:
     """whether drafts speed up its verifier (clause L-19), from the latest session without a guest drafter"""
     load: Capacity | None = None
     """the load that its verifier last reported (clause C-15)"""
-    worth: Worth | None = None
+    worth: MarginalGain | None = None
     """whether its drafter is paused (clause L-21), from the latest session without a guest drafter"""
     drafts_with: str | None = None
     """its drafter's model, if that differs from the one in its HELLO (clause D-20)"""

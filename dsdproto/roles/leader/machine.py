@@ -66,11 +66,11 @@ from dsdproto.roles.leader import (
     waiting,
     workers,
 )
-from dsdproto.roles.leader.links import Neighbour
+from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.leader.old_names import OldNames
 from dsdproto.roles.leader.rounds import Outcome, advance_for, ask, plan_round, record_of, take_proposal, take_verdict
-from dsdproto.roles.leader.session import DrafterSeat, InFlight, Session, TakeOver, VerifierSeat
-from dsdproto.roles.leader.state import Seat, unexpected
+from dsdproto.roles.leader.session import DrafterHandle, InFlight, Session, TakeOver, VerifierHandle
+from dsdproto.roles.leader.state import ChannelOwner, unexpected
 from dsdproto.wire.messages import (
     Assigned,
     Attached,
@@ -154,7 +154,7 @@ class Leader(OldNames):
     # ------------------------------------------------------------ links
 
     def _link_up(self, event: LinkUp, now: float) -> None:
-        self.links.setdefault(event.link, Neighbour(event)).up = event
+        self.links.setdefault(event.link, Peer(event)).up = event
         if self.links[event.link].does(Role.VERIFIER):
             self.verifiers[event.link] = self.links[event.link]
         else:
@@ -253,7 +253,7 @@ class Leader(OldNames):
         elif (seat := self.seats.get(key)) is not None:
             self._from_seat(key, seat, message, now)
 
-    def _from_seat(self, key: Key, seat: Seat, message: object, now: float) -> None:
+    def _from_seat(self, key: Key, seat: ChannelOwner, message: object, now: float) -> None:
         session = seat.session
         match seat.role:
             case Role.CLIENT:
@@ -299,7 +299,7 @@ class Leader(OldNames):
             case _:
                 raise unexpected(message, "V-1", "a verifier")
 
-    def _from_drafter(self, session: Session, seat: DrafterSeat, message: object, now: float) -> None:
+    def _from_drafter(self, session: Session, seat: DrafterHandle, message: object, now: float) -> None:
         match message:
             case Propose():
                 take_proposal(session, seat, message, self.config.useless_messages, now)
@@ -330,7 +330,7 @@ class Leader(OldNames):
         elif key[0] in self.probes and key == self.probes[key[0]].key:
             _probing.failed(self, key[0], now)
 
-    def _gone(self, key: Key, seat: Seat, text: str, now: float, error: PeerError | None = None) -> None:
+    def _gone(self, key: Key, seat: ChannelOwner, text: str, now: float, error: PeerError | None = None) -> None:
         """Remove a peer from its session after an ``error`` or a lost link."""
         session = seat.session
         match seat.role:
@@ -398,7 +398,7 @@ class Leader(OldNames):
         guesses = _draft_head.wanted(verifier, session, seat, planner)
         self.out.append(Send(*seat.key, ask(session, seat, plan.subtree, now, guesses)))
 
-    def _verdict(self, session: Session, seat: VerifierSeat, flight: InFlight, verdict: Verdict, now: float) -> None:
+    def _verdict(self, session: Session, seat: VerifierHandle, flight: InFlight, verdict: Verdict, now: float) -> None:
         sender = self.links[seat.key[0]]
         cost = sender.cost_of(session.model)
         outcome = take_verdict(session, seat, flight, verdict, cost, now)

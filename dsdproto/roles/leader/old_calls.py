@@ -16,8 +16,8 @@ from dsdproto.policy.cost import CostModel
 from dsdproto.policy.routing import Router
 from dsdproto.roles.leader import _failover, _followers, _worker_selection, balance, commit, ending, state, workers
 from dsdproto.roles.leader.config import LeaderConfig
-from dsdproto.roles.leader.links import Neighbour
-from dsdproto.roles.leader.session import Answers, Session, VerifierSeat
+from dsdproto.roles.leader.links import Peer
+from dsdproto.roles.leader.session import Session, TargetInfo, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Capacity, Contract, Hello
 
@@ -66,7 +66,7 @@ def choose_verifier(
     costs: Mapping[int, CostModel],
     any_profile: bool = False,
     capacities: Mapping[int, Capacity] | None = None,
-) -> tuple[int, Answers]:
+) -> tuple[int, TargetInfo]:
     """See :func:`dsdproto.roles.leader._worker_selection.choose_verifier`."""
     leader = _leader(peers, LeaderConfig(router=router))
     for each in sessions:
@@ -95,7 +95,7 @@ def lost_link(leader: LeaderState, session: Session, link: int, now: float) -> N
         _followers.gone(leader, session, session.followers[key], None, now)
 
 
-def seat_of(leader: LeaderState, key: Key) -> tuple[Session, VerifierSeat] | None:
+def seat_of(leader: LeaderState, key: Key) -> tuple[Session, VerifierHandle] | None:
     """Return the session and follower on a channel, or None if it is not a follower's channel."""
     seat = leader.seats.get(key)
     return None if seat is None or key not in seat.session.followers else (seat.session, seat.session.followers[key])
@@ -117,5 +117,5 @@ def _leader(peers: Mapping[int, LinkUp], config: LeaderConfig | None = None) -> 
             f"cannot open a channel on link {link}: this leader is a temporary stand-in without network access"
         )
 
-    links = {link: Neighbour(up) for link, up in peers.items()}
+    links = {link: Peer(up) for link, up in peers.items()}
     return LeaderState(config or LeaderConfig(), open_channel, links=links)

@@ -1,6 +1,6 @@
 """Leader attributes and methods from earlier releases, implemented on top of ``links`` and ``seats``.
 
-``links`` holds one :class:`Neighbour` per connected peer, with what the leader has measured about it. ``seats`` maps
+``links`` holds one :class:`Peer` per connected peer, with what the leader has measured about it. ``seats`` maps
 each channel to its role and session. Earlier releases had a separate dictionary for each field and each role.
 """
 
@@ -11,22 +11,22 @@ from typing import Any
 
 from dsdproto.effects import Effect, Key, LinkUp
 from dsdproto.policy._draft_speedup import Pace
-from dsdproto.policy._drafter_backoff import Worth
+from dsdproto.policy._drafter_backoff import MarginalGain
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.shared_prefixes import SharedPrefixes
 from dsdproto.registry import DismissReason, Role
 from dsdproto.roles.leader import ending
 from dsdproto.roles.leader._worker_selection import choose_verifier
-from dsdproto.roles.leader.links import Neighbour
-from dsdproto.roles.leader.session import Answers, Session
+from dsdproto.roles.leader.links import Peer
+from dsdproto.roles.leader.session import Session, TargetInfo
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Capacity
 
 
 class Column(MutableMapping[int, Any]):
-    """Writable view of one :class:`Neighbour` field, keyed by link. Links where the field is None are omitted."""
+    """Writable view of one :class:`Peer` field, keyed by link. Links where the field is None are omitted."""
 
-    def __init__(self, links: dict[int, Neighbour], name: str) -> None:
+    def __init__(self, links: dict[int, Peer], name: str) -> None:
         self._links, self._name = links, name
 
     def __getitem__(self, link: int) -> Any:
@@ -68,7 +68,7 @@ class OldNames(LeaderState):
         return Column(self.links, "pace")
 
     @property
-    def worths(self) -> MutableMapping[int, Worth]:
+    def worths(self) -> MutableMapping[int, MarginalGain]:
         """By link, whether that drafter is paused (``resting``). The leader fills in no other field."""
         return Column(self.links, "worth")
 
@@ -105,7 +105,7 @@ class OldNames(LeaderState):
     def fronts(self, known: SharedPrefixes) -> None:
         self.shared_prefixes = known
 
-    def choose_verifier(self, session: Session, any_profile: bool = False) -> tuple[int, Answers]:
+    def choose_verifier(self, session: Session, any_profile: bool = False) -> tuple[int, TargetInfo]:
         return choose_verifier(self, session, any_profile)
 
     def drop(self, session: Session, effects: list[Effect], reason: DismissReason = DismissReason.RESIGNED) -> None:

@@ -15,7 +15,7 @@ from dsdproto.prefix import PrefixChain
 from dsdproto.registry import CommitProfile, ErrorCode, Feature, Role
 from dsdproto.roles.leader import _worker_selection, commit, shared_prefixes, workers
 from dsdproto.roles.leader.session import Session, TakeOver
-from dsdproto.roles.leader.state import LeaderState, Seat
+from dsdproto.roles.leader.state import ChannelOwner, LeaderState
 from dsdproto.session import chain_of, check_method
 from dsdproto.wire.messages import Contract, Open
 
@@ -142,4 +142,4 @@ def _session(
 def _register(leader: LeaderState, session: Session) -> None:
     leader.sessions[session.id] = session
     if session.client is not None:
-        leader.seats[session.client] = Seat(Role.CLIENT, session)
+        leader.seats[session.client] = ChannelOwner(Role.CLIENT, session)

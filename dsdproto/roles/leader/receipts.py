@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from dsdproto.errors import PeerError
 from dsdproto.registry import MAX_STRETCHES, ErrorCode, Scope
-from dsdproto.roles.leader.session import Session, VerifierSeat
+from dsdproto.roles.leader.session import Session, VerifierHandle
 from dsdproto.wire.messages import Stretch, Verdict
 
 
-def collect(session: Session, seat: VerifierSeat, verdict: Verdict, position: int) -> None:
+def collect(session: Session, seat: VerifierHandle, verdict: Verdict, position: int) -> None:
     """Store each verifier's latest signature. Raises PeerError(VERDICT_INVALID) if one is missing or unrequested.
 
     :param position: length of the verified prefix after the verdict.

@@ -24,7 +24,7 @@ from dsdproto.prefix import short_digest
 from dsdproto.registry import MAX_NODES, ErrorCode, Finish, Scope
 from dsdproto.roles.leader import _draft_head, _measuring
 from dsdproto.roles.leader.receipts import collect
-from dsdproto.roles.leader.session import BlockRecord, DrafterSeat, InFlight, Session, VerifierSeat
+from dsdproto.roles.leader.session import BlockRecord, DrafterHandle, InFlight, Session, VerifierHandle
 from dsdproto.roles.verdict_check import check_verdict
 from dsdproto.session import check_siblings, check_token_ids, finish_of, parents_field, parents_of
 from dsdproto.trie import DraftTrie, Subtree
@@ -43,7 +43,7 @@ MAX_ADVANCE = MAX_NODES + 1
 # ---------------------------------------------------------------- proposals
 
 
-def take_proposal(session: Session, seat: DrafterSeat, message: Propose, max_useless: int, now: float) -> None:
+def take_proposal(session: Session, seat: DrafterHandle, message: Propose, max_useless: int, now: float) -> None:
     """Add a proposal to the trie and update the drafter's accounting.
 
     Raises PeerError: PROPOSAL_INVALID, CREDIT_EXCEEDED, or FLOODED after ``max_useless`` messages with no new node.
@@ -96,7 +96,7 @@ class Plan:
 
 def plan_round(
     session: Session,
-    seat: VerifierSeat,
+    seat: VerifierHandle,
     cost: CostModel,
     trees: bool,
     now: float,
@@ -145,7 +145,7 @@ def _arrivals(session: Session, now: float, shared: bool) -> list[Arrival]:
     return arrivals
 
 
-def _net_tokens(session: Session, seat: DrafterSeat) -> float:
+def _net_tokens(session: Session, seat: DrafterHandle) -> float:
     """Return the tokens that a drafter's next proposal gains, after the time that its rows take."""
     planner = session.drafting.planner
     if planner is None or session.drafting.decision is None:
@@ -154,7 +154,7 @@ def _net_tokens(session: Session, seat: DrafterSeat) -> float:
     return min(seat.lag.tokens, plan_sequential(planner.rounds(), acceptance, 0.0, second).speedup - 1.0)
 
 
-def _outrun(session: Session, seat: DrafterSeat) -> bool:
+def _outrun(session: Session, seat: DrafterHandle) -> bool:
     """Return whether a faster, equally good drafter already has drafts. If it has few, the text is hard to predict."""
     return any(
         other.known and other.lag.lag < AS_GOOD * seat.lag.lag and other.lag.tokens >= AS_GOOD * seat.lag.tokens
@@ -162,7 +162,7 @@ def _outrun(session: Session, seat: DrafterSeat) -> bool:
     )
 
 
-def ask(session: Session, seat: VerifierSeat, subtree: Subtree, now: float, guesses: int = 0) -> Verify:
+def ask(session: Session, seat: VerifierHandle, subtree: Subtree, now: float, guesses: int = 0) -> Verify:
     """Return the next round's VERIFY, and mark it as in flight."""
     seat.round += 1
     nodes = [session.trie.node(node_id) for node_id in subtree.nodes]
@@ -233,7 +233,7 @@ class Outcome:
 
 
 def take_verdict(
-    session: Session, seat: VerifierSeat, flight: InFlight, verdict: Verdict, cost: CostModel, now: float
+    session: Session, seat: VerifierHandle, flight: InFlight, verdict: Verdict, cost: CostModel, now: float
 ) -> Outcome:
     """Check a verdict, learn from it, extend the prefix and re-root the trie. Raises PeerError(VERDICT_INVALID)."""
     subtree = flight.subtree
@@ -363,7 +363,7 @@ def nodes_along(trie: DraftTrie, tokens: tuple[int, ...]) -> tuple[int, ...]:
 
 
 def advance_for(
-    seat: DrafterSeat, session: Session, outcome: Outcome, limits: tuple[int, int], now: float
+    seat: DrafterHandle, session: Session, outcome: Outcome, limits: tuple[int, int], now: float
 ) -> list[Advance]:
     """Return the ADVANCE messages that update a drafter, without repeating tokens that it proposed (clause D-7).
 

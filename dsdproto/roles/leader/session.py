@@ -27,11 +27,11 @@ from dsdproto.wire.messages import Assigned, Block, Contract, DrafterEntry, Stat
 MAX_DRAFTER_NUMBER = 255
 """Highest drafter number, because ``origins`` has one byte per token."""
 EVERYTHING = 1 << 62
-"""Value of :attr:`VerifierSeat.told` for a verifier that knows every token of the session."""
+"""Value of :attr:`VerifierHandle.told` for a verifier that knows every token of the session."""
 
 
 @dataclass(frozen=True, slots=True)
-class Answers:
+class TargetInfo:
     """Identity of the target model that generates a session's tokens, as reported in OPENED (clause S-14)."""
 
     model: str
@@ -89,7 +89,7 @@ class TakeOver:
     """tokens after the prompt that are known to be committed"""
     finished: bool
     """whether the log contains the end of the stream, so that no verifier is needed"""
-    answers: Answers
+    answers: TargetInfo
     """the target of the previous view"""
     max_drafters: int
     followers: int = 0
@@ -133,7 +133,7 @@ class DraftingState:
 
 
 @dataclass(slots=True)
-class DrafterSeat:
+class DrafterHandle:
     """One drafter attached to one session."""
 
     key: Key
@@ -204,7 +204,7 @@ class DrafterSeat:
 
 
 @dataclass(frozen=True, slots=True)
-class Guess:
+class HeadDraft:
     """A token proposed by a verifier's own draft head."""
 
     token: int
@@ -214,7 +214,7 @@ class Guess:
 
 
 @dataclass(slots=True)
-class VerifierSeat:
+class VerifierHandle:
     """The verifier that a session is assigned to, or a follower (hot standby) of the session."""
 
     key: Key
@@ -247,7 +247,7 @@ class VerifierSeat:
     """whether it is a promoted follower that has not sent a verdict yet"""
     reads: bool = False
     """whether it is a migration destination that prefills at normal priority, and receives no FOLLOW meanwhile"""
-    guesses: tuple[Guess, ...] = ()
+    guesses: tuple[HeadDraft, ...] = ()
     """draft head tokens from its last verdict"""
     position_s: float = 0.0
     """seconds per position of its prefill, between its last two reports; 0 if unknown"""
@@ -283,7 +283,7 @@ class Session:
     trie: DraftTrie
     max_drafters: int
     origins: bool
-    drafters: dict[Key, DrafterSeat] = field(default_factory=dict)
+    drafters: dict[Key, DrafterHandle] = field(default_factory=dict)
     left_drafters: set[int] = field(default_factory=set)
     """links whose drafter left this session or was detached (clause D-13)"""
     passed_over: bool = False
@@ -297,7 +297,7 @@ class Session:
     astray_verifiers: set[int] = field(default_factory=set)
     """links whose verifier reported PREFIX_UNKNOWN once; only a repeat counts as a failure (clause L-9)"""
     max_followers: int = 0
-    followers: dict[Key, VerifierSeat] = field(default_factory=dict)
+    followers: dict[Key, VerifierHandle] = field(default_factory=dict)
     """hot standby verifiers that keep the session's KV cache (clause L-1)"""
     moves_to: int | None = None
     """link of the follower that the session is migrating to"""
@@ -324,7 +324,7 @@ class Session:
     """time at which its prefix was last indexed (see :mod:`dsdproto.roles.leader.shared_prefixes`)"""
     lost: str = ""
     """why it lost its last verifier"""
-    answers: Answers | None = None
+    answers: TargetInfo | None = None
     """the session's target; once it is set, only a verifier with the same one may continue (clause L-5)"""
     opened: bool = False
     """OPENED was sent, now or in an earlier view"""
@@ -345,7 +345,7 @@ class Session:
     """every drafter that was ever attached, by its number"""
     announced: set[int] = field(default_factory=set)
     """drafter numbers that have been announced to the client"""
-    verifier: VerifierSeat | None = None
+    verifier: VerifierHandle | None = None
     in_flight: InFlight | None = None
     waited: bool = False
     """whether the wait for drafts timed out in this round"""
@@ -388,7 +388,7 @@ class Session:
         return "" if self.answers is None else self.answers.model
 
     @property
-    def guest_seat(self) -> DrafterSeat | None:
+    def guest_seat(self) -> DrafterHandle | None:
         """The session's guest drafter, while it is attached."""
         return None if self.guest is None else next((seat for seat in self.drafters.values() if seat.guest), None)
 

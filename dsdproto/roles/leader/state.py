@@ -17,16 +17,16 @@ from dsdproto.policy.admission import Turnover
 from dsdproto.policy.shared_prefixes import SharedPrefixes
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import ErrorCode, Role, Scope
-from dsdproto.roles.leader._audit_queue import AuditBook
+from dsdproto.roles.leader._audit_queue import AuditQueue
 from dsdproto.roles.leader.config import LeaderConfig
-from dsdproto.roles.leader.links import Neighbour
+from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.leader.session import Note, Session
 from dsdproto.roles.leader.totals import Totals
 from dsdproto.trie import DraftTrie, Subtree
 from dsdproto.wire.messages import Assigned, Attach, Contract, Hello
 
 
-class Seat(NamedTuple):
+class ChannelOwner(NamedTuple):
     """The role and session that a channel belongs to. The peer's detailed state is in the session."""
 
     role: Role
@@ -95,9 +95,9 @@ class LeaderState(Speaker):
     open_channel: Callable[[int], int]
     sessions: dict[bytes, Session] = field(default_factory=dict)
     """running sessions by id"""
-    links: dict[int, Neighbour] = field(default_factory=dict)
+    links: dict[int, Peer] = field(default_factory=dict)
     """connected peers, by link number"""
-    seats: dict[Key, Seat] = field(default_factory=dict)
+    seats: dict[Key, ChannelOwner] = field(default_factory=dict)
     """the role and session of each channel"""
     met: dict[bytes, Hello] = field(default_factory=dict)
     """current and past voters by node id, ordered by their last connect or disconnect (clause Q-4)"""
@@ -109,7 +109,7 @@ class LeaderState(Speaker):
     refused: int = 0
     balance: Balance = field(default_factory=Balance)
     """which verifiers are more loaded than others, and since when"""
-    audits: AuditBook = field(default_factory=AuditBook)
+    audits: AuditQueue = field(default_factory=AuditQueue)
     """pending audits and their results"""
     shared_prefixes: SharedPrefixes = field(default_factory=SharedPrefixes)
     """index of the prefixes that each verifier has cached"""
@@ -138,14 +138,14 @@ class LeaderState(Speaker):
     """latest time at which the scheduler saw a session"""
     latest_target: str = ""
     """model name of the latest session"""
-    verifiers: dict[int, Neighbour] = field(default_factory=dict)
+    verifiers: dict[int, Peer] = field(default_factory=dict)
     """those ``links`` that have the verifier role. Each client has a link too, so rounds must not scan them all"""
 
     def planner_at(self, link: int, model: str) -> DraftPlanner:
         """Return the measurements of a target on the verifier behind ``link``."""
         return find_planner(self.planners, self.links[link].node_id, model)
 
-    def seats_at(self, link: int) -> list[tuple[Key, Seat]]:
+    def seats_at(self, link: int) -> list[tuple[Key, ChannelOwner]]:
         """Return the seats on a link, in the order in which their channels were opened."""
         return [(key, seat) for key, seat in self.seats.items() if key[0] == link]
 

@@ -12,12 +12,12 @@ from dsdproto.registry import Feature
 from dsdproto.roles.leader import _autoscaling, _failover, workers
 from dsdproto.roles.leader._followers import ASK_AGAIN
 from dsdproto.roles.leader._worker_selection import choose_verifier
-from dsdproto.roles.leader.session import Session, VerifierSeat
+from dsdproto.roles.leader.session import Session, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
 from dsdproto.wire.messages import Progress, Wait
 
 
-def progress(leader: LeaderState, session: Session, seat: VerifierSeat, message: Progress, now: float) -> None:
+def progress(leader: LeaderState, session: Session, seat: VerifierHandle, message: Progress, now: float) -> None:
     """Handle PROGRESS: move a queued session to a verifier with free capacity, or else send WAIT to its client."""
     if message.computed > seat.computed and not seat.place and seat.heard > seat.since:
         seat.position_s = (now - seat.heard) / (message.computed - seat.computed)

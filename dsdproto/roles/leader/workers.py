@@ -32,9 +32,9 @@ from dsdproto.roles.leader._worker_selection import (
 from dsdproto.roles.leader.rounds import AS_GOOD as AS_GOOD
 from dsdproto.roles.leader.rounds import Outcome, advance_for
 from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER as MAX_DRAFTER_NUMBER
-from dsdproto.roles.leader.session import Answers, DrafterSeat, Session, VerifierSeat
+from dsdproto.roles.leader.session import DrafterHandle, Session, TargetInfo, VerifierHandle
 from dsdproto.roles.leader.shared_prefixes import drafter_domain
-from dsdproto.roles.leader.state import LeaderState, Seat
+from dsdproto.roles.leader.state import ChannelOwner, LeaderState
 from dsdproto.wire.groups import join_group
 from dsdproto.wire.messages import Assigned, Attach, Detach, DrafterEntry, Error, Opened, Release
 
@@ -67,8 +67,8 @@ def assign(
         return
     _failover.make_way(leader, session, link)
     key, sources = (link, leader.open_channel(link)), sources_of(session, leader.links, link)
-    session.verifier = VerifierSeat(key, now)
-    leader.seats[key] = Seat(Role.VERIFIER, session)
+    session.verifier = VerifierHandle(key, now)
+    leader.seats[key] = ChannelOwner(Role.VERIFIER, session)
     leader.links[link].served[session.id] = session
     leader.out.append(SetTimer(("answer", session.id), now + patience(leader, session, link)))
     session.since = now if session.since is None else session.since
@@ -78,7 +78,7 @@ def assign(
     shared_prefixes.read(leader, session, now)
 
 
-def assigned(leader: LeaderState, session: Session, seat: VerifierSeat, message: Assigned, now: float) -> None:
+def assigned(leader: LeaderState, session: Session, seat: VerifierHandle, message: Assigned, now: float) -> None:
     """Handle ASSIGNED. Raises PeerError if the verifier's target is not allowed for this session."""
     check_assigned(session, message)
     seat.take(message)
@@ -87,7 +87,7 @@ def assigned(leader: LeaderState, session: Session, seat: VerifierSeat, message:
     session.orphan_since = None
     leader.out.append(CancelTimer(("verifier", session.id)))
     if not session.opened and session.client is not None:
-        session.answers = Answers(message.model, message.profile, message.profile_text)
+        session.answers = TargetInfo(message.model, message.profile, message.profile_text)
         open_up(leader, session)
     leader.mark_due(session)
 
@@ -125,7 +125,7 @@ def verifier_lost(leader: LeaderState, session: Session, text: str, now: float, 
     assign(leader, session, now, error)
 
 
-def move_to_longer_context(leader: LeaderState, session: Session, seat: VerifierSeat, now: float) -> bool:
+def move_to_longer_context(leader: LeaderState, session: Session, seat: VerifierHandle, now: float) -> bool:
     """Between rounds, reassign a session that is about to fill its verifier's context. Return whether it did."""
     if not is_outgrowing(session, seat.max_context):
         return False
@@ -143,7 +143,7 @@ def move_to_longer_context(leader: LeaderState, session: Session, seat: Verifier
     return True
 
 
-def reassign(leader: LeaderState, session: Session, seat: VerifierSeat, link: int, now: float) -> None:
+def reassign(leader: LeaderState, session: Session, seat: VerifierHandle, link: int, now: float) -> None:
     """Release the session's verifier, and assign the session to the one on ``link``."""
     leader.out.append(Send(*seat.key, Release()))
     _failover.unseat_verifier(leader, session)
@@ -195,7 +195,7 @@ def answer_due(leader: LeaderState, session: Session, now: float) -> None:
     verifier_lost(leader, session, text, now)
 
 
-def _asked_at(session: Session, seat: VerifierSeat) -> float | None:
+def _asked_at(session: Session, seat: VerifierHandle) -> float | None:
     """Return the time from which the verifier's pending request can time out, or None if there is none."""
     if session.in_flight is not None:
         return session.in_flight.since
@@ -234,9 +234,9 @@ def attach_drafters(leader: LeaderState, session: Session) -> None:
         _local_drafts.schedule(leader, session, seat)
 
 
-def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterSeat]:
+def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterHandle]:
     """Select and register additional drafters, and return their new seats."""
-    seats: list[DrafterSeat] = []
+    seats: list[DrafterHandle] = []
     seated = {seat.entry.node_id for seat in session.drafters.values()}
     if len(session.drafters) >= session.max_drafters and (session.guest is None or not session.max_drafters):
         return seats
@@ -269,9 +269,9 @@ def _seat_drafters(leader: LeaderState, session: Session) -> list[DrafterSeat]:
         key = (link, leader.open_channel(link))
         seated.add(neighbour.node_id)  # One seat for each identity, however many links it has.
         session.entries[number] = entry
-        session.drafters[key] = DrafterSeat(key, entry, credit=0, guest=guest)
+        session.drafters[key] = DrafterHandle(key, entry, credit=0, guest=guest)
         session.drafters[key].shares_cores = leader.config.shared_cores and link == LOCAL_NEAR
-        leader.seats[key] = Seat(Role.DRAFTER, session)
+        leader.seats[key] = ChannelOwner(Role.DRAFTER, session)
         neighbour.drafts += 1
         seats.append(session.drafters[key])
     return seats
@@ -287,7 +287,7 @@ def replace_drafter(leader: LeaderState, session: Session) -> None:
         attach_drafters(leader, session)
 
 
-def attached(leader: LeaderState, session: Session, seat: DrafterSeat, model: str) -> None:
+def attached(leader: LeaderState, session: Session, seat: DrafterHandle, model: str) -> None:
     """Handle ATTACHED. If the drafter reports a different model than expected, switch to that model's measurements
     (clause D-20).
     """
@@ -312,7 +312,7 @@ def tell_the_end(leader: LeaderState, session: Session, outcome: Outcome, now: f
             leader.out += [Send(*seat.key, advance) for advance in steps]
 
 
-def release_drafter(leader: LeaderState, session: Session, seat: DrafterSeat, why: str = "was of no help") -> None:
+def release_drafter(leader: LeaderState, session: Session, seat: DrafterHandle, why: str = "was of no help") -> None:
     """Detach a drafter and exclude it from the session (clause D-13)."""
     leader.out.append(Send(*seat.key, Detach(reason=int(DetachReason.UNHELPFUL))))
     leader.note(f"drafter {seat.entry.number} {why} and is released", session.id)

@@ -20,12 +20,12 @@ from typing import Protocol
 
 from dsdproto.effects import AfterSent, CloseLink, Key, LinkUp, Reach, Received, Refuse, Send, SetTimer, Speaker
 from dsdproto.errors import PeerError
-from dsdproto.policy.transfer import Transferring
+from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import DIGEST_BYTES, NODE_ID_BYTES, STATE_BLOCK, ErrorCode
 from dsdproto.roles.work import ExportItem
-from dsdproto.state._receiver import Portion, Taker
-from dsdproto.state._sender import IDLE, Holder
+from dsdproto.state._receiver import FetchState, KvReceiver
+from dsdproto.state._sender import IDLE, KvSender
 from dsdproto.state._sender import MOST as MAX_TRANSFERS
 from dsdproto.state.names import Form, block_names
 from dsdproto.wire.messages import Done, Error, Fetch, Grant, Held, Part
@@ -44,7 +44,7 @@ TURN = "state turn"
 """Timer: uploads have time budget again."""
 
 
-class Computing(Protocol):
+class TransferSession(Protocol):
     """The view of a verifier's session that transfers need."""
 
     key: Key
@@ -76,7 +76,7 @@ class _Download:
     """A download of one session's KV state."""
 
     key: Key
-    taker: Taker
+    taker: KvReceiver
     sources: list[bytes]
     """node ids of the sources not tried yet"""
     node: bytes = b""
@@ -88,7 +88,7 @@ class _Download:
     received: int = 0
     """bytes received since that time"""
     senders: set[bytes] = field(default_factory=set)
-    portions: dict[Key, Portion] = field(default_factory=dict)
+    portions: dict[Key, FetchState] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -109,10 +109,10 @@ class Exchange(Speaker):
 
     form: Form | None
     """format of the target's KV state; None disables transfers"""
-    policy: Transferring = field(default_factory=Transferring)
+    policy: TransferPolicy = field(default_factory=TransferPolicy)
     counters: StateCounters = field(default_factory=StateCounters)
     links: dict[int, LinkUp] = field(default_factory=dict)
-    holder: Holder = field(default_factory=Holder)
+    holder: KvSender = field(default_factory=KvSender)
     shunned: dict[bytes, float] = field(default_factory=dict)
     """end of the cooldown, by node id"""
     _items: dict[Key, dict[bytes, ExportItem]] = field(default_factory=dict)
@@ -283,7 +283,7 @@ class Exchange(Speaker):
 
     # ------------------------------------------------------------ downloads
 
-    def begin(self, session: Computing, sources: bytes, now: float) -> None:
+    def begin(self, session: TransferSession, sources: bytes, now: float) -> None:
         """Start downloading a new session's KV state from ``sources``, if that is worthwhile."""
         tokens = session.inputs[:-1]  # the last position belongs to the next score
         if self.form is None or not self.policy.pays(len(tokens) - session.covered):
@@ -295,7 +295,7 @@ class Exchange(Speaker):
         most = self.policy.blocks(len(names), size, others)
         if not most:
             return
-        taking = _Download(session.key, Taker(names, size, most, session.covered // STATE_BLOCK), nodes)
+        taking = _Download(session.key, KvReceiver(names, size, most, session.covered // STATE_BLOCK), nodes)
         self._takings[session.key] = taking
         self._next_source(taking, now)
 
@@ -367,7 +367,7 @@ class Exchange(Speaker):
             if not taking.portions:
                 self._next_source(taking, now)
 
-    def meet(self, session: Computing, now: float) -> tuple[int, Sequence[bytes]]:
+    def meet(self, session: TransferSession, now: float) -> tuple[int, Sequence[bytes]]:
         """Return the start position and the downloaded blocks that continue the session's computed prefix. If there are
         none, the prefill continues. A download that is too slow is aborted here.
         """
@@ -384,13 +384,13 @@ class Exchange(Speaker):
             self._next_source(taking, now)
         return STATE_BLOCK * number, blocks
 
-    def computed(self, session: Computing) -> None:
+    def computed(self, session: TransferSession) -> None:
         """End the session's download if the computed prefix now covers all of its blocks."""
         taking = self._takings.get(session.key)
         if taking is not None and session.cached >= STATE_BLOCK * len(taking.taker.names):
             self.drop(session.key)
 
-    def adopted(self, session: Computing, before: int, differs: bool, now: float) -> None:
+    def adopted(self, session: TransferSession, before: int, differs: bool, now: float) -> None:
         """Record an import after position ``before``. ``differs``: the model rejected the blocks as incorrect."""
         taking = self._takings.get(session.key)
         if differs and taking is not None:

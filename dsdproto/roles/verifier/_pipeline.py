@@ -24,7 +24,7 @@ from dsdproto._scheduler.tuning import CHUNK_SIZES
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Key, LinkUp, Received, Refuse, Send, SetTimer, Speaker
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Feature, Role, Scope
-from dsdproto.roles._stage_client import Piece, StageSeat
+from dsdproto.roles._stage_client import RowChunk, StageClient
 from dsdproto.roles.layout import fits
 from dsdproto.roles.verifier._pipeline_run import PIPELINE, Run
 from dsdproto.roles.verifier.session import Session
@@ -85,7 +85,7 @@ class Pipeline(Speaker):
     """seconds that the rows begun in this run would have taken alone"""
 
     @property
-    def seats(self) -> dict[Key, StageSeat]:
+    def seats(self) -> dict[Key, StageClient]:
         return {} if self.run is None or self.run.stopped else {seat.key: seat for seat in self.run.seats}
 
     @property
@@ -176,7 +176,7 @@ class Pipeline(Speaker):
         seats = []
         for each in plan.holdings:
             key = each.machine, self.config.open_channel(each.machine)
-            seats.append(StageSeat(key, "", each.first, each.last, self._max_bytes(each.machine), now))
+            seats.append(StageClient(key, "", each.first, each.last, self._max_bytes(each.machine), now))
             name = offers[each.machine].name
             message = Seat(model=name, first=each.first, last=each.last, slots=positions - 1, max_context=positions - 1)
             self.out.append(Send(*key, message))
@@ -284,7 +284,7 @@ class Pipeline(Speaker):
             self._shun([seat], now + FAILURE_COOLDOWN_S, closed=True)
         self._advance(run, now)
 
-    def _kept(self, run: Run, seat: StageSeat, state: bytes) -> None:
+    def _kept(self, run: Run, seat: StageClient, state: bytes) -> None:
         kept = run.kept.setdefault(seat.key, bytearray())
         kept += state
         if len(kept) > run.state_size(seat, 2 * run.chunk):
@@ -292,7 +292,7 @@ class Pipeline(Speaker):
                 f"a pipeline stage sent {len(kept)} bytes of KV cache, more than one prefill chunk (ROWS) can produce"
             )
 
-    def _passed(self, run: Run, seat: StageSeat, passed: Passed, now: float) -> None:
+    def _passed(self, run: Run, seat: StageClient, passed: Passed, now: float) -> None:
         piece = seat.passed(passed, now)
         work = piece.work
         state = bytes(run.kept.pop(seat.key, b""))
@@ -307,7 +307,7 @@ class Pipeline(Speaker):
                 run.seats[run.seats.index(seat) + 1].queue.append(replace(piece, work=replace(work, rows=passed.rows)))
         self._measure(run, seat, piece, seat.last_s if passed.compute_us is None else passed.compute_us / 1e6, now)
 
-    def _measure(self, run: Run, seat: StageSeat, piece: Piece, compute_s: float, now: float) -> None:
+    def _measure(self, run: Run, seat: StageClient, piece: RowChunk, compute_s: float, now: float) -> None:
         """Update the estimates of a stage and its link from a response."""
         helper = self._helpers[seat.key[0]]
         helper.measured_at = now
@@ -372,7 +372,7 @@ class Pipeline(Speaker):
                 stalled.append(seat)
         self._shun(stalled, now + FAILURE_COOLDOWN_S)
 
-    def _shun(self, seats: list[StageSeat], until: float, closed: bool = False) -> None:
+    def _shun(self, seats: list[StageClient], until: float, closed: bool = False) -> None:
         """Put stages on cooldown and stop the run. ``closed``: their channels are already closed."""
         self._shunned |= {seat.key[0]: until for seat in seats if seat.key[0] in self._links}
         self._stop(*[seat.key for seat in seats if closed])

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from dsdproto._scheduler.tuning import CHUNK_SIZES, TAIL_ROWS
 from dsdproto.effects import Key
 from dsdproto.registry import MAX_ROWS, UNANSWERED_ROWS
-from dsdproto.roles._stage_client import Piece, StageSeat
+from dsdproto.roles._stage_client import RowChunk, StageClient
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.work import Arrived, LayersWork, PipelineItem
 
@@ -31,7 +31,7 @@ class Run:
 
     session: Session
     tokens: tuple[int, ...]
-    seats: list[StageSeat]
+    seats: list[StageClient]
     chunk: int
     row_bytes: int
     state_bytes: int
@@ -110,7 +110,7 @@ class Run:
         left = self.end - position
         return left if left < chunk + min(chunk, CHUNK_SIZES[0]) else chunk
 
-    def state_size(self, seat: StageSeat, positions: int) -> int:
+    def state_size(self, seat: StageClient, positions: int) -> int:
         """Return the bytes of KV state that a stage has for ``positions`` positions."""
         return positions * (seat.last - seat.first) * self.state_bytes
 
@@ -166,7 +166,7 @@ class Run:
         del self.rows[: count * self.row_bytes]
 
 
-def _piece(start: int, count: int, data: bytes, restore: bool = False) -> Piece:
+def _piece(start: int, count: int, data: bytes, restore: bool = False) -> RowChunk:
     slots = tuple(range(start, start + count))
     parents = tuple([max(slot - 1, 0) for slot in slots])
-    return Piece([], start, LayersWork(slots, parents, data, wanted=not restore, restore=restore), 0)
+    return RowChunk([], start, LayersWork(slots, parents, data, wanted=not restore, restore=restore), 0)

@@ -1,7 +1,7 @@
 """Plan KV cache reuse: start a session from a cached prefix, or fork the prefix of a running session.
 
 This module only does the accounting. The resulting cache operations are queued for the model's next job
-(:meth:`Memory.errands`). Drafters use it too, through the methods that take keys.
+(:meth:`PrefixReuse.errands`). Drafters use it too, through the methods that take keys.
 
 Prefixes are reused only within a cache *domain*, and only if enough tokens match: ``LEAST`` to take one over or to
 share a running session's, and ``FEW`` to fork a cached one.
@@ -23,7 +23,7 @@ Errands = tuple[tuple[Key, ...], tuple[tuple[Key, Key], ...], tuple[tuple[Key, K
 
 
 @dataclass(slots=True)
-class Memory:
+class PrefixReuse:
     """A verifier's or drafter's prefix cache, and the KV cache operations queued for the model's next job."""
 
     cache: PrefixCache = field(default_factory=PrefixCache)

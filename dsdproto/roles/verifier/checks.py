@@ -25,7 +25,7 @@ from dsdproto.wire.messages import Assign, Contract, Follow, ModelOffer, Verify
 from dsdproto.wire.parameters import Parameters
 
 
-class Asked(Protocol):
+class SessionView(Protocol):
     """The session state that VERIFY and FOLLOW are validated against."""
 
     contract: Contract
@@ -112,7 +112,7 @@ def audited_prefix(assign: Assign, start: int, max_context: int) -> PrefixChain:
     return chain
 
 
-def check_verify(verify: Verify, session: Asked, max_nodes: int, max_context: int) -> None:
+def check_verify(verify: Verify, session: SessionView, max_nodes: int, max_context: int) -> None:
     """Raise PeerError for a wrong round number, a wrong prefix or an invalid tree (clauses V-2, V-4, V-5)."""
     if verify.round != session.round + 1:
         raise PeerError(
@@ -142,7 +142,7 @@ def check_verify(verify: Verify, session: Asked, max_nodes: int, max_context: in
         )
 
 
-def check_follow(follow: Follow, session: Asked, max_context: int) -> None:
+def check_follow(follow: Follow, session: SessionView, max_context: int) -> None:
     """Raise PeerError for a wrong prefix, or for tokens that are invalid or end the stream (clause V-14)."""
     if (follow.position, follow.base) != (session.chain.position, session.chain.short):
         raise PeerError(

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from dsdproto.policy.batching import Batching, Fifo
-from dsdproto.policy.transfer import Transferring
+from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import MAX_RETENTION_S
 from dsdproto.roles.signing import Notary
 from dsdproto.roles.work import CacheLayout
@@ -45,7 +45,7 @@ class VerifierConfig:
     """whether the target guarantees bit-identical logits, so that it can check other verifiers (clause V-21)"""
     state: Form | None = None
     """format for exporting and importing KV state; None disables transfers (clause ST-1)"""
-    transferring: Transferring = field(default_factory=Transferring)
+    transferring: TransferPolicy = field(default_factory=TransferPolicy)
     """policy for downloading KV state from other verifiers"""
     notary: Notary | None = None
     """signer for sessions that request a receipt; if None, such sessions are refused (clause V-24)"""

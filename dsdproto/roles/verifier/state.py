@@ -6,15 +6,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from dsdproto.effects import Key, Speaker
-from dsdproto.policy._batch_delay import Gathering
-from dsdproto.policy._prefill_chunking import Pieces
+from dsdproto.policy._batch_delay import BatchDelay
+from dsdproto.policy._prefill_chunking import ChunkSizer
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.batching import Batching
 from dsdproto.roles.verifier._admission import AdmissionQueue
 from dsdproto.roles.verifier._assistant import Assistant
 from dsdproto.roles.verifier._kv_transfer import Exchange
 from dsdproto.roles.verifier._pipeline import Pipeline
-from dsdproto.roles.verifier._prefix_reuse import Memory
+from dsdproto.roles.verifier._prefix_reuse import PrefixReuse
 from dsdproto.roles.verifier._probes import Probe
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.config import VerifierConfig, VerifierCounters
@@ -37,7 +37,7 @@ class VerifierState(Speaker):
     batching: Batching = field(init=False)
     queue: AdmissionQueue[Session] = field(init=False)
     """admission control: which sessions run and which wait for capacity"""
-    memory: Memory = field(default_factory=Memory)
+    memory: PrefixReuse = field(default_factory=PrefixReuse)
     """prefix cache and KV cache accounting"""
     followers: Followers[Session] = field(default_factory=Followers)
     """standby copies and audits of sessions that other verifiers serve"""
@@ -53,7 +53,7 @@ class VerifierState(Speaker):
     """number of jobs submitted so far"""
     last_prefill: Key | None = None
     """the session that was prefilled last"""
-    gathering: Gathering = field(default_factory=Gathering)
+    gathering: BatchDelay = field(default_factory=BatchDelay)
     """the short delay before a forward pass that lets more requests join its batch"""
     forward: float = 0.0
     """seconds that the last forward pass took"""
@@ -61,7 +61,7 @@ class VerifierState(Speaker):
     """maximum sessions in the next batch while several passes run concurrently; None for no limit"""
     ended: float = 0.0
     """time of the model's last result"""
-    pieces: Pieces = field(default_factory=Pieces)
+    pieces: ChunkSizer = field(default_factory=ChunkSizer)
     """adapts the prefill chunk size to measured durations"""
     pipeline: Pipeline = field(default_factory=Pipeline)
     """prefill for which other machines compute the later layers"""

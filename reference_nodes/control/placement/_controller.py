@@ -30,7 +30,7 @@ class Change:
 
 
 @dataclass(slots=True)
-class Steward:
+class PlacementController:
     """Placement controller of the machine ``me`` for one model. Call :meth:`look` about once a second.
 
     :param lost: when a machine that held layers last disappeared. Set it at startup, when peers may not be linked yet.

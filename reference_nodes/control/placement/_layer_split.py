@@ -9,13 +9,13 @@ from collections.abc import Collection, Mapping
 from functools import lru_cache
 
 from dsdproto.policy._layer_split import gaps
-from reference_nodes.control.placement._machines import Room, Span
+from reference_nodes.control.placement._machines import ModelCapacity, Span
 
 Gaps = tuple[Span, ...]
 """Half-open ranges of layers that no machine holds, in ascending order."""
 
 
-def fill(held: Collection[Span], rooms: Mapping[str, Room], layers: int) -> dict[str, Span] | None:
+def fill(held: Collection[Span], rooms: Mapping[str, ModelCapacity], layers: int) -> dict[str, Span] | None:
     """Return layer ranges by machine ID that complete the model together with ``held``, or None if that is impossible.
 
     ``rooms`` gives each machine's capacity. An existing head is kept if possible. The largest machines are used first,

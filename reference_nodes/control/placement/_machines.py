@@ -12,7 +12,7 @@ Span = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Room:
+class ModelCapacity:
     """A machine's capacity for the model, assuming it holds nothing else."""
 
     whole: bool = False
@@ -36,7 +36,7 @@ class Machine:
     """the layers that it has loaded, or is downloading or loading"""
     ready: bool = True
     """whether those layers are loaded"""
-    room: Room | None = None
+    room: ModelCapacity | None = None
     """its capacity; None while that is being determined"""
     keeps: bool = False
     """whether it is a permanent holder, like the cluster's first machine: the plan never takes the model from it"""

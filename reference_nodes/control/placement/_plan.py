@@ -18,7 +18,7 @@ from enum import Enum
 from math import inf
 
 from reference_nodes.control.placement._layer_split import fill
-from reference_nodes.control.placement._machines import Machine, Room, Span, answers, copies
+from reference_nodes.control.placement._machines import Machine, ModelCapacity, Span, answers, copies
 from reference_nodes.control.placement._speed import would_get_sessions
 
 DRAFTER_MARGIN = 1.25
@@ -94,8 +94,8 @@ def survival(machines: Sequence[Machine], layers: int) -> list[str]:
     return [one.id for one in machines if not answers((each for each in machines if each is not one), layers)]
 
 
-def _room(each: Machine) -> Room:
-    return each.room or Room()
+def _room(each: Machine) -> ModelCapacity:
+    return each.room or ModelCapacity()
 
 
 def _copies(shares: Mapping[str, Share], layers: int) -> int:

@@ -104,7 +104,7 @@ def as_json(text: str, plain: bool = False) -> bytes:
     return json.dumps(units, ensure_ascii=False, separators=(",", ":")).encode()
 
 
-class Growing:
+class IncrementalMarkdown:
     """Incremental parser for one streamed text.
 
     :param apart: the worker process that parses; None to parse in this process, without a time limit.

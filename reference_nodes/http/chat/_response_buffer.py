@@ -19,10 +19,10 @@ from dsdproto.identity import short_node_id
 from dsdproto.roles.client import Interrupted, Resumed
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._generation import unhurried
-from reference_nodes.http.chat._incremental_markdown import Growing, Unit, units_of
+from reference_nodes.http.chat._incremental_markdown import IncrementalMarkdown, Unit, units_of
 from reference_nodes.http.chat._parser_process import RUNNING
 from reference_nodes.text._output_decoder import pieces_of
-from reference_nodes.text._response import Answer, Said
+from reference_nodes.text._response import ResponseStream, TextDelta
 from reference_nodes.text._wait_status import waiting_text
 from reference_nodes.text.parsing import Kind
 
@@ -33,14 +33,14 @@ Piece = tuple[str, str | None]
 """A text fragment and the short id of its drafter (None if the target generated it)."""
 
 
-class Seat:
+class ReadCursor:
     """One reader's position in each of the response's buffers."""
 
     def __init__(self) -> None:
         self.thoughts = self.pieces = self.units = self.news = 0
 
 
-class Heard:
+class ResponseBuffer:
     """The part of one response that has been generated so far."""
 
     def __init__(self) -> None:
@@ -52,14 +52,14 @@ class Heard:
         """When the response was last read, on Trio's clock."""
         self._thoughts: list[str] = []
         self._pieces: list[Piece] = []
-        self._markdown, self._units = Growing(RUNNING), list[Unit]()
+        self._markdown, self._units = IncrementalMarkdown(RUNNING), list[Unit]()
         self._begun = ""
         """The partial response being continued, until it has been parsed."""
         self._tokens = self._accepted = 0
         self._news: list[dict[str, Any]] = []
         """Events other than text and reasoning."""
         self._waiting: str | None = None
-        self._seats: set[Seat] = set()
+        self._seats: set[ReadCursor] = set()
         self._change = trio.Event()
 
     @property
@@ -78,7 +78,7 @@ class Heard:
         self._news.append(event)
         self._tell()
 
-    async def follow(self, answer: Answer) -> None:
+    async def follow(self, answer: ResponseStream) -> None:
         """Consume the whole response into the buffer. Raises SessionFailed."""
         await RUNNING.in_turn(RUNNING.call, 0, units_of, "")  # start the worker process during prefill
         async for item in unhurried(answer, LOOK_SECONDS):
@@ -86,7 +86,7 @@ class Heard:
                 case None:
                     news = answer.session.waiting
                     self._waiting = None if news is None else waiting_text(news)
-                case Said(pieces):
+                case TextDelta(pieces):
                     self._thoughts += (text for text, _ in pieces_of(item.parts, Kind.THOUGHT))
                     self._tokens, self._accepted = answer.tokens, answer.accepted
                     if pieces:
@@ -157,9 +157,9 @@ class Heard:
                 raise _bare(self.fault)
 
     @contextmanager
-    def seat(self) -> Iterator[Seat]:
+    def seat(self) -> Iterator[ReadCursor]:
         """Register a reader for the duration of the ``with`` block, and yield its position."""
-        seat = Seat()
+        seat = ReadCursor()
         self._seats.add(seat)
         try:
             yield seat
@@ -167,7 +167,7 @@ class Heard:
             self._seats.remove(seat)
             self.read = trio.current_time()
 
-    def _new(self, seat: Seat) -> Iterable[dict[str, Any]]:
+    def _new(self, seat: ReadCursor) -> Iterable[dict[str, Any]]:
         pieces, units, news = self._pieces[seat.pieces :], self._units[seat.units :], self._news[seat.news :]
         first = seat.units
         seat.pieces, seat.units, seat.news = len(self._pieces), len(self._units), len(self._news)
@@ -185,13 +185,13 @@ def _bare(fault: ApiError) -> ApiError:
     return ApiError(fault.status, fault.text, param=fault.param, code=fault.code, retry=fault.retry)
 
 
-def named(pieces: Iterable[tuple[str, int]], answer: Answer) -> list[Piece]:
+def named(pieces: Iterable[tuple[str, int]], answer: ResponseStream) -> list[Piece]:
     """Return the pieces with drafter numbers replaced by short node ids."""
     who = {number: short_node_id(entry.node_id) for number, entry in answer.session.drafters.items()}
     return [(text, who.get(number)) for text, number in pieces]
 
 
-def figures(answer: Answer) -> dict[str, Any]:
+def figures(answer: ResponseStream) -> dict[str, Any]:
     """Return a response's finish reason, token usage and timings."""
     return {"finish": answer.finish, "usage": answer.usage(), "timings": answer.timings()}
 

@@ -1,7 +1,7 @@
 """Keep web UI responses generating without a reader, so that a reloaded page or a woken phone can resume them.
 
-Each response is buffered in a ``Heard``, which has its id (``name``), whether a browser is connected (``reading``) and
-when the last one left (``read``).
+Each response is buffered in a ``ResponseBuffer``, which has its id (``name``), whether a browser is connected
+(``reading``) and when the last one left (``read``).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import trio
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._generation import fault_of
 from reference_nodes.http.chat._context_usage import fit
-from reference_nodes.http.chat._response_buffer import Heard
+from reference_nodes.http.chat._response_buffer import ResponseBuffer
 from reference_nodes.running import Node
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.request import Request
@@ -27,7 +27,7 @@ MOST = 64
 """Maximum stored responses. Beyond this, the least recently read one is evicted."""
 
 
-class Answers:
+class ResponseStore:
     """The web UI's recent responses. Their tasks run in the node's nursery and outlive the HTTP request.
 
     :param single: if true, a new response cancels the previous one.
@@ -37,9 +37,9 @@ class Answers:
         self._node, self._single = node, single
         self.begun = 0
         """Total number of responses started."""
-        self._kept: dict[str, tuple[Heard, trio.CancelScope]] = {}
+        self._kept: dict[str, tuple[ResponseBuffer, trio.CancelScope]] = {}
 
-    def find(self, name: str) -> Heard:
+    def find(self, name: str) -> ResponseBuffer:
         """Return the response with this id. Raises :class:`ApiError` if it is no longer stored."""
         if name in self._kept:
             return self._kept[name][0]
@@ -55,7 +55,7 @@ class Answers:
         for name in list(self._kept):
             self.stop(name)
 
-    def begin(self, heard: Heard, work: Callable[[], Awaitable[None]]) -> None:
+    def begin(self, heard: ResponseBuffer, work: Callable[[], Awaitable[None]]) -> None:
         """Start ``work``, which streams a response into ``heard``, in the background."""
         self.begun += 1
         if self._single:
@@ -67,7 +67,7 @@ class Answers:
         self._kept[heard.name] = heard, scope
         self._node.nursery.start_soon(self._keep, heard, work, scope)
 
-    async def _keep(self, heard: Heard, work: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
+    async def _keep(self, heard: ResponseBuffer, work: Callable[[], Awaitable[None]], scope: trio.CancelScope) -> None:
         try:
             with scope:
                 async with trio.open_nursery() as nursery:
@@ -81,7 +81,7 @@ class Answers:
             heard.end(ApiError(503, "This response was stopped before it was complete.", code="stopped"))
 
 
-async def _run(heard: Heard, work: Callable[[], Awaitable[None]]) -> None:
+async def _run(heard: ResponseBuffer, work: Callable[[], Awaitable[None]]) -> None:
     try:
         heard.end(await fault_of(work))
     except Exception:

@@ -7,7 +7,7 @@ also carries the changed ``units`` from a given index on (see :mod:`~reference_n
 The others are ``waiting``, ``interrupted``, ``resumed``, and finally ``done`` or ``error``.
 
 A unit is a fragment of rendered Markdown, such as a paragraph or a table row. Each response is generated into a buffer
-(``Heard``) that ``Answers`` stores by id, so a browser can disconnect and replay it later.
+(``ResponseBuffer``) that ``ResponseStore`` stores by id, so a browser can disconnect and replay it later.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from starlette.types import Receive, Scope, Send
 from dsdproto.registry import MAX_RETENTION_S
 from reference_nodes.http._asgi import ClientGone, Sender, read_body, while_connected
 from reference_nodes.http._errors import ApiError, invalid
-from reference_nodes.http._generation import QUIET_SECONDS, Answering
+from reference_nodes.http._generation import QUIET_SECONDS, GenerationEndpoint
 from reference_nodes.http._listing import describe_model
 from reference_nodes.http._openai_responses import WAITING, event
 from reference_nodes.http.api import Api
@@ -33,15 +33,15 @@ from reference_nodes.http.chat._attachments import read_file
 from reference_nodes.http.chat._context_usage import fit
 from reference_nodes.http.chat._incremental_markdown import as_json
 from reference_nodes.http.chat._parser_process import STORED, STORED_BY_GUESTS
-from reference_nodes.http.chat._response_buffer import Heard
-from reference_nodes.http.chat._response_store import Answers
+from reference_nodes.http.chat._response_buffer import ResponseBuffer
+from reference_nodes.http.chat._response_store import ResponseStore
 from reference_nodes.http.fields import Fields, checked, read_json
 from reference_nodes.http.requests import read_chat
 from reference_nodes.http.service import Service
 from reference_nodes.text._callers import OWNER, current_caller
 from reference_nodes.text._chat_sampling import ui_sampling
 from reference_nodes.text._image_encoding import encode_images
-from reference_nodes.text._response import Answer
+from reference_nodes.text._response import ResponseStream
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Request
@@ -60,7 +60,7 @@ class PageApi(Api):
     takes_images = True
 
     def __init__(self) -> None:
-        self.heard = Heard()
+        self.heard = ResponseBuffer()
         self.begun = self.thought = ""
         """The text and reasoning of a partial response that this request continues."""
 
@@ -73,14 +73,14 @@ class PageApi(Api):
                 raise invalid("json_schema", "cannot be used to continue a response. Regenerate the response instead.")
         return replace(read_chat(document), retention_s=MAX_RETENTION_S)
 
-    async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
+    async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         await self.heard.follow(answer)
 
 
-class Chatting(Answering):
+class ChatEndpoint(GenerationEndpoint):
     """Endpoint that starts a response and streams it. Generation continues if the client disconnects."""
 
-    def __init__(self, service: Service, answers: Answers) -> None:
+    def __init__(self, service: Service, answers: ResponseStore) -> None:
         super().__init__(service, PageApi)
         self._answers = answers
 
@@ -95,7 +95,7 @@ class Chatting(Answering):
             await tell(api.heard, sender)
 
 
-async def tell(heard: Heard, sender: Sender) -> None:
+async def tell(heard: ResponseBuffer, sender: Sender) -> None:
     """Stream all events of a response. Raises :class:`ApiError` if generation fails."""
     await sender.begin_events(event({"answer": heard.name}))
     async for item in heard.events(QUIET_SECONDS):
@@ -103,10 +103,10 @@ async def tell(heard: Heard, sender: Sender) -> None:
     await sender.end()
 
 
-class Reading:
+class ReplayEndpoint:
     """Endpoint that replays a stored response from the start and follows it (GET), or stops it (DELETE)."""
 
-    def __init__(self, service: Service, answers: Answers) -> None:
+    def __init__(self, service: Service, answers: ResponseStore) -> None:
         self._service, self._answers = service, answers
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -188,16 +188,16 @@ async def _sampling(service: Service, http: Http) -> Response:
 
 def chat_routes(service: Service) -> list[Route]:
     """Return the routes of the web UI's chat."""
-    answers = Answers(service.node)
+    answers = ResponseStore(service.node)
     sampling = Route("/dsdp/sampling", partial(_sampling, service), methods=["GET"])
-    return [*routes_of(service, answers, Chatting(service, answers)), sampling]
+    return [*routes_of(service, answers, ChatEndpoint(service, answers)), sampling]
 
 
-def routes_of(service: Service, answers: Answers, chatting: Chatting) -> list[Route]:
+def routes_of(service: Service, answers: ResponseStore, chatting: ChatEndpoint) -> list[Route]:
     """Return the chat routes for a separate response store, such as a guest's."""
     return [
         Route("/dsdp/chat", chatting, methods=["POST"]),
-        Route("/dsdp/chat/{name}", Reading(service, answers), methods=["GET", "DELETE"]),
+        Route("/dsdp/chat/{name}", ReplayEndpoint(service, answers), methods=["GET", "DELETE"]),
         Route("/dsdp/markdown", _MarkdownEndpoint(service), methods=["POST"]),
         Route("/dsdp/text", read_file, methods=["POST"]),
     ]

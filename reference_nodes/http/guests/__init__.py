@@ -8,6 +8,6 @@
 A guest never reaches the application that serves the API. Its drafting link is handled by the node, not here.
 """
 
-from reference_nodes.http.guests._management import Reception
+from reference_nodes.http.guests._management import GuestManager
 
-__all__ = ["Reception"]
+__all__ = ["GuestManager"]

@@ -19,11 +19,11 @@ from dsdpmodels.browser import KINDS
 from dsdpmodels.files.models_store import meant
 from reference_nodes.http._asgi import Sender, read_body
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http._status_stream import Watching
+from reference_nodes.http._status_stream import PollingEndpoint
 from reference_nodes.http.access import Access
 from reference_nodes.http.api import Api
-from reference_nodes.http.chat._response_store import Answers
-from reference_nodes.http.chat.api import Chatting, routes_of
+from reference_nodes.http.chat._response_store import ResponseStore
+from reference_nodes.http.chat.api import ChatEndpoint, routes_of
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.guests._models import GuestModels
 from reference_nodes.http.guests._registry import MAX_FORM_BYTES, GuestRegistry
@@ -45,8 +45,8 @@ class _Admitted(Access):
         pass
 
 
-class _Chatting(Chatting):
-    def __init__(self, service: Service, answers: Answers, guest: bytes, offering: GuestModels) -> None:
+class _GuestChatEndpoint(ChatEndpoint):
+    def __init__(self, service: Service, answers: ResponseStore, guest: bytes, offering: GuestModels) -> None:
         super().__init__(service, answers)
         self._guest, self._offering = guest, offering
 
@@ -74,10 +74,10 @@ class GuestApp:
     def __init__(self, service: Service, guest: bytes, book: GuestRegistry, offering: GuestModels) -> None:
         self._guest, self._book, self._offering = guest, book, offering
         self.service = replace(service, access=_Admitted())
-        self.answers = Answers(service.node, single=True)
+        self.answers = ResponseStore(service.node, single=True)
         self.routes = [
-            *routes_of(self.service, self.answers, _Chatting(self.service, self.answers, guest, offering)),
-            Route("/dsdp/cluster", Watching(self._view), methods=["GET", "POST"]),
+            *routes_of(self.service, self.answers, _GuestChatEndpoint(self.service, self.answers, guest, offering)),
+            Route("/dsdp/cluster", PollingEndpoint(self._view), methods=["GET", "POST"]),
             Route("/dsdp/guest", self._rename, methods=["POST"]),
             Route("/dsdp/guest/draft/{digest}/{part}", self._part, methods=["GET"]),
         ]

@@ -35,7 +35,7 @@ from reference_nodes.http.static import page_routes
 from reference_nodes.network.interfaces import InterfaceError, is_loopback
 
 
-class Reception:
+class GuestManager:
     """Manages a node's guests. Its port serves them after the first invitation, or at startup if it already has any.
 
     Raises :class:`ConfigError` where the list of guests cannot be read.

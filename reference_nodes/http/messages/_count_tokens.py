@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from reference_nodes.http._asgi import Sender
-from reference_nodes.http._generation import Answering
+from reference_nodes.http._generation import GenerationEndpoint
 from reference_nodes.http._listing import describe_model
 from reference_nodes.http.api import Api
 from reference_nodes.http.messages._request import translate
@@ -27,7 +27,7 @@ class Counted(Messages):
         translate(body, answered=False)
 
 
-class Counting(Answering):
+class CountTokensEndpoint(GenerationEndpoint):
     """Endpoint that parses a generation request but only counts its prompt tokens."""
 
     async def find(self, api: Api, name: str | None) -> Target:

@@ -9,7 +9,7 @@ from typing import Any
 from reference_nodes.http._openai_responses import event
 from reference_nodes.http.api import Writer
 from reference_nodes.http.tools import Call, verbatim
-from reference_nodes.text._response import Answer
+from reference_nodes.text._response import ResponseStream
 
 
 class MessageWriter(Writer):
@@ -21,7 +21,7 @@ class MessageWriter(Writer):
 
     thinks = True
 
-    def __init__(self, answer: Answer, caches: bool = False, shows_thinking: bool = True) -> None:
+    def __init__(self, answer: ResponseStream, caches: bool = False, shows_thinking: bool = True) -> None:
         self._answer, self._caches = answer, caches
         self._shows_thinking = shows_thinking
         self._id = f"msg_{os.urandom(12).hex()}"

@@ -15,7 +15,7 @@ from reference_nodes.http.api import Translated
 from reference_nodes.http.messages._request import NO_THREADS, translate
 from reference_nodes.http.messages._response import MessageWriter, SilentWriter
 from reference_nodes.http.translation import Translation
-from reference_nodes.text._response import Answer
+from reference_nodes.text._response import ResponseStream
 from reference_nodes.text.request import Request
 
 KINDS = {
@@ -57,7 +57,7 @@ class Messages(Translated):
             return request
         return replace(request, variables={"enable_thinking": False, "thinking": False, **variables})
 
-    async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
+    async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         writer = SilentWriter if self._warms else MessageWriter
         await tell(answer, request, sender, writer(answer, bool(self._ttls), self._shows_thinking))
 

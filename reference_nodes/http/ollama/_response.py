@@ -11,7 +11,7 @@ from reference_nodes.http._asgi import compact
 from reference_nodes.http.api import Writer
 from reference_nodes.http.logprobs import of_chat
 from reference_nodes.http.tools import Call, verbatim
-from reference_nodes.text._response import Answer
+from reference_nodes.text._response import ResponseStream
 
 
 def line(document: dict[str, Any]) -> bytes:
@@ -39,7 +39,7 @@ class LineWriter(Writer):
     kind = b"application/x-ndjson"
     thinks = True
 
-    def __init__(self, answer: Answer, chat: bool) -> None:
+    def __init__(self, answer: ResponseStream, chat: bool) -> None:
         self._answer, self._chat = answer, chat
         self._num_logprobs_sent = 0
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from reference_nodes.http._asgi import Sender
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http._generation import Answering, tell
+from reference_nodes.http._generation import GenerationEndpoint, tell
 from reference_nodes.http._listing import describe_model
 from reference_nodes.http._retention import parse_duration
 from reference_nodes.http.api import Api, Translated
@@ -16,7 +16,7 @@ from reference_nodes.http.ollama._response import LineWriter, line, piece
 from reference_nodes.http.ollama.models import listed_name
 from reference_nodes.http.translation import Translation
 from reference_nodes.text._on_demand import cluster_model, expiries, unload
-from reference_nodes.text._response import Answer
+from reference_nodes.text._response import ResponseStream
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.request import Request
 
@@ -41,7 +41,7 @@ class Ollama(Translated):
         request = super().read(document)
         return request if request.infill else replace(request, thoughts="apart", whole_calls=True)
 
-    async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
+    async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         await tell(answer, request, sender, LineWriter(answer, self.chat))
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
@@ -57,7 +57,7 @@ class OllamaPrompt(Ollama):
     chat = False
 
 
-class OllamaAnswering(Answering):
+class OllamaEndpoint(GenerationEndpoint):
     """Generation endpoint that also handles Ollama's empty load and unload requests."""
 
     async def find(self, api: Api, name: str | None) -> Target:

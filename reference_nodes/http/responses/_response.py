@@ -11,7 +11,7 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.http._openai_responses import event
 from reference_nodes.http.api import Writer
 from reference_nodes.http.tools import Call, arguments_of, verbatim
-from reference_nodes.text._response import Answer
+from reference_nodes.text._response import ResponseStream
 
 ASKED: dict[str, Any] = {
     "instructions": None, "max_output_tokens": None, "metadata": {}, "parallel_tool_calls": True, "reasoning": None,
@@ -41,7 +41,7 @@ class ResponseWriter(Writer):
 
     def __init__(
         self,
-        answer: Answer | None,
+        answer: ResponseStream | None,
         asked: Mapping[str, Any],
         spaces: Mapping[str, tuple[str, str]],
         tool_types: Mapping[str, str] | None = None,
@@ -197,7 +197,7 @@ def _payload(kind: str, call: Call) -> dict[str, Any]:
     return {"arguments": call.arguments}
 
 
-def _usage(answer: Answer) -> dict[str, Any]:
+def _usage(answer: ResponseStream) -> dict[str, Any]:
     usage = answer.usage()
     return {
         "input_tokens": usage["prompt_tokens"],

@@ -12,7 +12,7 @@ from reference_nodes.http.api import Translated
 from reference_nodes.http.responses._request import translate
 from reference_nodes.http.responses._response import ResponseWriter
 from reference_nodes.http.translation import Translation
-from reference_nodes.text._response import Answer
+from reference_nodes.text._response import ResponseStream
 from reference_nodes.text.request import Request
 
 
@@ -37,7 +37,7 @@ class Responses(Translated):
         # Codex recognizes a context overflow, and compacts the conversation, only if it arrives in the stream.
         return error.code == "context_length_exceeded" and self._asked.get("stream") is True
 
-    async def write(self, answer: Answer, request: Request, sender: Sender) -> None:
+    async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         self._writer = ResponseWriter(answer, self._asked, self._spaces, self._tool_types)
         await tell(answer, request, sender, self._writer)
 

@@ -7,14 +7,33 @@ In names here, a *thought* is a reasoning block, a *form* is an output format, a
 
 from ._cursor import overlap
 from ._dialect import Dialect, dialect_of
-from ._formats import BARE, CALLS, HERMES, THINK, THOUGHTS, CallForm, ThoughtForm, bare_json, hermes
+from ._formats import BARE, CALLS, HERMES, THINK, THOUGHTS, CallFormat, ReasoningFormat, bare_json, hermes
 from ._grammar import calls_grammar, thought_grammar
 from ._reader import TOOL_NAME, Call, Calls, Kind, Reader, Span
 from ._rules import regex
 from ._values import quoted
 
 __all__ = [
-    "BARE", "CALLS", "HERMES", "THINK", "THOUGHTS", "TOOL_NAME", "Call", "CallForm", "Calls", "Dialect", "Kind",
-    "Reader", "Span", "ThoughtForm", "bare_json", "calls_grammar", "dialect_of", "hermes", "overlap", "quoted", "regex",
+    "BARE",
+    "CALLS",
+    "HERMES",
+    "THINK",
+    "THOUGHTS",
+    "TOOL_NAME",
+    "Call",
+    "CallFormat",
+    "Calls",
+    "Dialect",
+    "Kind",
+    "Reader",
+    "ReasoningFormat",
+    "Span",
+    "bare_json",
+    "calls_grammar",
+    "dialect_of",
+    "hermes",
+    "overlap",
+    "quoted",
+    "regex",
     "thought_grammar",
 ]  # fmt: skip

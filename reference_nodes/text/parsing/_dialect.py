@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ._cursor import words_of
-from ._formats import BARE, CALLS, HERMES, THOUGHTS, CallForm, ThoughtForm
+from ._formats import BARE, CALLS, HERMES, THOUGHTS, CallFormat, ReasoningFormat
 from ._reader import Calls, Reader
 
 Write = Callable[[Sequence[Mapping[str, Any]], Sequence[Mapping[str, Any]]], str]
@@ -28,9 +28,9 @@ RESULT = {"role": "tool", "tool_call_id": CALL["id"], "name": "forecast", "conte
 class Dialect:
     """One model's formats for reasoning and tool calls."""
 
-    thought: ThoughtForm | None = None
+    thought: ReasoningFormat | None = None
     """The reasoning format, or None if the model does not reason."""
-    calls: CallForm = BARE
+    calls: CallFormat = BARE
     """The tool-call format that grammars enforce."""
     known: bool = False
     """Whether ``calls`` is the model's own format, and not just the closest match."""
@@ -39,7 +39,7 @@ class Dialect:
     tokens: Mapping[str, int] = field(default_factory=dict)
     """The model's special token IDs, by text."""
 
-    def forms(self) -> list[CallForm]:
+    def forms(self) -> list[CallFormat]:
         """Return the formats to parse without a grammar: the model's own, Hermes and bare JSON, or all if unknown."""
         names = (self.calls.name, HERMES.name, BARE.name)
         others = [form for form in CALLS if form != self.calls and (form.name in names or not self.known)]
@@ -64,11 +64,11 @@ def dialect_of(write: Write, literals: str, tokens: Mapping[str, int]) -> Dialec
     return Dialect(thought, nearest, False, strange, tokens)
 
 
-def _thinks(form: ThoughtForm, literals: str) -> bool:
+def _thinks(form: ReasoningFormat, literals: str) -> bool:
     return form.begin.strip() in literals or (not form.opener and form.end.strip() in literals)
 
 
-def _parses_sample(form: CallForm, thought: ThoughtForm | None, text: str) -> bool:
+def _parses_sample(form: CallFormat, thought: ReasoningFormat | None, text: str) -> bool:
     reader, calls = (
         Reader([thought] if thought and thought.opener else [], False, [form], TOOLS, lenient=False),
         Calls(),
@@ -81,11 +81,11 @@ def _parses_sample(form: CallForm, thought: ThoughtForm | None, text: str) -> bo
         return False
 
 
-def _similarity(form: CallForm, text: str) -> int:
+def _similarity(form: CallFormat, text: str) -> int:
     """Score a variant of a format by how many of its marks appear verbatim in the text."""
     return sum(len(mark) if mark in text else -len(mark) for mark in form.marks() if mark != form.between)
 
 
-def _is_named(form: CallForm, literals: str, tokens: Mapping[str, int]) -> bool:
+def _is_named(form: CallFormat, literals: str, tokens: Mapping[str, int]) -> bool:
     first = words_of(form.lead)[0]
     return first in literals or first in tokens

@@ -12,7 +12,7 @@ from enum import Enum
 
 
 @dataclass(frozen=True, slots=True)
-class ThoughtForm:
+class ReasoningFormat:
     """The delimiters of a model's reasoning."""
 
     begin: str
@@ -35,21 +35,21 @@ class ThoughtForm:
         return self.words[0] if self.words else ""
 
 
-THINK = ThoughtForm("<think>", "</think>")
+THINK = ReasoningFormat("<think>", "</think>")
 THOUGHTS = (
-    ThoughtForm(
+    ReasoningFormat(
         "<|channel|>analysis<|message|>", "<|end|>", "<|start|>assistant",
         ("<|channel|>final<|message|>", "<|channel|>commentary<|message|>",
          "<|channel|>final <|constrain|> json<|message|>", "<|channel|>final <|constrain|> JSON<|message|>",
          "<|channel|>commentary to=assistant<|message|>"),
         ("<|channel|>commentary to=assistant", "<|channel|>analysis to=assistant", "<|channel|>commentary"),
     ),
-    ThoughtForm(" to=self<|message|>", "<|eom|>", "<|start|>assistant", (" to=user<|message|>", "<|message|>")),
-    ThoughtForm("<|content_thinking|>", "<|end_message|>", "<|message_model|>", ("<|content_text|>",)),
-    ThoughtForm("<|channel>thought\n", "\n<channel|>"),
-    ThoughtForm("[THINK]", "[/THINK]"),
-    ThoughtForm("<|START_THINKING|>", "<|END_THINKING|>"),
-    ThoughtForm("<seed:think>", "</seed:think>"),
+    ReasoningFormat(" to=self<|message|>", "<|eom|>", "<|start|>assistant", (" to=user<|message|>", "<|message|>")),
+    ReasoningFormat("<|content_thinking|>", "<|end_message|>", "<|message_model|>", ("<|content_text|>",)),
+    ReasoningFormat("<|channel>thought\n", "\n<channel|>"),
+    ReasoningFormat("[THINK]", "[/THINK]"),
+    ReasoningFormat("<|START_THINKING|>", "<|END_THINKING|>"),
+    ReasoningFormat("<seed:think>", "</seed:think>"),
     THINK,
 )  # fmt: skip
 
@@ -94,7 +94,7 @@ Element = str | tuple[str, ...] | Slot | Envelope
 
 
 @dataclass(frozen=True, slots=True)
-class CallForm:
+class CallFormat:
     """A tool-call format: ``opening``, then one or more ``call`` separated by ``between``, then ``closing``."""
 
     name: str
@@ -120,7 +120,7 @@ class CallForm:
         """The mark that follows the arguments."""
         return self.call[-1] if isinstance(self.call[-1], str) else ""
 
-    def without_lead(self) -> CallForm | None:
+    def without_lead(self) -> CallFormat | None:
         """Return the form without its outer opening tag, if an inner tag still identifies a call."""
         first = self.call[0]
         if self.anchored or not isinstance(first, str):
@@ -147,31 +147,31 @@ def _envelope(arguments: str = "arguments") -> Envelope:
     return Envelope(('{"name": "', NAME, f'", "{arguments}": ', ARGUMENTS, "}"))
 
 
-def hermes(gap: str, arguments: str = "arguments") -> CallForm:
+def hermes(gap: str, arguments: str = "arguments") -> CallFormat:
     """Return the format with JSON inside ``<tool_call>`` tags. ``gap`` separates the tags from the JSON."""
-    return CallForm("Hermes", (f"<tool_call>{gap}", _envelope(arguments), f"{gap}</tool_call>"), between="\n")
+    return CallFormat("Hermes", (f"<tool_call>{gap}", _envelope(arguments), f"{gap}</tool_call>"), between="\n")
 
 
-def bare_json(arguments: str) -> CallForm:
+def bare_json(arguments: str) -> CallFormat:
     """Return the format in which the whole response is a JSON call. ``arguments`` is the arguments' key."""
-    return CallForm("JSON", (_envelope(arguments),), between=None, anchored=True)
+    return CallFormat("JSON", (_envelope(arguments),), between=None, anchored=True)
 
 
-def _xml(name: str, tag: str, gap: str) -> CallForm:
+def _xml(name: str, tag: str, gap: str) -> CallFormat:
     call = (f"<{tag}>\n<function=", NAME, ">\n", ARGUMENTS, f"</function>\n</{tag}>")
-    return CallForm(
+    return CallFormat(
         name, call, between="\n", pair=("<parameter=", f">{gap}", f"{gap}</parameter>\n"), notation=UNQUOTED
     )
 
 
-def _glm(gap: str) -> CallForm:
+def _glm(gap: str) -> CallFormat:
     pair = ("<arg_key>", f"</arg_key>{gap}<arg_value>", f"</arg_value>{gap}")
     call = ("<tool_call>", NAME, gap, ARGUMENTS, "</tool_call>")
-    return CallForm("GLM", call, between=gap, pair=pair, notation=UNQUOTED)
+    return CallFormat("GLM", call, between=gap, pair=pair, notation=UNQUOTED)
 
 
 HERMES, BARE = hermes("\n"), bare_json("arguments")
-_MISTRAL = CallForm("Mistral", ("[TOOL_CALLS]", NAME, "[ARGS]", ARGUMENTS))
+_MISTRAL = CallFormat("Mistral", ("[TOOL_CALLS]", NAME, "[ARGS]", ARGUMENTS))
 _CHANNEL = ("<|channel|>commentary", "<|channel|>analysis", "")
 _CONTENT = (
     " <|constrain|>json",
@@ -191,52 +191,52 @@ CALLS = (
     _xml("Seed XML", "seed:tool_call", ""),
     _glm(""),
     _glm("\n"),
-    CallForm("Gemma 4", ("<|tool_call>call:", NAME, ARGUMENTS, "<tool_call|>"), notation=GEMMA),
-    CallForm(
+    CallFormat("Gemma 4", ("<|tool_call>call:", NAME, ARGUMENTS, "<tool_call|>"), notation=GEMMA),
+    CallFormat(
         "LFM", (NAME, "(", ARGUMENTS, ")"), "<|tool_call_start|>[", ", ", "]<|tool_call_end|>", ("", "=", ""), PYTHON
     ),
     _MISTRAL,
     replace(_MISTRAL, call=("[TOOL_CALLS]", NAME, "[CALL_ID]", ID, "[ARGS]", ARGUMENTS)),
-    CallForm(
+    CallFormat(
         "Mistral", (Envelope((*_envelope().usual[:-1], ', "id": "', ID, '"}')),), "[TOOL_CALLS][", ", ", "]"
     ),
-    CallForm("Mistral", (_envelope(),), "[TOOL_CALLS][", ", ", "]"),
-    CallForm(
+    CallFormat("Mistral", (_envelope(),), "[TOOL_CALLS][", ", ", "]"),
+    CallFormat(
         "Harmony", (_CHANNEL, " to=functions.", NAME, _CHANNEL, _CONTENT, "<|message|>", ARGUMENTS), between=None,
         anchored=True,
     ),
-    CallForm(
+    CallFormat(
         "Muse",
         (" to=", NAME, '<|message|><atem:function_calls>\n<atem:invoke name="', NAME, '">\n', ARGUMENTS,
          "</atem:invoke>\n</atem:function_calls>"),
         between="<|eom|><|start|>assistant", pair=('<atem:parameter name="', '">', "</atem:parameter>\n"),
         notation=UNQUOTED, anchored=True,
     ),
-    CallForm(
+    CallFormat(
         "Inkling", (NAME, "<|content_invoke_tool_json|>", Envelope(('{"name":"', NAME, '","args":', ARGUMENTS, "}")),
                     "<|end_message|>"),
         between="<|message_model|>", notation=Notation('"', ",", ":", sorts=True), anchored=True,
     ),
-    CallForm(
+    CallFormat(
         "MiniMax", ('<invoke name="', NAME, '">\n', ARGUMENTS, "</invoke>\n"), "<minimax:tool_call>\n", "",
         "</minimax:tool_call>", ('<parameter name="', '">', "</parameter>\n"), UNQUOTED,
     ),
-    CallForm(
+    CallFormat(
         "Kimi K2", ("<|tool_call_begin|>functions.", NAME, ":", ID, "<|tool_call_argument_begin|>", ARGUMENTS,
                     "<|tool_call_end|>"),
         "<|tool_calls_section_begin|>", "", "<|tool_calls_section_end|>",
     ),
-    CallForm(
+    CallFormat(
         "DeepSeek V3", ("<｜tool▁call▁begin｜>", NAME, "<｜tool▁sep｜>", ARGUMENTS, "<｜tool▁call▁end｜>"),
         "<｜tool▁calls▁begin｜>", "", "<｜tool▁calls▁end｜>",
     ),
-    CallForm(
+    CallFormat(
         "Cohere",
         (Envelope(('{"tool_call_id": "', ID, '", "tool_name": "', NAME, '", "parameters": ', ARGUMENTS, "}")),),
         "<|START_ACTION|>[\n    ", ",\n    ", "\n]<|END_ACTION|>",
     ),
-    CallForm("Nemotron 2", (_envelope(),), "<TOOLCALL>[", ", ", "]</TOOLCALL>"),
-    CallForm("Granite 3", (_envelope(),), "<|tool_call|>[", ", ", "]"),
+    CallFormat("Nemotron 2", (_envelope(),), "<TOOLCALL>[", ", ", "]</TOOLCALL>"),
+    CallFormat("Granite 3", (_envelope(),), "<|tool_call|>[", ", ", "]"),
     BARE,
     bare_json("parameters"),
 )  # fmt: skip

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ._dialect import Dialect
-from ._formats import ARGUMENTS, ID, NAME, CallForm, Slot
+from ._formats import ARGUMENTS, ID, NAME, CallFormat, Slot
 from ._rules import ANY, Rules, either
 from ._schemas import Arguments
 from ._values import quoted
@@ -86,7 +86,7 @@ def _without_reasoning(dialect: Dialect, text: str) -> str:
     return f"({text} & ~(/\\s*/ {quoted(dialect.thought.begin.strip())} {ANY}))"
 
 
-def _call(rules: Rules, form: CallForm, tools: Sequence[tuple[str, str, str]]) -> list[str]:
+def _call(rules: Rules, form: CallFormat, tools: Sequence[tuple[str, str, str]]) -> list[str]:
     """Return the grammar atoms of one call: the parts common to all tools, around a choice between the tools."""
     elements = list(form.elements())
     first, last = elements.index(NAME), elements.index(ARGUMENTS)

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from ._cursor import SPACE, Cursor, Sink, Waits, words_of
-from ._formats import NAME, CallForm
+from ._formats import NAME, CallFormat
 from ._values import copy_unquoted, copy_value, property_names, quoted, types_of
 
 KEY_LETTERS, IDENTIFIER = re.compile(r'[^\n<>"]*'), re.compile(r"[\w.$@-]*")
@@ -24,7 +24,7 @@ KEY_LETTERS, IDENTIFIER = re.compile(r'[^\n<>"]*'), re.compile(r"[\w.$@-]*")
 class PairReader:
     """Parses the arguments of one call to the tool ``name``. ``schemas`` has every tool's schema, by name."""
 
-    def __init__(self, cursor: Cursor, form: CallForm, name: str, schemas: Mapping[str, Any]) -> None:
+    def __init__(self, cursor: Cursor, form: CallFormat, name: str, schemas: Mapping[str, Any]) -> None:
         assert form.pair is not None
         self._cursor, self._form, self._schemas, self._schema = cursor, form, schemas, schemas[name]
         self._open, self._separator, self._close = form.pair

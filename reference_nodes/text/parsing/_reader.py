@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from ._cursor import SPACE, TAG, Cursor, Sink, Waits, words_of
-from ._formats import ARGUMENTS, ID, NAME, CallForm, Envelope, ThoughtForm, choices_of
+from ._formats import ARGUMENTS, ID, NAME, CallFormat, Envelope, ReasoningFormat, choices_of
 from ._pairs import PairReader
 from ._values import copy_value
 
@@ -104,9 +104,9 @@ class Reader:
 
     def __init__(
         self,
-        thoughts: Sequence[ThoughtForm] = (),
+        thoughts: Sequence[ReasoningFormat] = (),
         begun: bool = False,
-        forms: Sequence[CallForm] = (),
+        forms: Sequence[CallFormat] = (),
         tools: Iterable[Mapping[str, Any]] = (),
         *,
         one: bool = False,
@@ -238,13 +238,13 @@ class Reader:
         cursor.at = reached
         return False
 
-    def _is_meant(self, form: CallForm, begin: int) -> bool:
+    def _is_meant(self, form: CallFormat, begin: int) -> bool:
         """Return whether truncated text is certainly the start of a call."""
         if form.anchored:  # In a response made of messages, text would have its own header.
             return self._named or bool(self._frames)
         return self._cursor.text[begin:].lstrip().startswith(words_of(form.lead)[0])
 
-    def _thought(self, form: ThoughtForm) -> Waits[None]:
+    def _thought(self, form: ReasoningFormat) -> Waits[None]:
         cursor, think = self._cursor, partial(self._say, Kind.THOUGHT)
         self.in_reasoning = True
         ends: tuple[str, ...] = (form.end, form.end.strip())
@@ -310,7 +310,7 @@ class Reader:
                 end = cursor.at
             cursor.at = end
 
-    def _damaged_header(self) -> Waits[ThoughtForm | None]:
+    def _damaged_header(self) -> Waits[ReasoningFormat | None]:
         """Consume a damaged header of reasoning or text, if one is next. Return the format if it opens reasoning."""
         cursor, start, matches = self._cursor, self._cursor.at, []
         for form in self._thoughts:
@@ -331,7 +331,7 @@ class Reader:
 
     # ---------------------------------------------------------------- calls
 
-    def _calls(self, form: CallForm) -> Waits[bool]:
+    def _calls(self, form: CallFormat) -> Waits[bool]:
         """Parse calls in one format. On False, the text between :attr:`_read` and the cursor is not a call."""
         cursor = self._cursor
         if not (yield from cursor.mark(form.opening)):
@@ -343,7 +343,7 @@ class Reader:
                 return False
         return True
 
-    def _call(self, form: CallForm) -> Waits[bool]:
+    def _call(self, form: CallFormat) -> Waits[bool]:
         cursor, name = self._cursor, ""
         for element in form.call:
             if isinstance(element, Envelope) or element is ARGUMENTS:
@@ -405,7 +405,7 @@ class Reader:
                 text = self._out.pop().text + text
             self._out.append(Span(kind, text))
 
-    def _arguments(self, form: CallForm, name: str) -> Waits[bool]:
+    def _arguments(self, form: CallFormat, name: str) -> Waits[bool]:
         cursor = self._cursor
         if form.pair is not None:
             pairs = PairReader(cursor, form, name, self._schemas)

@@ -2,7 +2,7 @@
 
 The grammar engine applies schemas only to JSON, so it handles whatever a format writes as JSON. The rest is done here.
 
-A `CallForm` describes a model family's tool-call format. Its ``notation`` is the syntax of values (JSON, Python,
+A `CallFormat` describes a model family's tool-call format. Its ``notation`` is the syntax of values (JSON, Python,
 Gemma's or unquoted). Its ``pair``, if set, holds the delimiters before a key, between key and value, and after a value.
 """
 
@@ -17,7 +17,7 @@ from reference_nodes.text._patterns import Unenforceable, whole_text
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.keywords import resolve, schemas_in
 
-from ._formats import GEMMA, PYTHON, CallForm
+from ._formats import GEMMA, PYTHON, CallFormat
 from ._rules import ANY, Rules, either, regex
 from ._values import PYTHON_LITERALS, VALUE_STARTS, quoted, type_of
 
@@ -43,7 +43,7 @@ PYTHON_CHAR = r"""([^'\\]|\\[\\'"nrt])"""
 class Arguments:
     """Compiles one tool's arguments. ``schema`` is prepared for the engine; ``param`` is its name in errors."""
 
-    def __init__(self, rules: Rules, form: CallForm, schema: str, param: str) -> None:
+    def __init__(self, rules: Rules, form: CallFormat, schema: str, param: str) -> None:
         self._rules, self._form, self._notation, self._param = rules, form, form.notation, param
         self._text = schema
         self._whole = json.loads(schema)

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 from dsdplab.simulator.plan._transit import Lane
 from dsdplab.simulator.plan.acceptance import Process
-from dsdplab.simulator.plan.forwards import Drafting
+from dsdplab.simulator.plan.forwards import DraftTimer
 from dsdplab.simulator.plan.rounds.traffic import Interferes, send
 from dsdplab.simulator.plan.sizes import propose_bytes
 from dsdplab.simulator.plan.world import PlanWorld
@@ -39,7 +39,7 @@ NEVER = 1 << 60
 """A position that no stream reaches."""
 
 
-class _Seat(Protocol):
+class _DrafterHandle(Protocol):
     """The leader's state for this drafter in one session, which receives its proposals."""
 
     def hears(self, at: float, position: int, scores: list[int], wrong: int) -> None: ...
@@ -67,7 +67,7 @@ class Draft:
     """Maximum number of drafts that may be outstanding."""
     window: int
     """Number of drafts that the leader asks to be sent at once."""
-    seat: _Seat
+    seat: _DrafterHandle
     back: Lane | None
     """The lane to the leader."""
     flush: FlushPolicy = field(default_factory=lambda: FlushPolicy(0.0))
@@ -103,7 +103,7 @@ class Drafter:
     """
 
     world: PlanWorld
-    forwards: Drafting
+    forwards: DraftTimer
     process: Process
     """The random process that decides which drafts match the target."""
     floor: int

@@ -4,8 +4,8 @@ This mirrors :mod:`dsdproto.roles.leader.rounds`, with a chain instead of a trie
 
 There are no real tokens. A chain of drafts (*nodes*) is a list of *scores*, quantized negative log probabilities, and
 the position `wrong` at which it first differs from the target. A round accepts `path` drafts and yields `step` tokens.
-A `Question` is a client's open request, and a `Seat` is the leader's state for a session's drafter. The window policy
-looks at an `Outlook` of the drafts and costs, and chooses how many to verify or how long to wait for more.
+A `Question` is a client's open request, and a `DrafterHandle` is the leader's state for a session's drafter. The window
+policy looks at an `Outlook` of the drafts and costs, and chooses how many to verify or how long to wait for more.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from dsdplab.simulator.plan.rounds._drafters import NEVER, Draft, Drafter, reach_of
-from dsdplab.simulator.plan.rounds.sessions import Question, Seat, Session
+from dsdplab.simulator.plan.rounds.sessions import DrafterHandle, Question, Session
 from dsdplab.simulator.plan.rounds.traffic import Interferes, Links, send
 from dsdplab.simulator.plan.sizes import advance_bytes, block_bytes, head_bytes, opened_bytes, size_of
 from dsdplab.simulator.plan.world import PlanWorld
@@ -103,7 +103,7 @@ class Leader:
         drafts[name] += 1
         to, back = self.links.of(self.name, name)
         drafter, limits = self.drafters[name], session.window.limits(self.config.credit, self.config.window)
-        seat = session.seat = Seat(self, session, drafter, name, to, limits)
+        seat = session.seat = DrafterHandle(self, session, drafter, name, to, limits)
         seat.lag = self.lags.get(name, seat.lag).for_next_session()
         seat.draft = Draft(
             session.question.request.number,
@@ -136,7 +136,9 @@ class Leader:
         if session.waits and self.next_round(session):
             self.verifier.request(session)
 
-    def _take(self, session: Session, seat: Seat, at: float, position: int, scores: list[int], wrong: int) -> None:
+    def _take(
+        self, session: Session, seat: DrafterHandle, at: float, position: int, scores: list[int], wrong: int
+    ) -> None:
         """Process a proposed chain that starts at ``position`` and differs from the target from ``wrong`` on."""
         count, root, waste = len(scores), session.position, session.waste
         session.drafted += count
@@ -301,7 +303,7 @@ class Leader:
         if not session.scores:
             session.wrong = NEVER
 
-    def _advance(self, session: Session, seat: Seat, ref: int, tokens: int) -> None:
+    def _advance(self, session: Session, seat: DrafterHandle, ref: int, tokens: int) -> None:
         """Send ADVANCE: the new prefix is the drafter's node number ``ref``, followed by ``tokens`` more tokens."""
         now, position, drafter, last = self.world.now, session.position, seat.drafter, seat.last_sent
         credit, window = limits = session.window.limits(self.config.credit, self.config.window)
@@ -340,7 +342,7 @@ class Leader:
             seat.drafter.at(at, seat.drafter.detach, seat.draft)
 
 
-def _weigh(seat: Seat, session: Session) -> None:
+def _weigh(seat: DrafterHandle, session: Session) -> None:
     """Convert the scores of new drafts to calibrated costs.
 
     Call this before the acceptance estimator is updated, unless the drafts will never be considered.
@@ -351,7 +353,7 @@ def _weigh(seat: Seat, session: Session) -> None:
         session.costs += fresh if session.counts else [cost(score) for score in fresh]
 
 
-def _learn(seat: Seat, scores: list[int], right: int, nodes: int, path: int) -> None:
+def _learn(seat: DrafterHandle, scores: list[int], right: int, nodes: int, path: int) -> None:
     """Record a verdict that accepted ``path`` of a drafter's first ``nodes`` drafts.
 
     :param scores: scores of the drafts that the new tokens decide, verified or not. The first ``right`` are correct.

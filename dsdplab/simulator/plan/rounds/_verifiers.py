@@ -13,14 +13,14 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import cast
 
-from dsdplab.simulator.plan.forwards import Verifying
+from dsdplab.simulator.plan.forwards import VerifyTimer
 from dsdplab.simulator.plan.rounds._leaders import Leader
 from dsdplab.simulator.plan.rounds.sessions import Session
 from dsdplab.simulator.plan.rounds.traffic import Interferes, send
 from dsdplab.simulator.plan.sizes import size_of
 from dsdplab.simulator.plan.world import PlanWorld
-from dsdproto.policy._batch_delay import Gathering
-from dsdproto.policy._prefill_chunking import Pieces
+from dsdproto.policy._batch_delay import BatchDelay
+from dsdproto.policy._prefill_chunking import ChunkSizer
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.batching import Batching, next_prefill
 from dsdproto.roles.verifier._admission import LATEST, SOONEST
@@ -33,7 +33,7 @@ class Verifier:
     """The verifier role of one node."""
 
     world: PlanWorld
-    forwards: Verifying
+    forwards: VerifyTimer
     """Computes the duration of each forward pass, and records statistics."""
     leader: Leader
     admission: Admission[Session]
@@ -42,10 +42,10 @@ class Verifier:
     """Sessions with a pending request, oldest first."""
     _behind: dict[Hashable, Session] = field(default_factory=dict)
     """Sessions whose prefill is not finished."""
-    _pieces: Pieces = field(default_factory=Pieces)
+    _pieces: ChunkSizer = field(default_factory=ChunkSizer)
     """Chooses the prefill chunk size."""
     _last_prefill: Hashable | None = None
-    _gathering: Gathering = field(default_factory=Gathering)
+    _gathering: BatchDelay = field(default_factory=BatchDelay)
     """The batching delay. While it is open, the next pass waits for sessions that are expected to return soon."""
     _busy: bool = False
     _forward: float = 0.0

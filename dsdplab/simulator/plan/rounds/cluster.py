@@ -16,7 +16,7 @@ from dsdplab.simulator.plan.acceptance import Process, process_of, scores_of
 from dsdplab.simulator.plan.checks import is_live
 from dsdplab.simulator.plan.devices import DeviceModel, device_model
 from dsdplab.simulator.plan.driver import Desk
-from dsdplab.simulator.plan.forwards import Drafting, Verifying
+from dsdplab.simulator.plan.forwards import DraftTimer, VerifyTimer
 from dsdplab.simulator.plan.luck import stream
 from dsdplab.simulator.plan.measure import Meter
 from dsdplab.simulator.plan.policies import batcher, drafting_floor, leader_config, router
@@ -145,7 +145,7 @@ class Cluster:
         luck = stream("verifier", scenario.seed, name, 0)
         leader.verifier = Verifier(
             world,
-            Verifying(model, luck, self.meter, group.device),
+            VerifyTimer(model, luck, self.meter, group.device),
             leader,
             Admission(verifying.max_sessions, verifying.kv_tokens or None),
             batcher(scenario.batching)(verifying.max_rows),
@@ -156,7 +156,7 @@ class Cluster:
         scenario, drafting = self.scenario, self.scenario.drafting
         return Drafter(
             self.world,
-            Drafting(
+            DraftTimer(
                 model,
                 stream("drafter", scenario.seed, name, 0),
                 self.meter,

@@ -37,7 +37,7 @@ class _Leader(Protocol):
 
 
 @dataclass(slots=True, eq=False)
-class Seat:
+class DrafterHandle:
     """The leader's state for a session's drafter."""
 
     leader: _Leader
@@ -87,7 +87,7 @@ class Session:
     room: int
     """Maximum positions that the next request may use after the prefix."""
     window: WindowPolicy
-    seat: Seat | None = None
+    seat: DrafterHandle | None = None
     scores: list[int] = field(default_factory=list)
     """Scores of the received drafts, which form a chain after the prefix."""
     costs: list[int] = field(default_factory=list)
