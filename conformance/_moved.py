@@ -34,6 +34,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     "conformance.chaos.cases_lives": {"TownLife": "ClusterScenario"},
     "conformance.chaos.cases_restarts": {"RestartLife": "RestartScenario"},
     "conformance.door.mixed": {"MixedDoor": "MixedAdapter"},
+    "conformance.live._final_checks": {"MOST": "MAX_FINDINGS"},
     "conformance.live._mock_head": {"Seating": "MockHead"},
     "conformance.live._random_scenario": {"Life": "RandomScenario"},
     "conformance.live.cases_lives.client": {"ClientLife": "ClientScenario"},
@@ -44,8 +45,9 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     "conformance.live.cases_lives.voter": {"VoterLife": "VoterScenario", "Voting": "VotingScenario"},
     "conformance.live.cases_state": {"Holding": "CachedSession"},
     "conformance.live.judge": {"Judge": "ConnectionChecker"},
-    "conformance.mutants.sweep": {"Found": "SiteResult"},
-    "conformance.reach.command": {"Running": "RunningCommand"},
+    "conformance.mutants._mutation_sites": {"MOST_LINES": "MAX_LINES"},
+    "conformance.mutants.sweep": {"Found": "SiteResult", "PATIENCE": "TIMEOUT_FACTOR"},
+    "conformance.reach.command": {"KEPT_LINES": "MAX_OUTPUT_LINES", "Running": "RunningCommand"},
     "conformance.reach.exec": {"ExecTestee": "ExecClient"},
     "conformance.referee": {"Debt": "Obligation", "Judge": "ConnectionChecker"},
     "conformance.referee._channels": {"Seat": "ObservedChannel"},
@@ -54,7 +56,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     "conformance.referee.deliveries": {"ClientSeat": "ClientChannel", "ReaderSeat": "ResumeChannel"},
     "conformance.referee.drafts": {"DraftSeat": "DraftChannel"},
     "conformance.referee.history": {"Debt": "Obligation", "SeatView": "ChannelView", "Told": "Observation"},
-    "conformance.referee.verdicts": {"VerifySeat": "VerifyChannel"},
+    "conformance.referee.verdicts": {"PATIENCE": "VERDICT_TIMEOUT_S", "VerifySeat": "VerifyChannel"},
     "conformance.referee.votes": {"CommitSeat": "CommitChannel"},
 }
 """For each module, the new name by old name."""

@@ -54,11 +54,22 @@ MOVED: dict[str, str] = {
 OLD_NAMES: dict[str, dict[str, str]] = {
     "dsdpmodels._memory_check": {"Wanted": "ModelToLoad"},
     "dsdpmodels._testmodel.latency": {"PretendedTarget": "SimulatedTarget"},
+    "dsdpmodels.browser": {"MOST_BYTES": "MAX_BYTES"},
+    "dsdpmodels.files._chat.sandbox": {"LONGEST": "MAX_CHARACTERS"},
+    "dsdpmodels.grammar._worker_process": {"KEPT": "MAX_CACHED_GRAMMARS", "PATIENCE": "TIMEOUT_FACTOR"},
+    "dsdpmodels.grammar.digits": {"MOST_DIGITS": "MAX_DIGITS"},
+    "dsdpmodels.llamacpp.loading": {"LEAST_ROWS": "MIN_ROWS", "MOST_PADDING": "MAX_PADDING"},
+    "dsdpmodels.llamacpp.sessions": {"LEAST": "INITIAL_CELLS"},
+    "dsdpmodels.memory": {"MOST_CONTEXTS": "MAX_CONTEXTS"},
     "dsdpmodels.own._head_drafting": {"ComputesGuesses": "ComputesDrafts"},
-    "dsdpmodels.own._thread_pool": {"Part": "RangeEmitter", "Team": "ThreadPool"},
+    "dsdpmodels.own._loader": {"WORTH_KEEPING": "MIN_CACHED_BYTES"},
+    "dsdpmodels.own._thread_pool": {"PATIENCE": "SPINS_BEFORE_YIELD", "Part": "RangeEmitter", "Team": "ThreadPool"},
     "dsdpmodels.own._weight_cache": {"Kept": "CachedWeights"},
+    "dsdpmodels.own.pool": {"MOST": "MAX_ROWS"},
     "dsdpmodels.parts": {"Held": "StageInfo"},
     "dsdpmodels.parts._slots": {"Places": "SlotTable"},
+    "dsdpmodels.pytorch.families": {"FEWEST_LAYERS": "MIN_LAYERS", "MOST_LAYERS": "MAX_LAYERS"},
+    "dsdpmodels.pytorch.loading": {"MOST": "MAX_BATCH"},
     "dsdpmodels.pytorch.model": {"Known": "DecoderOutput"},
 }
 """For each module, the new name by old name."""

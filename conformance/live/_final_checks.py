@@ -9,7 +9,7 @@ from conformance.trial import Trial
 from conformance.verdict import Failed, Finding
 
 OFTEN, NOW_AND_THEN = 0.02, 0.1
-MOST = 5
+MAX_FINDINGS = 5
 """Maximum number of findings reported per case. Later ones usually follow from the first."""
 
 
@@ -44,4 +44,6 @@ async def watched(trial: Trial) -> None:
 def tell(trial: Trial) -> None:
     """Record the referee's findings against the nodes under test in the trial."""
     breaches = list(dict.fromkeys(trial.referee.breaches))
-    trial.history += [Finding(each.clause, each.said, each.wanted, each.got, each.timed) for each in breaches[:MOST]]
+    trial.history += [
+        Finding(each.clause, each.said, each.wanted, each.got, each.timed) for each in breaches[:MAX_FINDINGS]
+    ]

@@ -18,7 +18,7 @@ from dsdproto.old_paths import current_path
 NEIGHBOURS = {ast.Lt: "<=", ast.LtE: "<", ast.Gt: ">=", ast.GtE: ">"}
 """The off-by-one replacement for each comparison operator."""
 CLAUSE = re.compile(r"\"([A-Z][A-Z0-9]*(?:-[A-Z][A-Z0-9]*)?-\d+)\"")
-MOST_LINES = 12
+MAX_LINES = 12
 
 
 @dataclass(frozen=True)
@@ -99,7 +99,7 @@ class _Finder:
         start = first
         while self.source.count(old) != 1:
             start -= 1
-            if start < 0 or first - start > MOST_LINES:
+            if start < 0 or first - start > MAX_LINES:
                 return None
             old, changed = self.lines[start] + old, self.lines[start] + changed
         text = ast.get_source_segment(self.source, around) or ""

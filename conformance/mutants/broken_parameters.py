@@ -37,7 +37,7 @@ MUTANTS = (
            (Patch(ADJUST, "        if self._repetition != Q16 or self._frequency or self._presence:\n", "        if False:\n"),)),
     Mutant("penalties-round-all", "takes every logit through integers, touched or not", "S-PAR-5", EXEC,
            ("parameters/row-tiny-presence-long",),
-           (Patch(ADJUST, "        row[ids[changed]] = units[changed].clip(-MOST, MOST) / fixed.ONE\n",
+           (Patch(ADJUST, "        row[ids[changed]] = units[changed].clip(-MAX_LOGIT, MAX_LOGIT) / fixed.ONE\n",
                   "        ids = np.flatnonzero(row != MASKED)\n        row[ids] = fixed.logit_q24_array(row[ids]) / fixed.ONE\n"),)),
     Mutant("min-p-cuts-one-more", "takes out tokens that are exactly as likely as min-p asks", "S-PAR-6", EXEC,
            ("parameters/min-p-ties-plain-65536",),

@@ -85,7 +85,7 @@ SURVIVORS = (
     Survivor(
         "owes-three", "accepts a third FOLLOW before it has answered the first", "V-15",
         "Only the node knows whether it had answered before the third one arrived, because the test model TM-1 computes faster than a message travels.",
-        "verifier", _in("dsdproto.roles.verifier.requests", "if len(follower.owed) >= MOST_OWED:", "if len(follower.owed) > MOST_OWED:"),
+        "verifier", _in("dsdproto.roles.verifier.requests", "if len(follower.owed) >= MAX_OWED:", "if len(follower.owed) > MAX_OWED:"),
     ),
     Survivor(
         "never-full", "accepts any number of sessions", "D-2",

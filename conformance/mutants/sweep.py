@@ -78,7 +78,7 @@ OF_LINKS = ("dsdproto.connection", "dsdproto.channels", "dsdproto.versions", "ds
             "dsdproto.wire.checks", "dsdproto.wire.frames", "dsdproto.wire.kinds", "dsdproto.wire.schema")  # fmt: skip
 OF_VOTES = ("dsdproto.commit.ballot", "dsdproto.roles.leader.commit")
 """The modules that link cases exercise, and the modules that serial cases exercise."""
-PATIENCE = 0.4
+TIMEOUT_FACTOR = 0.4
 CASES_AT_ONCE = 12
 SLOW = 3.0
 """Cases that wait longer than this many seconds run only against mutated numeric limits."""
@@ -123,7 +123,7 @@ def try_place(place: Place, seed: int, vectors: bool = False) -> SiteResult:
             if not some:
                 continue
             ids = (PROBES[role_name], *(case.id for case in some))
-            order = Order("none", role_name, besides, (), ids, seed, PATIENCE, CASES_AT_ONCE, (patch,), True)
+            order = Order("none", role_name, besides, (), ids, seed, TIMEOUT_FACTOR, CASES_AT_ONCE, (patch,), True)
             answer = carry_out(order)
             killers = tuple(case for case, verdict in answer.verdicts.items() if verdict in ("FAIL", "WARN"))
             if killers or answer.trouble:

@@ -19,7 +19,7 @@ START_SECONDS = 20.0
 END_SECONDS = 2.0
 """Seconds between asking a command to terminate and killing it."""
 TOKEN = re.compile(r"dsdp-join-1-[a-z2-7]+(?:-[a-z2-7]+)*", re.IGNORECASE)
-KEPT_LINES = 200
+MAX_OUTPUT_LINES = 200
 SHOWN_LINES = 6
 MAX_LINE = 1 << 16
 
@@ -31,7 +31,7 @@ class RunningCommand:
         self.name = name
         self.trial = trial
         self.process = process
-        self.lines: deque[str] = deque(maxlen=KEPT_LINES)
+        self.lines: deque[str] = deque(maxlen=MAX_OUTPUT_LINES)
         self.token = ""
         """The first join token that the command printed."""
         self._silent = False

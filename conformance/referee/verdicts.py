@@ -21,7 +21,7 @@ from dsdproto.wire.messages import (
     Verify,
 )
 
-PATIENCE = 10.0
+VERDICT_TIMEOUT_S = 10.0
 """Seconds allowed for a verdict. The suite's target model needs only milliseconds."""
 
 
@@ -240,7 +240,7 @@ class VerifyChannel(ObservedChannel):
             yield self.due(lead.over_by, self.opener, f"{lead.over}: the verifier has to be sent RELEASE")
             return
         if not self.answered:
-            yield self.due("CH-7", self.answerer, "ASSIGN has to be answered", self.told_at, limit=PATIENCE)
+            yield self.due("CH-7", self.answerer, "ASSIGN has to be answered", self.told_at, limit=VERDICT_TIMEOUT_S)
         elif self.waiting is not None and any(
             isinstance(seat, VerifyChannel) and seat is not self and seat.open and seat.waiting and seat.fair
             for seat in lead.seats
@@ -248,10 +248,10 @@ class VerifyChannel(ObservedChannel):
             yield self.due("L-10", self.opener, "two verifiers have a VERIFY in flight for one session", self.rounds)
         elif self.waiting is not None:
             said = f"VERIFY of round {self.waiting.round} has to be answered"
-            yield self.due("V-7", self.answerer, said, self.rounds, self.told_at, limit=PATIENCE)
+            yield self.due("V-7", self.answerer, said, self.rounds, self.told_at, limit=VERDICT_TIMEOUT_S)
         elif self.behind:
             said = "FOLLOW has to be answered with FOLLOWED"
-            yield self.due("V-15", self.answerer, said, self.prefix.position, limit=PATIENCE)
+            yield self.due("V-15", self.answerer, said, self.prefix.position, limit=VERDICT_TIMEOUT_S)
         elif not self.follows and lead.leader.whole and lead.voted:
             if lead.count.blocks and lead.count.last < lead.verified.position:
                 said = f"tokens are verified up to position {lead.verified.position}, and must be sent to the voters"

@@ -51,7 +51,7 @@ LASTED = 200
 LOOK_EVERY = 0.1
 TOGETHER = 0.001
 """Blocks that arrive within this many seconds count as committed together."""
-MOST = 2000
+MAX_TOKENS = 2000
 """Maximum stream length in tokens."""
 NEIGHBOURS, LONG = 3, 8000
 """Number of sessions that overload a verifier, and the prompt length of each."""
@@ -98,7 +98,7 @@ def contract_of(vocabulary: Vocabulary, length: int) -> Contract:
     text = QUESTIONS.read_text("utf-8")
     tokens = vocabulary.encode(Prompt(text, raw=True))
     prompt = [tokens[index % len(tokens)] for index in range(length)]
-    return make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=MOST)
+    return make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=MAX_TOKENS)
 
 
 async def one_run(stage: Stage, contract: Contract, cell: Cell, long: Contract) -> Run:

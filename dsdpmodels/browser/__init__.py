@@ -11,9 +11,9 @@ from importlib import import_module
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files.models_store import locate
 
-from ._image import KINDS, MOST_BYTES, Image, Unfit
+from ._image import KINDS, MAX_BYTES, Image, Unfit
 
-__all__ = ["KINDS", "MOST_BYTES", "Image", "Unfit", "image_of"]
+__all__ = ["KINDS", "MAX_BYTES", "Image", "Unfit", "image_of"]
 
 
 def image_of(name: str, target: str | None = None) -> Image:

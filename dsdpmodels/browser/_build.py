@@ -26,7 +26,7 @@ from dsdpmodels.own.layers import EMBEDDING, FINAL, HEAD, head_of, head_packing,
 from dsdpmodels.own.packing import FOUR, Packing
 from dsdpmodels.own.panels import padded
 
-from ._image import CHUNK_BYTES, KINDS, MOST_BYTES, Image, Unfit, checksum
+from ._image import CHUNK_BYTES, KINDS, MAX_BYTES, Image, Unfit, checksum
 from ._layout import ROWS, STACK, Layout
 from ._modules import compiled, source
 
@@ -82,10 +82,10 @@ def _layout(name: str, c: LlamaConfig, tied: bool) -> Layout:
             f"{name} cannot be quantized to four bits: its layer dimensions are not multiples of {FOUR.multiple}."
         )
     layout = Layout(c, tied)
-    if layout.end > MOST_BYTES:
+    if layout.end > MAX_BYTES:
         raise Unfit(
             f"{name} is too large for a browser: it needs {-(-layout.end // 10**6):,} MB of memory or more, "
-            f"and the limit is {MOST_BYTES // 10**6} MB."
+            f"and the limit is {MAX_BYTES // 10**6} MB."
         )
     return layout
 

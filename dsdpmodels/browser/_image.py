@@ -12,7 +12,7 @@ from dsdpmodels.base import ModelError
 
 KINDS = ("relaxed", "plain")
 """Module variants, fastest first. A browser without relaxed SIMD rejects a module with any such instruction."""
-MOST_BYTES = 250_000_000
+MAX_BYTES = 250_000_000
 """Maximum memory in the browser tab, including the KV cache. Phones silently kill a tab that uses about twice this."""
 CHUNK_BYTES = 4 << 20
 """Bytes per chunk that a browser downloads and caches."""

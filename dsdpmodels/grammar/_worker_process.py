@@ -34,9 +34,9 @@ from ._vocabulary import Words
 from ._workers import BYTES, MAX_GRAMMAR_MEMORY, MAX_POOL_MEMORY, Reply, Source, WorkerRequest
 from .digits import Digits
 
-KEPT = 8
+MAX_CACHED_GRAMMARS = 8
 """Number of compiled grammars that a worker caches. Programs send the same ones repeatedly."""
-PATIENCE = 4
+TIMEOUT_FACTOR = 4
 """Wall-clock timeout as a multiple of the CPU time limit, on systems without a CPU timer."""
 
 
@@ -55,7 +55,7 @@ class _Vocabulary:
             self._digits = Digits(words.tokens[: self._size])
         else:
             tokens, self._size = LLTokenizer("byte"), BYTES
-        self._compiled = lru_cache(KEPT)(partial(build, tokens))
+        self._compiled = lru_cache(MAX_CACHED_GRAMMARS)(partial(build, tokens))
 
     def open(self, source: Source) -> LibraryMatcher:
         digits = self._digits if writes_json(source.kind, source.grammar) else None
@@ -106,7 +106,7 @@ def _serve(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes], max_
             for slot in question.closed:
                 matchers.pop(slot, None)
             before = time.process_time()
-            limit_cpu_time(question.seconds, PATIENCE)
+            limit_cpu_time(question.seconds, TIMEOUT_FACTOR)
             found: Any
             try:
                 if question.source is not None:
@@ -114,7 +114,7 @@ def _serve(vocabulary: _Vocabulary, reading: IO[bytes], writing: IO[bytes], max_
                 found = _answer(matchers[question.slot], question)
             except GrammarError as error:
                 found = error
-            limit_cpu_time(0, PATIENCE)
+            limit_cpu_time(0, TIMEOUT_FACTOR)
             pickle.dump(Reply(found, time.process_time() - before, max(writable() - begun, 0)), writing)
 
 

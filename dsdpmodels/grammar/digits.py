@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-MOST_DIGITS = 40
+MAX_DIGITS = 40
 """Maximum consecutive digits. A 128-bit integer has 39."""
 BEHIND = b".eE,]} \t\r\n"
 """The bytes that may follow a digit in JSON, outside of strings."""
@@ -32,7 +32,7 @@ class Digits:
             if not self._counts[token]:
                 return
             count += self._counts[token]
-            if count >= MOST_DIGITS:
+            if count >= MAX_DIGITS:
                 break
         else:
             return

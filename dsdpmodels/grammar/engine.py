@@ -19,7 +19,7 @@ from ._compile_limits import opened
 from ._matcher import LibraryMatcher as LibraryMatcher
 from ._vocabulary import check_kind
 from ._workers import Workers
-from .digits import MOST_DIGITS
+from .digits import MAX_DIGITS
 
 OPEN_SECONDS = 2.0
 """CPU seconds allowed for compiling a grammar for a real vocabulary and computing its first mask."""
@@ -65,7 +65,7 @@ def _digest(raw: dict[str, Any], files: TokenizerFiles) -> str:
     """Return 16 hex digits that identify the digit limit and the tokenization rules, which vocabulary digests omit."""
     added = files.added | {int(entry["id"]): entry for entry in raw.get("added_tokens") or ()}
     tokens = [{**entry, "id": number} for number, entry in sorted(added.items())]
-    whole = {**raw, "added_tokens": tokens, "most_digits": MOST_DIGITS}
+    whole = {**raw, "added_tokens": tokens, "most_digits": MAX_DIGITS}
     if more := files.special - {entry["content"] for entry in tokens}:  # tokens that other files mark as special
         whole["special"] = sorted(more)
     return hashlib.sha256(json.dumps(whole, sort_keys=True).encode()).hexdigest()[:16]

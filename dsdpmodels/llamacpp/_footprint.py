@@ -94,7 +94,7 @@ def plan(footprint: Footprint, context: int, cells: int | None, free: int, snaps
         more = max(0, min(share // 2, share - position * (cells or CELLS_PER_POSITION * (context + memory.ROOM))))
         copies = most if footprint.state and more >= PREFERRED_SESSIONS * footprint.session(*most) else least
         each, first = footprint.session(*copies), footprint.session(*least)
-        sessions = min((first + more) // each, 2 * memory.MOST_CONTEXTS)  # half may be finished but still cached
+        sessions = min((first + more) // each, 2 * memory.MAX_CONTEXTS)  # half may be finished but still cached
         free -= int((sessions * each - first) / memory.SHARE)
     if cells is None:
         cells = max(

@@ -46,12 +46,12 @@ TILE_ROWS = 16
 """A multiple of the rows that the fastest CPU kernels compute together. A leftover row takes over twice as long."""
 BULK = 512
 """Prefill batch size on a GPU, which smaller batches leave idle. Used only without batch invariance."""
-LEAST_ROWS = 2
+MIN_ROWS = 2
 """Minimum batch size on a CPU, even if the probe finds that a single row is bit-identical: see `LONE`."""
 LONE = 256
 """Position up to which a single row stays bit-identical. Beyond it, several threads share that row's attention,
 unless it uses the reference kernels."""
-MOST_PADDING = 4
+MAX_PADDING = 4
 """Largest batch size worth padding to for batch invariance. A CPU takes about as long for four rows as for two."""
 DEVICE_SHARE = 2
 """Multiplier for a target's share of free memory on a GPU, where only a drafter needs the rest."""
@@ -138,12 +138,12 @@ def _invariant_forward(
     if floor is not None and on_processor:
         if floor == 1 and single_rows:
             lone = max_context if model.reference_kernels or threads == 1 else LONE
-        floor = max(floor, LEAST_ROWS)
-    if floor is not None and floor > MOST_PADDING and (on_processor or model.recurrent):
+        floor = max(floor, MIN_ROWS)
+    if floor is not None and floor > MAX_PADDING and (on_processor or model.recurrent):
         floor = None  # a recurrent state would have to roll back over the padding in every round
     model.batch_invariant = floor is not None
     model.reference_kernels &= model.batch_invariant
-    forward = Forward(floor or LEAST_ROWS, most, lone, BULK if model.offloaded and not floor else 0)
+    forward = Forward(floor or MIN_ROWS, most, lone, BULK if model.offloaded and not floor else 0)
     if not model.offloaded and is_large(model):
         say(cost_note(model, gguf, threads, 1 if lone else forward.least, key))
     return forward, found

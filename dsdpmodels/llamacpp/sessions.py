@@ -17,7 +17,7 @@ from dsdpmodels.base import CacheFull, Counters
 from ._checkpoints import Checkpoints
 
 STEP = 256  # cells; the library rounds up to it
-LEAST = 512
+INITIAL_CELLS = 512
 """Cells that a new cache starts with, if memory allows."""
 
 
@@ -129,7 +129,7 @@ class Sessions(Generic[C]):
         """Evict other sessions as `reserve` would, and return the new sizes of these sessions without resizing them."""
         if self.most is not None and len(needs) > self.most:
             raise CacheFull(f"this call has {len(needs)} sessions, memory holds {self.most}; split the batch")
-        sizes = {key: self._size(key, need, LEAST) for key, need in needs.items()}
+        sizes = {key: self._size(key, need, INITIAL_CELLS) for key, need in needs.items()}
         if sum(sizes.values()) > self._cells:
             sizes = {key: self._size(key, need, 0) for key, need in needs.items()}
         total = sum(sizes.values())

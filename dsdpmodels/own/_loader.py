@@ -52,7 +52,7 @@ READ = "weights-layers.json"
 READ_EARLIER = "weights-files.json"
 """The equivalent file of older versions, which had one digest for a whole model."""
 DEFAULT = Compute()
-WORTH_KEEPING = 100_000_000
+MIN_CACHED_BYTES = 100_000_000
 """Minimum bytes of packed weights to cache on disk. Fewer are packed in about a second."""
 
 
@@ -174,7 +174,7 @@ def build(
         each, free = (cell_bytes(c, part, number), session_size(c, part, number)), max(0, memory.free_bytes() - size)
         slots, sessions = memory.cache_and_sessions(*each, context, room[0], free)
     kept = None
-    if opened.files and size >= WORTH_KEEPING and any(packing is not SIXTEEN for packing, _ in matrices):
+    if opened.files and size >= MIN_CACHED_BYTES and any(packing is not SIXTEEN for packing, _ in matrices):
         kept = _form(files, opened, part, q4, version).open(matrices, say)
     kind = partial(StackModel, sessions=sessions) if c.stack else Llama
     model = kind(c, opened.weights, slots, context, q4, compute.threads, kept, part, version)

@@ -23,7 +23,7 @@ from ._semaphore import Semaphore, emit_wait
 from .jit import Emitter, Library, aligned, i32, i64, i64p
 
 PARTS = 4  # parts per thread, so that a slow thread causes only a short delay
-PATIENCE = 64  # spin iterations before yielding the processor to other processes
+SPINS_BEFORE_YIELD = 64  # spin iterations before yielding the processor to other processes
 LEFT = 0xFFFFFFFF  # mask of the ticket bits that count remaining parts; the higher bits identify the job
 
 TICKET, DONE, WORK, ARGUMENTS, COUNT, SHARES, THREADS, TURN = (8 * line for line in range(8))
@@ -146,7 +146,7 @@ def _spin_wait(module: ir.Module) -> ir.Function:
     elif llvm.get_process_triple().startswith(("aarch64", "arm64")):
         e.call("llvm.aarch64.hint", ir.VoidType(), i32(1))  # yield
     offer = ir.Function(module, ir.FunctionType(i32, []), "dsdp_offer")
-    with b.if_then(b.icmp_signed(">", e.fn.args[0], i64(PATIENCE))):
+    with b.if_then(b.icmp_signed(">", e.fn.args[0], i64(SPINS_BEFORE_YIELD))):
         b.call(offer, [])
     return e.finish()
 

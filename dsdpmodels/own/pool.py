@@ -14,7 +14,7 @@ from .jit import aligned
 
 BLOCK = 256
 """Slots whose keys are contiguous. With 64, attention for 16 rows is 3% slower; more than 256 gains nothing."""
-MOST = 1 << 31
+MAX_ROWS = 1 << 31
 """Maximum cache rows addressable with 32-bit indices."""
 
 
@@ -29,7 +29,7 @@ class Pool:
         self.block = BLOCK
         """Rows between one head's entries and the next head's."""
         planes = layers * 2 * heads + 1  # odd, so that a head's pages map to different sets of the CPU cache
-        if slots > (most := MOST // planes // BLOCK * BLOCK):
+        if slots > (most := MAX_ROWS // planes // BLOCK * BLOCK):
             raise ModelError(f"a cache of {slots} positions is too large; the built-in engine supports {most} here")
         room = aligned((-(-slots // BLOCK), planes, BLOCK, dim), cell)
         self.cell = np.dtype(cell).newbyteorder("<")

@@ -22,7 +22,7 @@ import numpy as np
 import torch
 
 from dsdpmodels.base import BadRequest, NumericProfile, UnsupportedModel
-from dsdpmodels.memory import MOST_CONTEXTS
+from dsdpmodels.memory import MAX_CONTEXTS
 from dsdpmodels.own._recurrent_cache import Advice, Route
 from dsdpmodels.own.scoring import TreeTarget
 from dsdpmodels.own.stage import paths_of
@@ -147,7 +147,7 @@ class PartModel(PathModel):
 
     def reserve(self, slots: int, sessions: int | None = None) -> None:
         """See `PathModel`. By default `sessions` is derived from `slots`, in the same way on every machine."""
-        super().reserve(slots, sessions or min(-(-slots // POSITIONS), MOST_CONTEXTS))
+        super().reserve(slots, sessions or min(-(-slots // POSITIONS), MAX_CONTEXTS))
 
     def take(self, part: range) -> None:
         """Run only the layers in `part` from now on. They must be among the loaded layers."""

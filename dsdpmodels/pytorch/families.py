@@ -24,8 +24,8 @@ OTHERS = frozenset({"linear_attention", "conv", "hybrid", "hybrid_sliding", "mlp
 cannot judge the remaining types, such as chunked attention, whose effect appears only after thousands of positions."""
 INDEXED = "qwen4_exp_text"
 """The only family whose indexed attention is patched for draft trees (see `_lookback`)."""
-MOST_LAYERS = 1024
-FEWEST_LAYERS = 2  # minimum layers that `shallow` keeps
+MAX_LAYERS = 1024
+MIN_LAYERS = 2  # minimum layers that `shallow` keeps
 GGUF = "; use a GGUF file of the model instead, as in `--model ORG/NAME-GGUF:Q4_K_M`"
 """Advice appended to the error for an unsupported architecture."""
 
@@ -48,8 +48,8 @@ def config_of(raw: Mapping[str, Any], directory: Path) -> Any:
         raise UnsupportedModel(f"transformers does not know the model type {family!r}{own}")
     if why := unsupported_setting(raw):
         raise UnsupportedModel(why)
-    if any(isinstance(count, int) and count > MOST_LAYERS for count in _layer_counts(raw)):
-        raise UnsupportedModel(f"this {family} model has more than {MOST_LAYERS} layers, which is not supported")
+    if any(isinstance(count, int) and count > MAX_LAYERS for count in _layer_counts(raw)):
+        raise UnsupportedModel(f"this {family} model has more than {MAX_LAYERS} layers, which is not supported")
     try:
         with quietly():
             config = AutoConfig.from_pretrained(directory, trust_remote_code=False, local_files_only=True)
@@ -99,7 +99,7 @@ def shallow(decoder: Any, share: float = 0.0) -> Iterator[None]:
     types = getattr(decoder.config, "layer_types", None) or ()
     here = {number: each for number, each in enumerate(max(lists, key=len, default=())) if [*each.parameters()]}
     layers, kinds = [*here.values()], [(repr(each), types[number : number + 1]) for number, each in here.items()]
-    count = max([FEWEST_LAYERS, int(len(layers) * share), *(kinds.index(kind) + 1 for kind in kinds)])
+    count = max([MIN_LAYERS, int(len(layers) * share), *(kinds.index(kind) + 1 for kind in kinds)])
     left: dict[str, Any] = {}
     hooks = [last.register_forward_hook(lambda _, __, out: left.update(out=out)) for last in layers[count - 1 : count]]
     for layer in layers[count:]:

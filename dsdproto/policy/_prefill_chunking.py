@@ -11,11 +11,11 @@ from dataclasses import dataclass
 
 from dsdproto.policy.batching import PREFILL_CHUNK
 
-MOST_SECONDS = 0.2
+MAX_SECONDS = 0.2
 """Target duration of a chunk, in seconds, while other sessions are running."""
-MOST_ALONE = 3.0
+MAX_ALONE = 3.0
 """Target duration in seconds without other sessions. Progress must be reported within five seconds (clause V-18)."""
-LEAST = 8
+MIN_CHUNK = 8
 """Minimum chunk size in positions. Also the size before any measurement, if other sessions are running."""
 
 
@@ -29,20 +29,20 @@ class ChunkSizer:
     alone: int = PREFILL_CHUNK
     """chunk size to use instead of ``size`` when there are no other sessions"""
     position_s: float | None = None
-    """seconds per position in the last chunk of at least :data:`LEAST` positions"""
+    """seconds per position in the last chunk of at least :data:`MIN_CHUNK` positions"""
 
     def most(self, others: bool) -> int:
         """Return the next chunk size. ``others``: whether there are sessions besides the one being prefilled."""
-        return self.alone if not others else self.size if self.known else LEAST
+        return self.alone if not others else self.size if self.known else MIN_CHUNK
 
     def observe(self, positions: int, seconds: float) -> None:
         """Record that a chunk of ``positions`` positions took ``seconds``."""
-        if positions < (1 if self.known else LEAST):
+        if positions < (1 if self.known else MIN_CHUNK):
             return
-        self.size = self._fitted(self.size, positions, seconds / MOST_SECONDS)
-        self.alone = self._fitted(self.alone, positions, seconds / MOST_ALONE)
+        self.size = self._fitted(self.size, positions, seconds / MAX_SECONDS)
+        self.alone = self._fitted(self.alone, positions, seconds / MAX_ALONE)
         self.known = True
-        if positions >= LEAST:
+        if positions >= MIN_CHUNK:
             self.position_s = seconds / positions
 
     def _fitted(self, size: int, positions: int, share: float) -> int:
@@ -50,5 +50,5 @@ class ChunkSizer:
         # A small chunk takes longer per position than a large one, so this extrapolation is conservative.
         fitting = int(positions / share) if share > 0.0 else PREFILL_CHUNK
         if fitting < positions or not self.known:
-            return max(min(fitting, PREFILL_CHUNK), LEAST)
+            return max(min(fitting, PREFILL_CHUNK), MIN_CHUNK)
         return max(size, min(fitting, PREFILL_CHUNK))

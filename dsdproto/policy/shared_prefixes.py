@@ -14,11 +14,11 @@ from dsdproto.policy._bounds import largest_holder
 from dsdproto.registry import DEFAULT_RETENTION_S, STATE_BLOCK
 from dsdproto.state.names import names_from
 
-KEPT = float(DEFAULT_RETENTION_S)
+RETENTION_S = float(DEFAULT_RETENTION_S)
 """Seconds for which a verifier may cache an unused prefix (clause V-20)."""
-LONGEST = 512 * STATE_BLOCK
+MAX_INDEXED_TOKENS = 512 * STATE_BLOCK
 """Maximum number of leading tokens indexed per sequence. Hashing this many takes about 2 ms."""
-MOST = 1 << 13
+MAX_BLOCKS = 1 << 13
 """Maximum number of blocks in the index, about 3 MB."""
 
 
@@ -40,23 +40,25 @@ class SharedPrefixes:
         tokens: tuple[int, ...],
         now: float,
         client: bytes = b"",
-        seconds: float = KEPT,
+        seconds: float = RETENTION_S,
     ) -> None:
         """Record that ``node`` has prefilled ``tokens`` for ``client``, or is about to. Valid for ``seconds``.
 
         A full index drops expired blocks first, then the oldest blocks of the client that has the most.
         """
-        for name in reversed([*names_from(domain, tokens[:LONGEST])]):  # so that the last blocks are evicted first
+        for name in reversed(
+            [*names_from(domain, tokens[:MAX_INDEXED_TOKENS])]
+        ):  # so that the last blocks are evicted first
             nodes = self._remove(name)
             nodes[node] = max(nodes.get(node, now), now + seconds)
             self._seen[name] = {other: until for other, until in nodes.items() if now < until}
             self._clients[name] = client
             self._shares.setdefault(client, {})[name] = None
-        while len(self._seen) > MOST and now >= max(self._seen[oldest := next(iter(self._seen))].values()):
+        while len(self._seen) > MAX_BLOCKS and now >= max(self._seen[oldest := next(iter(self._seen))].values()):
             self._remove(oldest)
-        while len(self._seen) > MOST:
+        while len(self._seen) > MAX_BLOCKS:
             largest = largest_holder([(each, len(names)) for each, names in self._shares.items()])
-            for name in [*islice(self._shares[largest], len(self._seen) - MOST)]:
+            for name in [*islice(self._shares[largest], len(self._seen) - MAX_BLOCKS)]:
                 self._remove(name)
 
     def _remove(self, name: bytes) -> dict[bytes, float]:
@@ -69,7 +71,7 @@ class SharedPrefixes:
     def held(self, domain: bytes, tokens: tuple[int, ...], now: float) -> dict[bytes, int]:
         """Return the number of leading positions of ``tokens`` that each node has cached, in whole blocks."""
         held: dict[bytes, int] = {}
-        for number, name in enumerate(names_from(domain, tokens[:LONGEST]), 1):
+        for number, name in enumerate(names_from(domain, tokens[:MAX_INDEXED_TOKENS]), 1):
             nodes = [node for node, until in self._seen.get(name, {}).items() if now < until]
             if not nodes:
                 break

@@ -17,7 +17,7 @@ from dsdproto.effects import Key
 from dsdproto.policy._draft_context import positions_to_skip_when_idle
 from dsdproto.roles._draft_session import DraftSession
 from dsdproto.roles.verifier._prefix_reuse import PrefixReuse
-from dsdproto.roles.verifier.cache import LEAST, Left, common
+from dsdproto.roles.verifier.cache import MIN_PREFIX, Left, common
 from dsdproto.roles.work import CacheLayout, DraftWork, ExpandItem
 
 CATCH_UP_TOKENS = 16
@@ -50,7 +50,7 @@ class DraftCache:
         matches = [(min(common(other.tokens, tokens), other.cached), key) for key, other in others.items()]
         length, source = max(matches, default=(0, session.key))
         cached_length, prefix = self.memory.cache.source_for(domain, tokens)
-        if length >= LEAST and length > cached_length:
+        if length >= MIN_PREFIX and length > cached_length:
             session.cached = self.memory.fork(source, session.key, length)
             session.skipped = others[source].skipped
         elif prefix is not None:

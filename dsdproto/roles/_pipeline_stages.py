@@ -37,7 +37,7 @@ from dsdproto.identity import node_id_text
 from dsdproto.policy._layer_split import LayerRange, chain, gaps
 from dsdproto.registry import MAX_PAYLOAD, Feature, Role
 from dsdproto.roles._pipeline_state import Forward, RemoteLayers
-from dsdproto.roles._stage_client import LEAST, RowChunk, StageClient, cut
+from dsdproto.roles._stage_client import MIN_TIMEOUT_S, RowChunk, StageClient, cut
 from dsdproto.roles.layout import Layout, about_other_files, fits, of_other_files, unlike
 from dsdproto.roles.layout import cut as cut_target
 from dsdproto.roles.stage import said
@@ -395,7 +395,7 @@ class Group(Speaker):
             return
         due = min(times)
         if due <= now:  # A stage is overdue, but has no replacement.
-            due = now + LEAST
+            due = now + MIN_TIMEOUT_S
         due = max(due, now + MOMENT)
         if self._alarm is None or due < self._alarm:
             self._alarm = due

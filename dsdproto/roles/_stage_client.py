@@ -19,7 +19,7 @@ from dsdproto.wire.messages import Passed, Rows
 
 ROUNDS = 8
 """Response timeout as a multiple of the usual response time. It applies only if a replacement stage exists."""
-LEAST = 1.0
+MIN_TIMEOUT_S = 1.0
 """Minimum response timeout in seconds."""
 UNKNOWN = 10.0
 """Response timeout in seconds until a response time has been measured."""
@@ -143,7 +143,7 @@ class StageClient:
             return None
         piece, _, sent = self._unanswered[0]
         usual = ROUNDS * self._pace * (len(piece.work.slots) + awaited(piece.work.coordinates) + FIXED)
-        return max(sent, self._answered) + (max(LEAST, usual) if usual else UNKNOWN)
+        return max(sent, self._answered) + (max(MIN_TIMEOUT_S, usual) if usual else UNKNOWN)
 
 
 def cut(work: LayersWork, most: int) -> list[LayersWork]:

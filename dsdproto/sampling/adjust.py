@@ -19,7 +19,7 @@ from dsdproto.wire.parameters import BIAS_ZERO, PENALTY_ZERO, Q16, Parameters
 
 UNIT_SHIFT = fixed.FRACTION_BITS - 16
 """Left shift that converts units of 1/65536 to units of 2^-24."""
-MOST = fixed.LOGIT_MAX << fixed.FRACTION_BITS
+MAX_LOGIT = fixed.LOGIT_MAX << fixed.FRACTION_BITS
 """Largest magnitude of an adjusted logit, in units of 2^-24."""
 MASKED = np.float32(-np.inf)
 Masked = Callable[[int, np.ndarray], np.ndarray | None]
@@ -189,7 +189,7 @@ class Adjuster:
             changed |= often > 0
         row = row.copy()
         # Exact as binary64, and rounded once by the assignment: to nearest, ties to even.
-        row[ids[changed]] = units[changed].clip(-MOST, MOST) / fixed.ONE
+        row[ids[changed]] = units[changed].clip(-MAX_LOGIT, MAX_LOGIT) / fixed.ONE
         return row
 
 

@@ -21,13 +21,13 @@ from dsdproto.registry import DIGEST_BYTES, MAX_PART, ErrorCode
 from dsdproto.state._receiver import ABSENT
 from dsdproto.wire.messages import Fetch, Grant, Held, Part
 
-MOST = 8
+MAX_TRANSFERS = 8
 """Maximum concurrent transfers. Each download uses two."""
 PIECE = 1 << 18
 """Maximum bytes that one transfer queues on a link at a time."""
 AHEAD = 2
 """Blocks that a transfer holds in memory while sending: the current one and the next."""
-KEPT = 16 << 20
+MAX_BUFFERED_BYTES = 16 << 20
 """Maximum bytes of blocks that a transfer buffers between computing their digests and sending them."""
 IDLE = 10.0
 """Seconds without a message from the taker after which a transfer ends."""
@@ -83,7 +83,7 @@ class Transfer:
 
         :param data: the block itself, which may be buffered to avoid a second export.
         """
-        if digest and data and sum(map(len, self._kept.values())) + len(data) <= KEPT:
+        if digest and data and sum(map(len, self._kept.values())) + len(data) <= MAX_BUFFERED_BYTES:
             self._kept[len(self.digests)] = data
         self.digests.append(digest or ABSENT)
         return Held(digests=b"".join(self.digests)) if self.announced else None
@@ -115,8 +115,10 @@ class KvSender:
 
     def fetch(self, key: Key, message: Fetch, now: float) -> None:
         """Begin a transfer. Raises PeerError when there are too many."""
-        if len(self.transfers) >= MOST:
-            raise PeerError(ErrorCode.OVERLOADED, "ST-5", f"the limit of {MOST} concurrent state transfers is reached")
+        if len(self.transfers) >= MAX_TRANSFERS:
+            raise PeerError(
+                ErrorCode.OVERLOADED, "ST-5", f"the limit of {MAX_TRANSFERS} concurrent state transfers is reached"
+            )
         names = message.names
         split = tuple([names[at : at + DIGEST_BYTES] for at in range(0, len(names), DIGEST_BYTES)])
         self.transfers[key] = Transfer(split, message.until, now)

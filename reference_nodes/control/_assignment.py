@@ -7,11 +7,11 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from dsdproto.registry import Role
-from reference_nodes.control._draft_results import WORTH as WORTH
+from reference_nodes.control._draft_results import MIN_SPEEDUP as MIN_SPEEDUP
 from reference_nodes.control._roles import assign_roles
 from reference_nodes.control.placement import Machine, ModelCapacity, Reason, plan
 from reference_nodes.control.placement._speed import MIN_FORWARD_S
-from reference_nodes.draft_models import MOST_DRAFTS as MOST_DRAFTS
+from reference_nodes.draft_models import MAX_DRAFTS as MAX_DRAFTS
 from reference_nodes.draft_models import DraftCost as DraftCost
 from reference_nodes.draft_models import speedup as speedup
 
@@ -75,8 +75,8 @@ def gains_of(costs: Costs) -> Mapping[str, float]:
 def decide(model: str, costs: Costs) -> RoleAssignment:
     """Return the models that a joining machine starts with, according to :func:`~.placement.plan`.
 
-    It drafts for a speedup of at least `WORTH`. If it should also hold a standby copy of the target, it drafts first
-    and downloads the target in the background. Startup derives its final roles with :func:`assign_roles`.
+    It drafts for a speedup of at least `MIN_SPEEDUP`. If it should also hold a standby copy of the target, it drafts
+    first and downloads the target in the background. Startup derives its final roles with :func:`assign_roles`.
     """
     forward_s = costs.here if costs.here < inf else None
     holder = Machine("cluster", (0, 1), keeps=True, seconds=max(costs.there, MIN_FORWARD_S))
@@ -100,7 +100,7 @@ def _first_assignment(model: str, costs: Costs, reason: Reason | None) -> RoleAs
         )
     gains = gains_of(costs)
     best = max(gains, key=lambda name: gains[name], default=None)
-    if best is not None and gains[best] >= WORTH:
+    if best is not None and gains[best] >= MIN_SPEEDUP:
         cost, others = costs.drafts[best], [name for name in costs.drafts if name != best]
         why = (
             f"{best} takes {_ms(cost.seconds)} per token here with {100 * cost.acceptance:.0f}% acceptance"

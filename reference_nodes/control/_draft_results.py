@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-WORTH = 1.05
+MIN_SPEEDUP = 1.05
 """Minimum speedup for a draft model to stay in use."""
 
 
@@ -46,7 +46,8 @@ class DraftResults:
     def best(self) -> Draft | None:
         """Return the draft model to use next.
 
-        This is the one with the best measured speedup, if that reaches :data:`WORTH` or all models have been used.
+        This is the one with the best measured speedup, if that reaches :data:`MIN_SPEEDUP` or all models have been
+        used.
         Otherwise it is the most promising unused one.
         """
         if not self.drafts:
@@ -54,6 +55,6 @@ class DraftResults:
         tried = [each for each in self.drafts if each.brought is not None]
         top = max(tried, key=lambda each: each.brought or 0.0, default=None)
         fresh = [each for each in self.drafts if each.brought is None]
-        if top is not None and ((top.brought or 0.0) >= WORTH or not fresh):
+        if top is not None and ((top.brought or 0.0) >= MIN_SPEEDUP or not fresh):
             return top
         return max(fresh, key=lambda each: each.expected)

@@ -4,7 +4,7 @@ The job is a generator that yields I/O requests and is resumed with their result
 the last run: ``part`` is its role assignment, ``wish`` the cluster's desired model, and ``asked`` its options.
 ``pinned`` means that the operator chose the roles, and ``keeps`` that placement never takes the model from this
 machine.
-``found`` has the speedups of the candidate draft models, and `WORTH` is the minimum that justifies using one.
+``found`` has the speedups of the candidate draft models, and `MIN_SPEEDUP` is the minimum that justifies using one.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdproto.registry import Role
 from reference_nodes._local.terminal_output import clipped
 from reference_nodes.control._assignment import AS_ASKED, FOUNDER, RoleAssignment
-from reference_nodes.control._draft_results import WORTH
+from reference_nodes.control._draft_results import MIN_SPEEDUP
 from reference_nodes.control._events import ChooseRoles, ForecastSpeed, Identify, ModelRequested, Restore, Source, Steps
 from reference_nodes.control._model_register import DEFAULT_STAMP, RECOVERED_STAMP, DesiredModel, ModelRegister
 from reference_nodes.control._roles import HOLDING, MODEL_ROLES, assign_roles
@@ -75,7 +75,7 @@ def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
     if part.model is not None and (holds or (model and not resumes)):
         yield from _record_model(state, part.model, "model" in changed, unix_time)
     best = state.saved.found and state.saved.found.best()
-    state.draft_model = part.draft_model or (best.name if best and best.expected >= WORTH else None)
+    state.draft_model = part.draft_model or (best.name if best and best.expected >= MIN_SPEEDUP else None)
     state.draft_target = part.model
     if not state.startup_error:
         state.opening = part

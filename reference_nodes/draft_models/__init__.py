@@ -15,12 +15,12 @@ from reference_nodes.draft_models._benchmark import SampleResponse, Tried, toget
 from reference_nodes.draft_models._local_files import is_here, judged, speaking, text_of
 from reference_nodes.draft_models.candidates import Candidate, candidates
 from reference_nodes.draft_models.forecast import Forward, curve, forecast
-from reference_nodes.draft_models.gains import MOST_DRAFTS, DraftCost, speedup
+from reference_nodes.draft_models.gains import MAX_DRAFTS, DraftCost, speedup
 from reference_nodes.draft_models.sizes import Size, size_of, size_of_files
 from reference_nodes.draft_models.survey import Fetch, survey, try_all, usual
 
 __all__ = [
-    "MOST_DRAFTS", "Candidate", "DraftCost", "Fetch", "Forward", "SampleResponse", "Size", "Tried", "candidates",
+    "MAX_DRAFTS", "Candidate", "DraftCost", "Fetch", "Forward", "SampleResponse", "Size", "Tried", "candidates",
     "curve", "forecast", "is_here", "judged", "size_of", "size_of_files", "speaking", "speedup", "survey",
     "text_of", "together", "try_all", "usual",
 ]  # fmt: skip

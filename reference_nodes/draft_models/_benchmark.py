@@ -14,7 +14,7 @@ from reference_nodes.runtime.offers import Say, load_drafter
 
 SECONDS = 1.5
 """Time budget in seconds for one draft model, excluding loading."""
-LEAST = 8
+MIN_TOKENS = 8
 """Minimum number of tokens to test, even if that exceeds the time budget."""
 
 
@@ -64,6 +64,6 @@ def try_draft(name: str, target: str, said: SampleResponse, compute: Compute, sa
     for number in range(1, len(said.tokens)):
         found = choices_at(drafter, (*prompt, *said.tokens[:number]), said.contract, 1)
         hits.append(bool(found) and found[0].token == said.tokens[number])
-        if len(hits) >= LEAST and time.perf_counter() - begin > SECONDS:
+        if len(hits) >= MIN_TOKENS and time.perf_counter() - begin > SECONDS:
             break
     return Tried(name, (time.perf_counter() - begin) / max(len(hits), 1), tuple(hits))

@@ -38,7 +38,7 @@ REPEATS = 0.1
 """Effective acceptance rate of ``ngram``. The measured rate is 0.2, but its hits come in long runs or not at all."""
 BYTES_PER_SECOND, SLOW = 2e10, 5e9
 """Weight read bandwidth in bytes per second: of the built-in engine and llama.cpp, and of PyTorch in float32."""
-LEAST_SECONDS = 0.0005
+MIN_SECONDS = 0.0005
 """Fixed seconds per token, whatever the model's size."""
 ROWS = {
     HALF: (1.0, 1.0, 1.0, 1.07, 1.14, 1.3, 1.48, 1.65, 1.82),
@@ -91,5 +91,5 @@ def estimate(
 def _seconds(size: Size | None) -> float:
     """Estimate the seconds per token on one thread."""
     if size is None:
-        return LEAST_SECONDS
-    return LEAST_SECONDS + size.read / (SLOW if size.bits == WHOLE else BYTES_PER_SECOND)
+        return MIN_SECONDS
+    return MIN_SECONDS + size.read / (SLOW if size.bits == WHOLE else BYTES_PER_SECOND)

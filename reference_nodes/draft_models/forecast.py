@@ -24,10 +24,10 @@ from dsdpmodels.files._gguf.conversion_cache import mark_of
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
 from reference_nodes.draft_models._local_files import judged
-from reference_nodes.draft_models.gains import MOST_DRAFTS
+from reference_nodes.draft_models.gains import MAX_DRAFTS
 from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, Size
 
-ROWS = (2, 4, MOST_DRAFTS)
+ROWS = (2, 4, MAX_DRAFTS)
 """Numbers of extra rows that are measured. Others are interpolated."""
 LOOKS = 5
 """Number of timed passes per measurement, after one warm-up pass."""
@@ -59,7 +59,7 @@ def forecast(target: ModelFiles, size: Size | None, compute: Compute) -> Forward
     on_gpu = choice.on_gpu or float(compute.device not in PROCESSOR)  # try an explicit device, to report its error
     engine = OWN if choice.engine == LLAMA_CPP and not on_gpu else choice.engine  # the built-in engine needs no probe
     four = size.bits < (FOUR_BITS + HALF) / 2 and engine != TORCH  # whether the dummy model gets 4-bit weights
-    seconds = np.zeros(MOST_DRAFTS + 1)
+    seconds = np.zeros(MAX_DRAFTS + 1)
     with tempfile.TemporaryDirectory(prefix="dsdp-", ignore_cleanup_errors=True) as folder:
         each = max(size.active - size.head, size.layers) // size.layers
         computed = write_dummy(Path(folder), size.hidden, each, size.layers) * (FOUR_BITS if four else HALF) / 8
@@ -95,9 +95,9 @@ def _measure(backend: TargetBackend) -> Forward:
 
 
 def curve(some: Mapping[int, float]) -> tuple[float, ...]:
-    """Interpolate sampled pass times to all of 0 to :data:`MOST_DRAFTS` extra rows. The result never decreases."""
+    """Interpolate sampled pass times to all of 0 to :data:`MAX_DRAFTS` extra rows. The result never decreases."""
     known = sorted(some)
-    values = np.interp(range(MOST_DRAFTS + 1), known, [some[count] for count in known])
+    values = np.interp(range(MAX_DRAFTS + 1), known, [some[count] for count in known])
     return tuple(float(value) for value in np.maximum.accumulate(values))
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from dsdproto._scheduler.speedup import plan_concurrent, plan_sequential
 
-MOST_DRAFTS = 8
+MAX_DRAFTS = 8
 """Default maximum number of draft tokens that a leader requests at once."""
 
 ALTERNATIVES = 1.5
@@ -32,9 +32,9 @@ def speedup(cost: DraftCost, target: float, row: float | Sequence[float], *, sha
         extra rows.
     :param shared: the two models take turns on the same cores.
     """
-    counts = range(MOST_DRAFTS + 1)
+    counts = range(MAX_DRAFTS + 1)
     rounds = [1 + count * row if isinstance(row, int | float) else row[min(count, len(row) - 1)] for count in counts]
     step = ALTERNATIVES * cost.seconds / target
     if shared:
-        return plan_sequential(rounds, [cost.acceptance] * MOST_DRAFTS, step).speedup
+        return plan_sequential(rounds, [cost.acceptance] * MAX_DRAFTS, step).speedup
     return plan_concurrent(rounds, cost.acceptance, step).speedup

@@ -15,7 +15,7 @@ from reference_nodes.draft_models._benchmark import SampleResponse, Tried, share
 from reference_nodes.draft_models.candidates import REPEATS, Candidate, as_drafter, candidates, fetch_tokenizers
 from reference_nodes.runtime.offers import Say
 
-MOST = 3
+MAX_SHORTLIST = 3
 """Maximum number of local models with weights to shortlist. Each takes a few seconds to load."""
 FETCHING = 1.15
 """Factor by which a model's estimated speedup must exceed the best local model's to justify downloading it."""
@@ -93,7 +93,7 @@ def shortlist(found: Sequence[Candidate]) -> list[str]:
     here = [candidate for candidate in found if candidate.fetched]
     heavy = sorted((each for each in here if each.size is not None), key=lambda each: -each.expected)
     light = [each for each in here if each.size is None]
-    return [each.name for each in (*heavy[:MOST], *(light[:1] if light[0].name in REPEATS else light))]
+    return [each.name for each in (*heavy[:MAX_SHORTLIST], *(light[:1] if light[0].name in REPEATS else light))]
 
 
 def worth_fetching(found: Sequence[Candidate]) -> list[Candidate]:

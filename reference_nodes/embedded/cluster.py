@@ -30,7 +30,7 @@ from reference_nodes.text.request import DRAFTERS, FOLLOWERS, Request, Tool
 from reference_nodes.trust import load_identity
 
 LEADER_SECONDS = 10.0
-MOST_DRAFTERS = (1 << 16) - 1
+MAX_DRAFTERS = (1 << 16) - 1
 
 Message = Mapping[str, Any]
 """A chat message, with ``role`` (system, user or assistant), ``content`` and optionally ``images``."""
@@ -137,7 +137,7 @@ class Cluster:
         stops = (stop,) if isinstance(stop, str) else tuple(stop)
         if not all(stops):
             raise UsageError("a stop string is empty")
-        for name, count, most in (("drafters", drafters, MOST_DRAFTERS), ("followers", followers, MAX_FOLLOWERS)):
+        for name, count, most in (("drafters", drafters, MAX_DRAFTERS), ("followers", followers, MAX_FOLLOWERS)):
             if type(count) is not int or not 0 <= count <= most:
                 raise UsageError(f"{name} = {count!r}: must be a whole number in 0..{most}")
         if reasoning_budget is not None and (type(reasoning_budget) is not int or reasoning_budget < 0):

@@ -12,7 +12,7 @@ from reference_nodes.text.errors import RequestError
 
 INVALID, SERVER = "invalid_request_error", "server_error"
 
-LONGEST = 1000
+MAX_MESSAGE_LENGTH = 1000
 """Maximum characters in an error message."""
 
 _STATUS: dict[int, tuple[int, str]] = {
@@ -69,7 +69,7 @@ class ApiError(DsdpError):
 
 def _printable(text: str) -> str:
     """Truncate text and escape lone surrogates, since it may quote the request."""
-    short = text if len(text) <= LONGEST else f"{text[:LONGEST]} ..."
+    short = text if len(text) <= MAX_MESSAGE_LENGTH else f"{text[:MAX_MESSAGE_LENGTH]} ..."
     return short.encode("utf-8", "backslashreplace").decode()
 
 

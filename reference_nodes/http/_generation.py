@@ -62,7 +62,7 @@ HUGE_BYTES, HUGE_OBJECTS, HUGE_AT_ONCE = 1 << 20, 1 << 14, 2
 BASE64_BYTES = f"{ascii_letters}{digits}+/".encode()
 IGNORED = b"dsdp-ignored"
 """Response header that lists the ignored request fields."""
-MOST_NAMED = 1000
+MAX_NAMED = 1000
 """Maximum characters in that header, because proxies limit header size."""
 TRUNCATED = b"dsdp-truncated"
 """Response header with the number of old messages that were dropped to fit the context."""
@@ -198,8 +198,8 @@ async def _read(api: Api, body: bytes) -> Request:
 
 def _listed(names: Iterable[str]) -> bytes:
     """Return the value of the :data:`IGNORED` header, truncated between two names."""
-    text = ", ".join(quote(name[:64], safe="", errors="replace") or '""' for name in islice(names, MOST_NAMED))
-    return (text if len(text) <= MOST_NAMED else f"{text[: MOST_NAMED - 3].rpartition(', ')[0]}, ...").encode()
+    text = ", ".join(quote(name[:64], safe="", errors="replace") or '""' for name in islice(names, MAX_NAMED))
+    return (text if len(text) <= MAX_NAMED else f"{text[: MAX_NAMED - 3].rpartition(', ')[0]}, ...").encode()
 
 
 async def write_chat(answer: ResponseStream, request: Request, sender: Sender) -> None:

@@ -17,7 +17,7 @@ from reference_nodes.http._asgi import EVENTS, Sender
 from reference_nodes.http._openai_responses import DONE, event
 from reference_nodes.text.request import Request
 
-MOST = 8
+MAX_CHOICES = 8
 """Maximum value of ``n``."""
 DATA = b"data: {"
 """Prefix of a server-sent event that carries a JSON object."""

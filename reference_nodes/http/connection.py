@@ -17,7 +17,7 @@ from reference_nodes.http._errors import ApiError
 
 log = logging.getLogger("dsdp.http")
 
-MOST_AHEAD = 1 << 16
+MAX_AHEAD = 1 << 16
 """Maximum bytes of pipelined requests to read ahead while handling one."""
 LINGER_SECONDS = 2.0
 """Seconds to drain unwanted input before closing, so that the client can read the error response."""
@@ -113,10 +113,10 @@ class Connection:
                 data = b"" if self._whole else bytes(event.data)
                 return {"type": "http.request", "body": data, "more_body": not self._whole}
         ahead = len(self._http.trailing_data[0])  # What was read ahead during earlier requests counts too.
-        while not self._over and ahead <= MOST_AHEAD and (data := await self._read()):
+        while not self._over and ahead <= MAX_AHEAD and (data := await self._read()):
             self._http.receive_data(data)
             ahead += len(data)
-        if not self._over and ahead > MOST_AHEAD:
+        if not self._over and ahead > MAX_AHEAD:
             await trio.sleep_forever()
         self._over = True
         return {"type": "http.disconnect"}

@@ -10,7 +10,7 @@ from typing import Any
 
 from dsdproto.sampling.parameters import ParameterError, SamplingParameters
 from reference_nodes.http._errors import ApiError, invalid
-from reference_nodes.http._multiple_choices import MOST
+from reference_nodes.http._multiple_choices import MAX_CHOICES
 from reference_nodes.http._reasoning import BUDGETS, read_reasoning
 from reference_nodes.http._retention import with_retention
 from reference_nodes.http._tracking import unwrap
@@ -26,7 +26,7 @@ from reference_nodes.text.request import Infill, Message, Request
 
 MAX_STOPS, MAX_STOP_CHARACTERS = 16, 256
 MAX_SALT_CHARACTERS = 256
-MOST_TOKENS = (1 << 32) - 1
+MAX_TOKENS = (1 << 32) - 1
 """The largest ``max_tokens`` that a session contract can carry."""
 NO_BOUND = -1
 """The value that many clients use for "no limit"."""
@@ -42,7 +42,7 @@ KNOWN = (
     "chat_template_kwargs", "stop_token_ids", "ignore_eos", "n", "best_of", *SHAPES, *PENALTIES, *SAME_ANYWAY,
 )  # fmt: skip
 """Fields for which a likely misspelling is rejected rather than ignored."""
-MOST_UNKNOWN = 32
+MAX_UNKNOWN = 32
 """Maximum number of unknown fields in a request."""
 INLINE, APART = ("none", "raw"), ("auto", "deepseek", "parsed")
 """Values of ``reasoning_format`` in llama.cpp and Groq: reasoning inline in the text, or in its own field."""
@@ -140,8 +140,8 @@ def _check_foreign(fields: Fields) -> None:
         if fields.has(name):
             raise invalid(name, "is not supported; omit it.", "unsupported_parameter")
     unknown = {name: value for name, value in fields.left.items() if name not in HINTS}
-    if len(unknown) > MOST_UNKNOWN:
-        text = f"The request has {len(unknown)} unknown fields; at most {MOST_UNKNOWN} are ignored."
+    if len(unknown) > MAX_UNKNOWN:
+        text = f"The request has {len(unknown)} unknown fields; at most {MAX_UNKNOWN} are ignored."
         raise ApiError(400, text, code="unsupported_parameter")
     for name, value in unknown.items():
         if name in KNOWN:
@@ -203,8 +203,8 @@ def _max_tokens(fields: Fields, longest: int | None, usual: int | None) -> int |
     name = "max_tokens" if longest is None else "max_completion_tokens"
     if value == NO_BOUND:
         return None
-    if value is not None and not 1 <= value <= MOST_TOKENS:
-        raise invalid(name, f"must be 1 to {MOST_TOKENS}.")
+    if value is not None and not 1 <= value <= MAX_TOKENS:
+        raise invalid(name, f"must be 1 to {MAX_TOKENS}.")
     return usual if value is None else value
 
 
@@ -228,8 +228,8 @@ def _count(fields: Fields) -> int:
     """Return ``n``, the number of choices. ``best_of`` must equal it, since no choice is discarded."""
     count = fields.take("n", int)
     count = 1 if count is None else count
-    if not 1 <= count <= MOST:
-        raise invalid("n", f"must be 1 to {MOST}.")
+    if not 1 <= count <= MAX_CHOICES:
+        raise invalid("n", f"must be 1 to {MAX_CHOICES}.")
     if fields.take("best_of", int) not in (None, count):
         raise invalid("best_of", "must equal `n`: all choices are returned.", "unsupported_value")
     return count

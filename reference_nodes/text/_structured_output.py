@@ -29,7 +29,7 @@ ESCAPES, CONTROL = r"nrbtf\"", re.compile(r"\\u00[01]|\x7f")
 SPACING = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 STRICT = "x-strict"
 """Top-level schema keyword. ``false`` acts like ``strict: false``, for APIs that have no such field."""
-MOST_BYTES, DEEPEST = 4 * MAX_GRAMMAR, 100
+MAX_BYTES, MAX_DEPTH = 4 * MAX_GRAMMAR, 100
 """Maximum size in bytes and nesting depth of a schema, including its annotations."""
 NOTES = frozenset((
     "title", "description", "examples", "default", "$comment", "deprecated", "readOnly", "writeOnly", "x-guidance",
@@ -97,14 +97,14 @@ def schema_text(
 
 def _measured(schema: Mapping[str, Any], param: str) -> dict[str, Any]:
     """Check a schema's size and depth, and return a copy with normalized references. Raises :class:`RequestError`."""
-    if deeper_than(schema, DEEPEST):
-        raise _rejected(param, f"the schema is nested more than {DEEPEST} levels deep; put parts of it into `$defs`")
+    if deeper_than(schema, MAX_DEPTH):
+        raise _rejected(param, f"the schema is nested more than {MAX_DEPTH} levels deep; put parts of it into `$defs`")
     try:
         size = len(json.dumps(schema, ensure_ascii=False).encode())
     except UnicodeEncodeError as error:
         raise _rejected(param, f"the schema contains a lone surrogate, {error.object[error.start]!a}") from error
-    if size > MOST_BYTES or (found := gathered(schema, MOST_BYTES)) is None:
-        raise _rejected(param, f"the schema has more than {MOST_BYTES} bytes")
+    if size > MAX_BYTES or (found := gathered(schema, MAX_BYTES)) is None:
+        raise _rejected(param, f"the schema has more than {MAX_BYTES} bytes")
     return found
 
 

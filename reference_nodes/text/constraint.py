@@ -97,7 +97,7 @@ def _engine(target: Target, param: str) -> str:
 
 SHARED = ("$defs", "definitions", "x-guidance")
 """Top-level schema keywords that its subschemas also need."""
-MOST_TRIED, SEARCH_SECONDS = 60, 0.5
+MAX_TRIED, SEARCH_SECONDS = 60, 0.5
 """Limits on the search for an invalid subschema. Most checks take a millisecond, but any may use its whole budget."""
 _check = lru_cache(maxsize=64)(check_grammar)
 """Caches successful checks."""
@@ -142,7 +142,7 @@ def _locate_error(shape: OutputGrammar, fault: str) -> str:
     if not isinstance(whole, dict) or reason_of(whole):
         return ""
     shared = {keyword: whole[keyword] for keyword in SHARED if keyword in whole}
-    for place, schema in _until_deadline(islice(schemas_in(whole), MOST_TRIED)):
+    for place, schema in _until_deadline(islice(schemas_in(whole), MAX_TRIED)):
         try:
             check_grammar(shape.kind, json.dumps({**shared, **schema}).encode())
         except GrammarError as error:

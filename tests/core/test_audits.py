@@ -12,7 +12,7 @@ import pytest
 
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
-from dsdproto.roles.leader._audit_queue import MOST_TOKENS
+from dsdproto.roles.leader._audit_queue import MAX_TOKENS
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.messages import Assign, Followed, Verdict
 from tests.cluster import contract
@@ -261,7 +261,7 @@ def test_what_waits_is_bounded_and_those_that_go_cannot_be_foreseen() -> None:
     rng = random.Random(1)
     for _ in range(300):
         book.add(replace(part, draw=rng.random()))
-    assert sum(each.end for each in book.waiting) <= MOST_TOKENS
+    assert sum(each.end for each in book.waiting) <= MAX_TOKENS
     assert len(book.waiting) + book.left_out == 301
     assert [each.draw for each in book.waiting] == sorted(each.draw for each in book.waiting)
 

@@ -11,7 +11,7 @@ from dsdproto.effects import LOCAL_FAR, LinkDown, LinkUp, Received, Refuse, Send
 from dsdproto.policy import shared_prefixes
 from dsdproto.policy._response_history import MAX_OWNERS, ResponseHistory
 from dsdproto.policy.admission import IDLE_AFTER
-from dsdproto.policy.shared_prefixes import KEPT, SharedPrefixes
+from dsdproto.policy.shared_prefixes import RETENTION_S, SharedPrefixes
 from dsdproto.registry import STATE_BLOCK, DetachReason, ErrorCode, Feature, Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.verifier import Verifier, VerifierConfig, cache
@@ -148,19 +148,19 @@ def test_a_leader_evicts_its_own_cached_prefixes(length, positions):
     kept = cache.PrefixCache()
     for channel in range(8):
         kept.keep((OTHER, channel), b"d", (1,) * 1000, 0.0, leader=b"other")
-    for channel in range(2 * cache.MOST):
+    for channel in range(2 * cache.MAX_PREFIXES):
         kept.keep((HOG, channel), b"e", (2,) * length, 1.0, leader=b"hog")
         assert all(link == HOG for link, _ in kept.shrink(positions, 1.0))
-    assert len(kept.kept) == (cache.MOST if positions is None else 8 + 4)
+    assert len(kept.kept) == (cache.MAX_PREFIXES if positions is None else 8 + 4)
 
 
 def test_a_client_evicts_its_own_blocks_from_the_prefix_index(monkeypatch):
-    monkeypatch.setattr(shared_prefixes, "MOST", 8)
+    monkeypatch.setattr(shared_prefixes, "MAX_BLOCKS", 8)
     index, text = SharedPrefixes(), (1,) * (4 * STATE_BLOCK)
     index.note(b"node", b"quiet", text, 0.0, b"other")
     for salt in range(10):
         index.note(b"node", bytes([salt]), text, 1.0, b"hog")
     assert index.held(b"quiet", text, 2.0) == index.held(bytes([9]), text, 2.0) == {b"node": len(text)}
-    index.note(b"node", b"late", text, KEPT, b"hog")
-    assert index.held(bytes([9]), text, KEPT) and list(index._shares) == [b"hog"], "expired blocks go first"
+    index.note(b"node", b"late", text, RETENTION_S, b"hog")
+    assert index.held(bytes([9]), text, RETENTION_S) and list(index._shares) == [b"hog"], "expired blocks go first"
     assert len(index._seen) == len(index._clients) == 8

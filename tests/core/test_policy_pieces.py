@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsdproto.policy._prefill_chunking import LEAST, MOST_ALONE, MOST_SECONDS, ChunkSizer
+from dsdproto.policy._prefill_chunking import MAX_ALONE, MAX_SECONDS, MIN_CHUNK, ChunkSizer
 from dsdproto.policy.batching import PREFILL_CHUNK
 
 
@@ -22,7 +22,7 @@ def read(pieces: ChunkSizer, positions: int, forward: float, row: float, others:
 
 
 @pytest.mark.parametrize(
-    ("forward", "row", "size"), [(0.012, 0.0015, PREFILL_CHUNK), (0.02, 0.025, LEAST), (0.7, 0.1, LEAST)]
+    ("forward", "row", "size"), [(0.012, 0.0015, PREFILL_CHUNK), (0.02, 0.025, MIN_CHUNK), (0.7, 0.1, MIN_CHUNK)]
 )
 def test_the_size_follows_the_model(forward: float, row: float, size: int) -> None:
     pieces = ChunkSizer()
@@ -30,18 +30,20 @@ def test_the_size_follows_the_model(forward: float, row: float, size: int) -> No
     assert pieces.size == size == pieces.most(others=True)
 
 
-@pytest.mark.parametrize(("forward", "row", "least"), [(0.14, 0.027, PREFILL_CHUNK), (0.4, 0.06, 32), (4, 0.5, LEAST)])
+@pytest.mark.parametrize(
+    ("forward", "row", "least"), [(0.14, 0.027, PREFILL_CHUNK), (0.4, 0.06, 32), (4, 0.5, MIN_CHUNK)]
+)
 def test_alone_a_verifier_reads_large_pieces(forward: float, row: float, least: int) -> None:
     pieces = ChunkSizer()
     _, *later = read(pieces, 2000, forward, row, others=False)
-    assert pieces.most(others=False) >= least and pieces.most(others=True) == LEAST
-    assert max(later) <= 1.1 * max(MOST_ALONE, forward + LEAST * row)
+    assert pieces.most(others=False) >= least and pieces.most(others=True) == MIN_CHUNK
+    assert max(later) <= 1.1 * max(MAX_ALONE, forward + MIN_CHUNK * row)
 
 
 @given(st.floats(0.0, 0.1), st.floats(1e-4, 0.05), st.integers(200, 3000))
 def test_no_piece_takes_longer_than_it_may(forward: float, row: float, positions: int) -> None:
     took = read(ChunkSizer(), positions, forward, row)
-    assert max(took) <= 1.001 * max(MOST_SECONDS, forward + LEAST * row)
+    assert max(took) <= 1.001 * max(MAX_SECONDS, forward + MIN_CHUNK * row)
 
 
 def test_the_end_of_a_prefix_and_one_slow_moment_change_little() -> None:
@@ -50,7 +52,7 @@ def test_the_end_of_a_prefix_and_one_slow_moment_change_little() -> None:
     pieces.observe(3, 0.011)
     assert pieces.size == PREFILL_CHUNK
     pieces.observe(PREFILL_CHUNK, 5.0)
-    assert pieces.size == LEAST
+    assert pieces.size == MIN_CHUNK
     read(pieces, 200, 0.01, 0.001)
     assert pieces.size == PREFILL_CHUNK
     pieces.observe(0, 0.0)

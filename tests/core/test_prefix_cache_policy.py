@@ -6,7 +6,7 @@ import pytest
 
 from dsdproto.registry import Role
 from dsdproto.roles.verifier._prefix_reuse import PrefixReuse
-from dsdproto.roles.verifier.cache import KEPT_SECONDS
+from dsdproto.roles.verifier.cache import RETENTION_S
 from dsdproto.roles.work import CacheLayout
 from tests.cluster import Cluster, contract
 
@@ -51,7 +51,7 @@ def test_an_idle_verifier_releases_every_prefix_after_ten_minutes():
     for prompt in (A, B):
         cluster.finish(cluster.open(contract(prompt, max_tokens=5)))
     assert len(cache.kept) == 2
-    deadline = cluster.world.now + KEPT_SECONDS + 1
+    deadline = cluster.world.now + RETENTION_S + 1
     cluster.finish(until=lambda: not cache.kept or cluster.world.now > deadline)
     assert not cache.kept
 

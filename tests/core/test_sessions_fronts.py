@@ -13,7 +13,7 @@ from dsdplab.simulator.world import ALL_FEATURES
 from dsdpmodels.tm1 import Tm1Target
 from dsdproto.effects import Compute, Computed, LinkUp, Reach, Received, Send
 from dsdproto.policy import shared_prefixes
-from dsdproto.policy.shared_prefixes import KEPT, SharedPrefixes
+from dsdproto.policy.shared_prefixes import RETENTION_S, SharedPrefixes
 from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import STATE_BLOCK, Role
 from dsdproto.roles.verifier import Verifier, VerifierConfig
@@ -152,9 +152,9 @@ def test_what_nobody_uses_is_forgotten_and_the_rest_is_bounded(monkeypatch: pyte
     known = SharedPrefixes()
     known.note(b"n", b"d", SYSTEM, 0.0)
     known.note(b"m", b"d", SYSTEM[:640], 300.0)
-    assert known.held(b"d", SYSTEM, KEPT - 1) == {b"n": len(SYSTEM), b"m": 640}
-    assert known.held(b"d", SYSTEM, KEPT + 1) == {b"m": 640}
-    monkeypatch.setattr(shared_prefixes, "MOST", 15)
+    assert known.held(b"d", SYSTEM, RETENTION_S - 1) == {b"n": len(SYSTEM), b"m": 640}
+    assert known.held(b"d", SYSTEM, RETENTION_S + 1) == {b"m": 640}
+    monkeypatch.setattr(shared_prefixes, "MAX_BLOCKS", 15)
     known.note(b"n", b"e", SYSTEM[:640], 301.0)
     assert known.held(b"e", SYSTEM, 302.0) == {b"n": 640}
     assert known.held(b"d", SYSTEM, 302.0) == {b"n": 320, b"m": 320}, "the end of a text is forgotten first"
@@ -174,7 +174,7 @@ def test_a_session_that_runs_for_long_is_not_forgotten() -> None:
     first = here.open(contract(question(1), max_tokens=4000), leader="leader")
     here.finish(until=lambda: len(here.streams[first]) > 3)
     (session,) = here.leader.sessions.values()
-    session.noted -= KEPT
+    session.noted -= RETENTION_S
     here.leader.shared_prefixes = SharedPrefixes()
     second = here.open(contract(question(2), max_tokens=10), leader="leader")
     here.finish(second)

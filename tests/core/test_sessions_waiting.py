@@ -17,7 +17,7 @@ from dsdproto.roles.client import Failed, SessionItem, Waiting
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.leader.shared_prefixes import domain_of
 from dsdproto.roles.verifier import Verifier
-from dsdproto.roles.verifier.cache import KEPT_SECONDS, PrefixCache, common
+from dsdproto.roles.verifier.cache import RETENTION_S, PrefixCache, common
 from dsdproto.wire.messages import Assign, Verify
 from reference_nodes.runtime.executors import VerifyExecutor
 from tests.cluster import TARGET, Cluster, contract
@@ -367,4 +367,4 @@ def test_room_is_for_those_who_run() -> None:
     assert cache.shrink(250, 3.0) == [(1, 0)]
     assert cache.take(b"e", tuple(range(100))) is None and cache.take(b"d", tuple(range(1, 100))) is None
     assert cache.take(b"d", tuple(range(90))) == ((1, 1), 90)
-    assert cache.shrink(None, 2.0 + KEPT_SECONDS) == [(1, 2)]
+    assert cache.shrink(None, 2.0 + RETENTION_S) == [(1, 2)]

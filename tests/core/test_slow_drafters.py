@@ -197,7 +197,7 @@ def test_a_guest_is_nothing_but_a_drafter_whatever_it_says() -> None:
 
 
 def test_totals_keep_members_and_the_last_guests(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(totals, "MOST_GUESTS", 2)
+    monkeypatch.setattr(totals, "MAX_GUESTS", 2)
     home = Home(LARGE, NATIVE)
     for name in "abc":
         home.join(name, TAB).ask(8, name)

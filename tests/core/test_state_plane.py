@@ -140,7 +140,7 @@ def test_right_blocks_or_none(data: st.DataObject) -> None:
     with pytest.MonkeyPatch.context() as patch:  # so that there are several portions, and grants
         patch.setattr(_receiver, "PORTION", data.draw(st.sampled_from([1, 300_000, 1 << 24])))
         patch.setattr(_receiver, "WINDOW", data.draw(st.sampled_from([2, 40_000, 1 << 22])) if size == 100 else 1 << 22)
-        patch.setattr(_sender, "KEPT", data.draw(st.sampled_from([0, 200_000, 1 << 24])))
+        patch.setattr(_sender, "MAX_BUFFERED_BYTES", data.draw(st.sampled_from([0, 200_000, 1 << 24])))
         pair = Pair(blocks, size, held)
         pair.keeps = True
         error = pair.run(gone, damage, cut)
@@ -217,7 +217,7 @@ def test_a_digest_for_each_name() -> None:
 def test_a_holder_bounds_transfers_and_never_takes_a_grant_back() -> None:
     side = KvSender()
     fetch = Fetch(names=bytes(DIGEST_BYTES), until=10)
-    for channel in range(_sender.MOST):
+    for channel in range(_sender.MAX_TRANSFERS):
         side.fetch((1, channel), fetch, 0.0)
     with pytest.raises(PeerError) as caught:
         side.fetch((2, 1), fetch, 0.0)

@@ -9,7 +9,7 @@ from dsdproto.effects import Compute, Computed, LinkUp, Received, Send, SetTimer
 from dsdproto.prefix import short_digest
 from dsdproto.registry import Role
 from dsdproto.roles.verifier import Verifier, VerifierConfig
-from dsdproto.roles.verifier.cache import KEPT_SECONDS
+from dsdproto.roles.verifier.cache import RETENTION_S
 from dsdproto.roles.work import VerifyDone, VerifyWork, Walked
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Assign, Assigned, Release, Verify
@@ -109,7 +109,7 @@ def test_nothing_is_held_that_nobody_knows_of(steps: list[tuple[str, int]], posi
     # Adopted state stays under its old key until the next job.
     known = {left.key for left in bench.verifier.memory.cache.kept} | {old for old, _ in bench.verifier.memory.adopt}
     assert set(bench.held) <= known
-    bench.now += KEPT_SECONDS + 1
+    bench.now += RETENTION_S + 1
     bench.give(Received(1, channel + 1, Release()))
     while bench.job is not None:
         bench.compute()

@@ -19,7 +19,7 @@ from reference_nodes.http._asgi import MAX_BODY, read_body, while_connected
 from reference_nodes.http._body_budget import BUDGET_BYTES, SCOPE_KEY, SMALL_BODY, Reservation
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.chat import _parser_process
-from reference_nodes.http.connection import MOST_AHEAD, Connection
+from reference_nodes.http.connection import MAX_AHEAD, Connection
 from reference_nodes.text._callers import OWNER, Caller, FairThreads, current_caller
 from tests.http.test_guests import house
 from tests.live import Town, in_trio
@@ -145,7 +145,7 @@ async def test_pipelined_requests_do_not_pile_up():
     (client, stream), buffered = memory_stream_pair(), []
     await client.send_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n" * 50_000)
     await (connection := Connection(app, stream, 60)).run()
-    assert MOST_AHEAD < max(buffered) <= 2 * MOST_AHEAD
+    assert MAX_AHEAD < max(buffered) <= 2 * MAX_AHEAD
 
 
 @in_trio

@@ -14,7 +14,7 @@ import trio.testing
 
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.chat._response_buffer import ResponseBuffer
-from reference_nodes.http.chat._response_store import MOST, UNREAD_SECONDS, ResponseStore
+from reference_nodes.http.chat._response_store import MAX_RESPONSES, UNREAD_SECONDS, ResponseStore
 from tests.live import in_trio
 
 
@@ -68,7 +68,7 @@ async def test_there_are_not_more_than_so_many() -> None:
         kept = ResponseStore(Node(nursery))  # type: ignore[arg-type]
         first = await begin(kept)
         await trio.sleep(1)
-        others = [await begin(kept) for _ in range(MOST)]
+        others = [await begin(kept) for _ in range(MAX_RESPONSES)]
         await trio.testing.wait_all_tasks_blocked()
         with pytest.raises(ApiError):
             kept.find(first.name)
@@ -79,12 +79,12 @@ async def test_there_are_not_more_than_so_many() -> None:
 @at_once
 async def test_many_at_the_same_moment_each_make_room() -> None:
     async with trio.open_nursery() as nursery:
-        kept, asked = ResponseStore(Node(nursery)), [ResponseBuffer() for _ in range(3 * MOST)]  # type: ignore[arg-type]
+        kept, asked = ResponseStore(Node(nursery)), [ResponseBuffer() for _ in range(3 * MAX_RESPONSES)]  # type: ignore[arg-type]
         with asked[0].seat():
             for heard in asked:
                 kept.begin(heard, trio.sleep_forever)
         await trio.testing.wait_all_tasks_blocked()
-        assert sum(not heard.over for heard in asked) == MOST and not asked[0].over
+        assert sum(not heard.over for heard in asked) == MAX_RESPONSES and not asked[0].over
         nursery.cancel_scope.cancel()
 
 

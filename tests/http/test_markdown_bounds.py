@@ -70,7 +70,7 @@ def test_steps_and_bytes_grow_with_the_text(name: str) -> None:
     written: list[bytes] = []
     few, many = (calls(lambda text=text: written.append(as_json(text))) for text in (small, large))
     assert many <= 15 * few + 10 * len(large)
-    assert len(written[1]) <= _incremental_markdown.LEAST_BYTES + _incremental_markdown.CHARACTER_BYTES * len(large)
+    assert len(written[1]) <= _incremental_markdown.MIN_BYTES + _incremental_markdown.CHARACTER_BYTES * len(large)
 
 
 def test_much_at_once_is_not_read_anew_at_each_cut() -> None:
@@ -184,13 +184,13 @@ def answer(link: HTTPConnection) -> tuple[int, str]:
 
 
 def test_texts_beyond_the_bounds_are_plain(side: HttpSide) -> None:
-    long = "*a* " * (_incremental_markdown.MOST // 4 + 1)
+    long = "*a* " * (_incremental_markdown.MAX_CHARACTERS // 4 + 1)
     texts = [HARD["stars around a word"](6000), long, "*b*", *[long] * 3, "*c*"]
     status, said = answer(send(side, "/dsdp/markdown", {"texts": texts}))
     plain = [units == [[0, None, ["p", [0, text.strip()]]]] for text, units in zip(texts, json.loads(said)["texts"])]
     assert status == 200 and plain == [True, True, False, True, True, True, True]
-    status, said = answer(send(side, "/dsdp/markdown", {"texts": [""] * (api.MOST_TEXTS + 1)}))
-    assert status == 400 and f"at most {api.MOST_TEXTS}" in said
+    status, said = answer(send(side, "/dsdp/markdown", {"texts": [""] * (api.MAX_TEXTS + 1)}))
+    assert status == 400 and f"at most {api.MAX_TEXTS}" in said
 
 
 def test_an_answer_comes_while_stored_texts_wait(side: HttpSide, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ import trio.testing
 
 from dsdpmodels.grammar._workers import WorkerMatcher
 from reference_nodes.http import HttpSide, app
-from reference_nodes.http._generation import MOST_NAMED
+from reference_nodes.http._generation import MAX_NAMED
 from reference_nodes.http.messages import Messages
 from reference_nodes.http.requests import read_chat
 from reference_nodes.text._prompt import fitted, length_of
@@ -141,7 +141,7 @@ def test_the_header_of_what_was_ignored_is_cut_between_names(client: httpx.Clien
         answer = client.post("/v1/responses", json={**asked, "input": [*[{"type": kind}] * 200, HELLO]})
         empty, first, *named, last = answer.headers["dsdp-ignored"].split(", ")
         assert (empty, first, last) == ('""', "include%3Amessage.output_text.logprobs", "...")
-        assert all(name.endswith(kind) for name in named) and len(answer.headers["dsdp-ignored"]) <= MOST_NAMED
+        assert all(name.endswith(kind) for name in named) and len(answer.headers["dsdp-ignored"]) <= MAX_NAMED
 
 
 # ---------------------------------------------------------------- accepted, as by the original servers

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[2]
 GUIDE = ROOT / "dsdplab" / "simulator" / "README.md"
 REFERENCE = GUIDE.with_name("planning-reference.md")
 TEXT = GUIDE.read_text(encoding="utf-8") + REFERENCE.read_text(encoding="utf-8")
-MOST_WORDS = 2200
+MAX_WORDS = 2200
 """Of the guide's fifteen minutes, eleven are for reading, at 200 words a minute. Its commands take the others."""
 
 
@@ -73,7 +73,7 @@ def test_policy_of_the_guide_runs(tmp_path: Path, capsys: pytest.CaptureFixture[
 
 def test_the_guide_stays_short() -> None:
     words = [word for word in GUIDE.read_text(encoding="utf-8").split() if re.search(r"\w", word)]
-    assert len(words) <= MOST_WORDS, f"move what is for looking up to {REFERENCE.name}"
+    assert len(words) <= MAX_WORDS, f"move what is for looking up to {REFERENCE.name}"
 
 
 # ---------------------------------------------------------------- keys

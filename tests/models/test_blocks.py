@@ -92,7 +92,7 @@ def test_four_bits_are_what_q4_1_makes_and_are_kept(tiny: Tinies, tmp_path: Path
         if weight.ndim > 1 and not any(word in name for word in ("embed", "gate.", "conv", "proj_a", "proj_b")):
             weight.data.numpy()[:] = dequantize(quantize(weight.data.numpy(), Q.Q4_1), Q.Q4_1)
     found = logits_of(target_of(files))
-    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
     assert off(found, rounded.logits) < 0.2 and np.array_equal(logits_of(target_of(files)), found)
     assert any((home() / "models").glob("packed-*-q4"))
 
@@ -100,7 +100,7 @@ def test_four_bits_are_what_q4_1_makes_and_are_kept(tiny: Tinies, tmp_path: Path
 def test_fitted_scales_are_nearer_and_are_kept(tiny: Tinies, monkeypatch: Any) -> None:
     files = replace(tiny(DENSE).folder, options="q4")
     new = logits_of(target_of(files))
-    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
     assert np.array_equal(logits_of(target_of(files)), new)
     monkeypatch.setenv("DSDP_PACKING", "1")
     assert np.abs(new - tiny(DENSE).logits).mean() < np.abs(logits_of(target_of(files)) - tiny(DENSE).logits).mean()

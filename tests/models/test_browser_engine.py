@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from dsdpmodels.base import ExpandRequest, ModelError, TreeRequest
-from dsdpmodels.browser import KINDS, MOST_BYTES, Image, Unfit, _build, _modules, image_of
+from dsdpmodels.browser import KINDS, MAX_BYTES, Image, Unfit, _build, _modules, image_of
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.dense import FAMILIES, IN_GGUF
 from dsdpmodels.files.gguf_files import write_safetensors
@@ -250,7 +250,7 @@ def test_short_scales_stay_near_for_every_half_precision_number() -> None:
 @pytest.mark.parametrize(
     ("shape", "changes", "words"),
     [
-        (SHAPE, {"num_hidden_layers": 500}, f"too large for a browser.* {MOST_BYTES // 10**6} MB"),
+        (SHAPE, {"num_hidden_layers": 500}, f"too large for a browser.* {MAX_BYTES // 10**6} MB"),
         (ODD, {}, "not multiples of 32"),
         (SHAPE, {"hidden_act": "gelu"}, "only models that the built-in engine supports"),
     ],
@@ -273,7 +273,7 @@ def test_other_refusals_say_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     with pytest.raises(Unfit, match="cannot be converted to four-bit weights"):
         image_of(str(write_model(tmp_path / "more words", SHAPE, vocab=5000)))
     tied, untied = folder_of(tmp_path / "tied"), folder_of(tmp_path / "untied", head=True)
-    monkeypatch.setattr(_build, "MOST_BYTES", image_of(tied).manifest["memory"])
+    monkeypatch.setattr(_build, "MAX_BYTES", image_of(tied).manifest["memory"])
     with pytest.raises(Unfit, match="too large"):
         image_of(untied)
     monkeypatch.setattr(_modules, "TRIPLE", "none-unknown-unknown")

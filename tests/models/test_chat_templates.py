@@ -144,7 +144,7 @@ def test_a_template_that_would_never_end_is_ended(
 
 
 def test_a_template_that_writes_without_end_is_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sandbox, "LONGEST", 1000)
+    monkeypatch.setattr(sandbox, "MAX_CHARACTERS", 1000)
     text = Text(write_tokenizer(tmp_path, {"chat_template": "{% for a in range(99) %}{{ 'the' * 99 }}{% endfor %}"}))
     with pytest.raises(UnsupportedModel, match="over 1,000 characters"):
         text.encode_chat([HELLO])

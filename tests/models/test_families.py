@@ -146,7 +146,7 @@ def test_q4_stays_close_and_is_cached(tiny, monkeypatch, name):
     target = target_of(files)
     logits = logits_of(target, TEXT)
     assert "4-bit weights" in target.profile.dtype and off(logits, tiny[name].logits) < 0.7
-    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
     assert np.array_equal(logits_of(target_of(files), TEXT), logits)
 
 

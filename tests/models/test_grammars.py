@@ -22,7 +22,7 @@ from dsdpmodels.files.models_store import locate_text
 from dsdpmodels.grammar import LibraryEngine, check_grammar, grammar_engine
 from dsdpmodels.grammar._matcher import build
 from dsdpmodels.grammar._vocabulary import Words
-from dsdpmodels.grammar.digits import MOST_DIGITS, Digits
+from dsdpmodels.grammar.digits import MAX_DIGITS, Digits
 from dsdpmodels.grammar.engine import LibraryMatcher
 from dsdproto.registry import MAX_FORCED, MAX_GRAMMAR, GrammarKind
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher, GrammarStuck
@@ -204,13 +204,13 @@ def test_text_stays_text(tongue: Tongue, text: str) -> None:
 def test_numbers_end(tongue: Tongue, begin: str) -> None:
     """The grammar limits the number of digits."""
     matcher, (digit,) = tongue.open({}), tongue.words("1")
-    long = tongue.words(begin + "1" * MOST_DIGITS)
+    long = tongue.words(begin + "1" * MAX_DIGITS)
     assert matcher.allowed(long[:-1])[digit]
     assert matcher.allowed(long).any() and not matcher.allowed(long)[digit]
 
 
 def test_digits_that_somebody_asked_for_have_no_end(tongue: Tongue) -> None:
-    (digit,), many = tongue.words("1"), "1" * 2 * MOST_DIGITS
+    (digit,), many = tongue.words("1"), "1" * 2 * MAX_DIGITS
     quoted, more = tongue.words('"' + many), tongue.words(many)
     assert tongue.open({"type": "string"}).allowed(quoted)[digit]
     assert tongue.open({"type": "string", "pattern": "^[0-9]+$"}).allowed(quoted)[digit]

@@ -35,7 +35,7 @@ SIZE = 501_760
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A data directory that caches packed weights even for small models."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
-    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
     return tmp_path / "home"
 
 
@@ -66,7 +66,7 @@ def forms() -> list[_model_info.Stored]:
 
 def packed_anew(path: Path, monkeypatch: pytest.MonkeyPatch) -> np.ndarray:
     with monkeypatch.context() as patch:
-        patch.setattr(_loader, "WORTH_KEEPING", 1 << 40)
+        patch.setattr(_loader, "MIN_CACHED_BYTES", 1 << 40)
         return logits(path)
 
 

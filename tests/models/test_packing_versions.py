@@ -71,7 +71,7 @@ def test_six_bits_stay_six(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, head
     assert PACKING_CLASS in target.profile.kernels
     assert np.abs(logits(target) - exact).mean() < 0.05 * exact.std()
     target.release("s")
-    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)  # the other one reads its weights from the cache
+    monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)  # the other one reads its weights from the cache
     assert campaign(target, load_target(files), seed=1, rounds=4, longest=90) > 20
 
 
@@ -123,7 +123,7 @@ def test_version_1_has_the_bits_and_maps_the_cache_of_0_4_0(tmp_path: Path, monk
     command = [sys.executable, "-c", script.replace("from __future__ import annotations", ""), "40", *models]
     old = subprocess.run(command, cwd=unpack("0.4.0", tmp_path / "old"), capture_output=True, check=True, timeout=HANG)
     released = old.stdout.decode().split()
-    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
     assert not set(released) & {rows.digest_of(model, 40) for model in models}
     monkeypatch.setenv(PACKING, "1")
     monkeypatch.setattr(_weight_cache.Form, "_make", lambda *arguments: pytest.fail("packed again"))

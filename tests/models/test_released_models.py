@@ -69,7 +69,7 @@ def test_kept_weights_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> N
         return rows, target.score([TreeRequest("s", [1, 2, 3])])[0].row(0).tobytes()
 
     anew, mapped = computed(), []  # a model this small is not cached
-    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
     monkeypatch.setattr(_weight_cache.Form, "_make", lambda *arguments: pytest.fail("packed again"))
     monkeypatch.setattr(
         _weight_cache, "map_file", lambda path, real=_weight_cache.map_file: mapped.append(path) or real(path)
@@ -84,7 +84,7 @@ def test_packed_weights_of_0_5_0_are_mapped(hub: Hub, monkeypatch: pytest.Monkey
 
     expected = logits()  # A model of this size is packed in memory.
     mapped = []
-    monkeypatch.setattr(_loader, "WORTH_KEEPING", 0)
+    monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
     monkeypatch.setattr(_weight_cache.Form, "_make", lambda *arguments: pytest.fail("packed again"))
     monkeypatch.setattr(
         _weight_cache, "map_file", lambda path, real=_weight_cache.map_file: mapped.append(path) or real(path)

@@ -32,7 +32,7 @@ from reference_nodes.draft_models._benchmark import SampleResponse, Tried
 from reference_nodes.draft_models._local_files import published
 from reference_nodes.draft_models.estimates import AGREEMENT
 from reference_nodes.draft_models.families import Family, Member, family_of
-from reference_nodes.draft_models.gains import MOST_DRAFTS, DraftCost
+from reference_nodes.draft_models.gains import MAX_DRAFTS, DraftCost
 from reference_nodes.draft_models.sizes import size_of_config
 from reference_nodes.draft_models.survey import worth_fetching
 from reference_nodes.node import open_node
@@ -157,7 +157,7 @@ def test_the_next_one_drafts_where_the_best_cannot(
     machine: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The best one cannot be downloaded, or does not fit in memory together with the target."""
-    monkeypatch.setattr(import_module("reference_nodes.draft_models.estimates"), "LEAST_SECONDS", 0.0)
+    monkeypatch.setattr(import_module("reference_nodes.draft_models.estimates"), "MIN_SECONDS", 0.0)
     target = str(write_folder(machine / "big"))
     family = Family(re.compile("big"), frozenset(), (Member("acme/away", 1000),))
     monkeypatch.setattr(table, "FAMILIES", (family,))
@@ -169,7 +169,7 @@ def test_the_next_one_drafts_where_the_best_cannot(
 
 
 def test_a_q4_drafter_runs_beside_a_target_in_another_engine(machine, monkeypatch):
-    monkeypatch.setattr(import_module("reference_nodes.draft_models.estimates"), "LEAST_SECONDS", 0.0)
+    monkeypatch.setattr(import_module("reference_nodes.draft_models.estimates"), "MIN_SECONDS", 0.0)
     target = str(write_folder(machine / "big"))
     compute = Compute("llama.cpp", threads=1)
     draft = first_draft(target, compute=compute)[0]
@@ -208,7 +208,7 @@ def test_the_guide_says_what_the_program_says() -> None:
 
 def test_a_round_bounds_the_speedup() -> None:
     """In the best case, all drafts are accepted and cost nothing."""
-    assert speedup(DraftCost(1.0, 0.0), 1.0, 0.0) == MOST_DRAFTS + 1
+    assert speedup(DraftCost(1.0, 0.0), 1.0, 0.0) == MAX_DRAFTS + 1
     assert speedup(DraftCost(0.5, 0.0), 1.0, 0.0) <= 2.0
     slow = DraftCost(0.9, 0.5)
     assert speedup(slow, 1.0, 0.0, shared=True) < speedup(slow, 1.0, 0.0)
@@ -223,7 +223,7 @@ def test_a_target_is_timed_before_it_is_fetched(machine: Path) -> None:
     (target / "model.safetensors").unlink()
     files = locate_text(str(target))
     found = forecast(files, size_of_files(files), ONE_THREAD)
-    assert found.seconds > 0 and len(found.rows) == MOST_DRAFTS + 1
+    assert found.seconds > 0 and len(found.rows) == MAX_DRAFTS + 1
     assert list(found.rows) == sorted(found.rows) and found.rows[0] == 1.0
     with pytest.raises(ModelError, match="cannot determine the model's size"):
         forecast(files, None, ONE_THREAD)

@@ -54,7 +54,7 @@ def in_cache(cache: Path, repository: str) -> Path:
 def home(tmp_path, monkeypatch):
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-    monkeypatch.setattr("dsdpmodels.own._loader.WORTH_KEEPING", 0)
+    monkeypatch.setattr("dsdpmodels.own._loader.MIN_CACHED_BYTES", 0)
 
 
 def serve_once(name):

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdproto.registry import Role
-from reference_nodes.control._assignment import MOST_DRAFTS, Costs, DraftCost, RoleAssignment, decide, speedup
+from reference_nodes.control._assignment import MAX_DRAFTS, Costs, DraftCost, RoleAssignment, decide, speedup
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._saved_state import FILE, SavedState, keep_to, load_state, save_state
 
@@ -54,7 +54,7 @@ def test_a_machine_without_room_for_the_target_drafts_all_the_same() -> None:
 @given(st.floats(0, 1), st.floats(0, 10), st.floats(1e-4, 10), st.floats(0, 2))
 def test_a_speedup_has_bounds(acceptance: float, seconds: float, target: float, row: float) -> None:
     found = speedup(DraftCost(acceptance, seconds), target, row)
-    assert 1 <= found <= MOST_DRAFTS + 1
+    assert 1 <= found <= MAX_DRAFTS + 1
     assert found <= speedup(DraftCost(acceptance, seconds / 2), target, row)
 
 

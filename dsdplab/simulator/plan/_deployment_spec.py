@@ -12,7 +12,7 @@ from dsdplab.simulator.plan.schema import Amount, Number, Period, ScenarioError,
 from reference_nodes._local import text_files
 
 READY = Path(__file__).parent / "machines"
-MOST_TARGETS = 4
+MAX_TARGETS = 4
 """Maximum number of machine groups that may hold the target, since every subset is tried."""
 
 
@@ -116,7 +116,7 @@ def _check(wishes: DeploymentSpec) -> None:
     targets = [machine for machine in wishes.machine if machine.target]
     if not targets:
         raise ScenarioError("machine", "no machine can run the target: one entry needs a target device")
-    if len(targets) > MOST_TARGETS:
+    if len(targets) > MAX_TARGETS:
         raise ScenarioError(
-            "machine", f"{len(targets)} entries have a target device; at most {MOST_TARGETS} are supported"
+            "machine", f"{len(targets)} entries have a target device; at most {MAX_TARGETS} are supported"
         )

@@ -1,7 +1,7 @@
 """Metrics for verifiers that join a running cluster: how soon they take their share of the load, and total throughput.
 
 A verifier's *share* of the tokens is proportional to its device's capacity among the verifiers present. It has reached
-its share once it has verified at least :data:`LEAST` of that within the last :data:`SPAN` seconds.
+its share once it has verified at least :data:`MIN_SHARE` of that within the last :data:`SPAN` seconds.
 
 The *ideal* throughput assumes back-to-back forward passes, as full as the limits allow, with this run's average rows,
 tokens, contexts and prompts. It has no protocol, queueing or routing losses. A cluster with less load than that stays
@@ -23,8 +23,8 @@ from dsdplab.simulator.plan.scenario import Live, Scenario
 
 SPAN = 5.0
 """Length of the sliding window, in seconds."""
-LEAST = 0.8
-EVERY, MOST = 0.5, 4096
+MIN_SHARE = 0.8
+SAMPLE_INTERVAL_S, MAX_SAMPLES = 0.5, 4096
 """Minimum seconds between samples, and the maximum number of samples."""
 
 
@@ -45,7 +45,7 @@ class Newcomers:
     def begin(self) -> None:
         """Start sampling, if any verifier joins late."""
         if self.names:
-            self._look(max(EVERY, self.fleet.scenario.duration / MOST))
+            self._look(max(SAMPLE_INTERVAL_S, self.fleet.scenario.duration / MAX_SAMPLES))
 
     def _look(self, every: float) -> None:
         world = self.fleet.world
@@ -88,7 +88,7 @@ class Newcomers:
             since = self.looks[before][1]
             total = sum([tokens[each] - since[each] for each in there])
             share = speeds[name] / sum([speeds[each] for each in there])
-            if name in there and total and tokens[name] - since[name] >= LEAST * share * total:
+            if name in there and total and tokens[name] - since[name] >= MIN_SHARE * share * total:
                 return now - begins
         return None
 

@@ -9,7 +9,7 @@ from typing import Any
 
 STEPS = 1_000_000
 """Maximum loop iterations and function calls per conversation, which take about a second."""
-LONGEST = 1 << 26
+MAX_CHARACTERS = 1 << 26
 """Maximum characters in a rendered conversation."""
 COUNT, LOOP = "count of steps", "steps of a loop"
 """Internal variable and filter names. They contain spaces, so templates cannot refer to them."""
@@ -80,8 +80,8 @@ class Program:
         for piece in self._template.generate({**variables, COUNT: steps}):
             pieces.append(piece)
             size += len(piece)
-            if size > LONGEST:
-                raise TemplateError(f"the template writes over {LONGEST:,} characters")
+            if size > MAX_CHARACTERS:
+                raise TemplateError(f"the template writes over {MAX_CHARACTERS:,} characters")
         return "".join(pieces)
 
 

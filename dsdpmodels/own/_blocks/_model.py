@@ -17,7 +17,7 @@ from dsdpmodels.files._families import Architecture, Attention
 from dsdpmodels.files._gguf.blocks import Matrix
 from dsdpmodels.files._tensors import Tensors
 from dsdpmodels.files.hf_files import LlamaConfig
-from dsdpmodels.memory import MOST_CONTEXTS
+from dsdpmodels.memory import MAX_CONTEXTS
 from dsdpmodels.own._image_tokens import detach_rows, text_ids
 from dsdpmodels.own._recurrent_cache import Advice, RecurrentCache, Route
 from dsdpmodels.own._windows import Windows
@@ -86,7 +86,7 @@ class StackModel(Llama):
         """Allocate the cache; see `Llama`."""
         self.part, self.slots = part or self._held, slots
         self.max_context = min(max_context, self.config.max_positions)
-        contexts = min(max(1, slots // self.max_context), MOST_CONTEXTS)
+        contexts = min(max(1, slots // self.max_context), MAX_CONTEXTS)
         self.trail = RecurrentCache(self._sessions or contexts) if self.recurs else None
         grid = any(block.rope_sections for block in self._stack.blocks(Attention))
         bidirectional = any(block.bidirectional for block in self._stack.blocks(Attention))

@@ -12,7 +12,7 @@ from dsdproto.effects import Key
 from dsdproto.roles.leader.session import TargetInfo
 from dsdproto.wire.messages import Contract
 
-MOST_TOKENS = 1 << 18
+MAX_TOKENS = 1 << 18
 """Maximum queued tokens, including prompts: about 10 MB. Beyond it, the parts with the highest ``draw`` are dropped."""
 LATEST = 16
 """Number of recent contradictions that are reported individually."""
@@ -116,7 +116,7 @@ class AuditQueue:
         """Queue a part, and drop the lowest-priority parts if the queue is over its limit."""
         self.waiting.append(part)
         self.waiting.sort(key=lambda each: each.draw)
-        while len(self.waiting) > 1 and sum([each.end for each in self.waiting]) > MOST_TOKENS:
+        while len(self.waiting) > 1 and sum([each.end for each in self.waiting]) > MAX_TOKENS:
             self.waiting.pop()
             self.left_out += 1
 

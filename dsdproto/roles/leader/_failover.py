@@ -18,7 +18,7 @@ ABREAST = 32
 """Maximum lag, in tokens, of a follower that counts as caught up. Computing them takes at most a round or two."""
 CLOSE = 6
 """Maximum lag, in tokens, for a planned switch, which can wait for the right moment."""
-QUIET_ROUNDS, QUIET_LEAST = 8.0, 1.0
+TIMEOUT_ROUNDS, MIN_TIMEOUT_S = 8.0, 1.0
 """Verifier timeout while a follower is caught up: a number of typical rounds, and minimum seconds (clause L-8)."""
 
 
@@ -58,7 +58,7 @@ def patience(leader: LeaderState, session: Session, link: int) -> float | None:
     cost = leader.links[link].cost
     if cost is None or abreast(session) is None:
         return None
-    return max(QUIET_LEAST, QUIET_ROUNDS * (cost.forward + session.overhead))
+    return max(MIN_TIMEOUT_S, TIMEOUT_ROUNDS * (cost.forward + session.overhead))
 
 
 # ---------------------------------------------------------------- switching
@@ -89,7 +89,7 @@ def change_over(leader: LeaderState, session: Session, now: float, seat: Verifie
     seat.since, seat.owed, seat.followed, seat.reads = now, 0, True, False
     session.verified_at = now
     leader.changeovers += 1
-    leader.out.append(SetTimer(("answer", session.id), now + QUIET_LEAST))
+    leader.out.append(SetTimer(("answer", session.id), now + MIN_TIMEOUT_S))
     return True
 
 

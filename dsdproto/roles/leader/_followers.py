@@ -20,7 +20,7 @@ from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.roles.leader._context_limits import last_position, reachable_position
 from dsdproto.roles.leader._failover import (
     ABREAST,
-    QUIET_LEAST,
+    MIN_TIMEOUT_S,
     abreast,
     dismiss,
     follow_up,
@@ -221,7 +221,7 @@ def from_follower(leader: LeaderState, session: Session, seat: VerifierHandle, m
             if message.differs is not None:
                 _contradicted(leader, session, seat, message.differs)
             elif abreast(session) is seat:  # With a standby ready, the verifier gets a shorter timeout.
-                leader.out.append(SetTimer(("answer", session.id), now + QUIET_LEAST))
+                leader.out.append(SetTimer(("answer", session.id), now + MIN_TIMEOUT_S))
             look_after(leader, session, now)
             if session.moves_to is not None or (session.verifier and leaves(leader, session.verifier.key[0])):
                 leader.mark_due(session)

@@ -25,7 +25,7 @@ from dsdproto.wire.messages import Assign, Assigned, Contract, Hello, ModelOffer
 
 MAX_AGE = (1 << 32) - 1
 """Largest session age that ASSIGN can carry, in milliseconds."""
-WORTH_FETCHING = TransferPolicy().least
+MIN_FETCH_GAIN = TransferPolicy().least
 """Additional cached positions that another verifier needs to be worth a KV cache download (clause ST-6)."""
 NO_PROFILE = bytes(32)
 """Profile sent by a verifier that claims no numeric profile (clause S-16)."""
@@ -237,7 +237,7 @@ def _prefix_holders(session: Session, links: Mapping[int, Peer], link: int) -> l
     """Return the node ids of verifiers that have cached clearly more of the session's prefix than the one on ``link``,
     longest first. They computed it for other sessions in the same cache domain (clause V-20).
     """
-    taker, enough = links[link], _holds(session, links[link]) + WORTH_FETCHING
+    taker, enough = links[link], _holds(session, links[link]) + MIN_FETCH_GAIN
     known = [each for each in links.values() if _holds(session, each) >= enough and each.has(Feature.STATE)]
     known = [each for each in known if _profiles(each) & _profiles(taker)]
     return [each.node_id for each in sorted(known, key=lambda each: -_holds(session, each))]

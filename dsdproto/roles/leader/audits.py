@@ -31,7 +31,7 @@ LOOK_EVERY = 1.0
 """Seconds between those checks."""
 ASK_AGAIN = 10.0
 """Seconds before an overloaded verifier may be asked again."""
-LONGEST = 600.0
+AUDIT_TIMEOUT_S = 600.0
 """Seconds after which an audit times out and is given to another verifier."""
 WHOLE = 1 << 16
 """The value of ``busy`` in a verifier's load report that means 100% utilization."""
@@ -81,7 +81,7 @@ def look(leader: LeaderState, now: float) -> None:
         return
     book.looks = now + LOOK_EVERY
     for key, running in list(book.running.items()):
-        if now >= running.since + LONGEST:
+        if now >= running.since + AUDIT_TIMEOUT_S:
             leader.out.append(Send(*key, Release()))
             gone(leader, key, failed=True)
     judges = [link for link, each in leader.links.items() if judges_at_all(each) and each.node_id not in book.unable]

@@ -21,8 +21,8 @@ from dsdproto.roles.leader.state import LeaderState
 
 # Released names.
 LOOK_EVERY = tuning.MIGRATION_INTERVAL_S
-LONGEST = tuning.MIGRATION_TIMEOUT_S
-LEAST_LEFT = tuning.EXPECTED_TOKENS // 2
+MIGRATION_TIMEOUT_S = tuning.MIGRATION_TIMEOUT_S
+MIN_LEFT = tuning.EXPECTED_TOKENS // 2
 WHOLE = _followers.WHOLE
 
 
@@ -42,7 +42,7 @@ def look(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
     for session in leader.sessions.values():
         if session.moves_to is not None:
             must = session.verifier is not None and _failover.leaves(leader, session.verifier.key[0])
-            if now > balance.began + max(LONGEST, 2.0 * balance.prefill_s) and not must:
+            if now > balance.began + max(MIGRATION_TIMEOUT_S, 2.0 * balance.prefill_s) and not must:
                 _stay(leader, session, now)
             elif _is_overdue(session):
                 arrive(leader, session, now)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from hashlib import sha256
 
 from dsdproto._images import with_images
-from dsdproto.policy.shared_prefixes import KEPT
+from dsdproto.policy.shared_prefixes import RETENTION_S
 from dsdproto.roles.leader.session import Session
 from dsdproto.roles.leader.state import LeaderState
 
@@ -33,7 +33,7 @@ def find(leader: LeaderState, session: Session, now: float) -> None:
     if session.domain is None:
         return
     for other in leader.sessions.values():
-        if other.domain == session.domain and now >= other.noted + KEPT / 2:
+        if other.domain == session.domain and now >= other.noted + RETENTION_S / 2:
             read(leader, other, now)  # Refresh the entry of a long-running session before it expires.
     session.held = leader.shared_prefixes.held(session.domain, _inputs(session), now)
 
@@ -45,7 +45,7 @@ def read(leader: LeaderState, session: Session, now: float) -> None:
     if session.domain is not None and neighbour is not None:
         client = None if session.client is None else leader.links.get(session.client[0])
         asker = b"" if client is None else client.node_id
-        seconds = session.retention_for(neighbour.up.features) or KEPT
+        seconds = session.retention_for(neighbour.up.features) or RETENTION_S
         leader.shared_prefixes.note(neighbour.node_id, session.domain, _inputs(session), now, asker, seconds)
         session.noted = now
 

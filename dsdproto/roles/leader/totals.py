@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from dsdproto.roles.leader.session import Session
 from dsdproto.trie import Waste
 
-MOST_GUESTS = 64
+MAX_GUESTS = 64
 """Maximum number of guest drafters with stored counters. A long-running leader sees an unbounded number of them."""
 
 
@@ -69,7 +69,7 @@ class Totals:
             share.late += trie.waste[number, Waste.STALE] + trie.waste[number, Waste.LATE]
             share.wrong += trie.waste[number, Waste.WRONG]
         if session.guest is not None:
-            for node in [node for node, share in self.drafters.items() if share.guest][:-MOST_GUESTS]:
+            for node in [node for node, share in self.drafters.items() if share.guest][:-MAX_GUESTS]:
                 del self.drafters[node]
 
     def plus(self, sessions: Iterable[Session]) -> Totals:

@@ -25,8 +25,7 @@ from dsdproto.prefix import PrefixChain
 from dsdproto.registry import DIGEST_BYTES, NODE_ID_BYTES, STATE_BLOCK, ErrorCode
 from dsdproto.roles.work import ExportItem
 from dsdproto.state._receiver import FetchState, KvReceiver
-from dsdproto.state._sender import IDLE, KvSender
-from dsdproto.state._sender import MOST as MAX_TRANSFERS
+from dsdproto.state._sender import IDLE, MAX_TRANSFERS, KvSender
 from dsdproto.state.names import Form, block_names
 from dsdproto.wire.messages import Done, Error, Fetch, Grant, Held, Part
 

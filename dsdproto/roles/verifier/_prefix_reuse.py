@@ -3,7 +3,7 @@
 This module only does the accounting. The resulting cache operations are queued for the model's next job
 (:meth:`PrefixReuse.errands`). Drafters use it too, through the methods that take keys.
 
-Prefixes are reused only within a cache *domain*, and only if enough tokens match: ``LEAST`` to take one over or to
+Prefixes are reused only within a cache *domain*, and only if enough tokens match: ``MIN_PREFIX`` to take one over or to
 share a running session's, and ``FEW`` to fork a cached one.
 """
 
@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from dsdproto.effects import Key
 from dsdproto.roles.verifier._overlap import Overlap
-from dsdproto.roles.verifier.cache import FEW, LEAST, PrefixCache, common
+from dsdproto.roles.verifier.cache import FEW, MIN_PREFIX, PrefixCache, common
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.work import CacheLayout
 
@@ -65,7 +65,7 @@ class PrefixReuse:
             if other is not session and other.domain == domain and other.shared is None:
                 alike = min(common(other.inputs, tokens), other.chain.position - 1)
                 length, source = (alike, other) if alike > length else (length, source)
-        if source is not None and length >= LEAST and length > self.cache.nearest(domain, tokens)[0]:
+        if source is not None and length >= MIN_PREFIX and length > self.cache.nearest(domain, tokens)[0]:
             session.shared = (source.key, length)
         else:
             session.cached = self.reuse(session.key, domain, tokens, beside is not None) or session.cached
@@ -77,9 +77,9 @@ class PrefixReuse:
         branches stay cached.
         """
         length, left = self.cache.source_for(domain, tokens)
-        if left is None or length < (FEW if shares else LEAST):
+        if left is None or length < (FEW if shares else MIN_PREFIX):
             return 0
-        if length >= LEAST and (not shares or left.is_continued_by(length)):
+        if length >= MIN_PREFIX and (not shares or left.is_continued_by(length)):
             self.cache.drop(left.key)
             return self._take_over(left.key, key, length)
         self.cache.forked(left, length)

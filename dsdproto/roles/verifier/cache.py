@@ -14,15 +14,15 @@ from dsdproto.effects import Key
 from dsdproto.policy._bounds import largest_holder
 from dsdproto.registry import DEFAULT_RETENTION_S
 
-KEPT_SECONDS = float(DEFAULT_RETENTION_S)
+RETENTION_S = float(DEFAULT_RETENTION_S)
 """Seconds that the prefix of a released session is cached by default."""
 RETURN_SECONDS = 10.0
 """Seconds that a prefix is cached after a lost link, for the same session only (clause V-12)."""
-LEAST = 64
+MIN_PREFIX = 64
 """Minimum prefix length worth caching, in positions. Shorter ones are cheap to recompute."""
 FEW = 16
 """Minimum positions worth forking from a cached prefix, such as a system prompt that all chats begin with."""
-MOST = 64
+MAX_PREFIXES = 64
 """Maximum number of cached prefixes."""
 TEMPLATE_TAIL = 16
 """Tokens at the end of a prompt that a chat template may write differently in the next turn."""
@@ -65,7 +65,7 @@ class PrefixCache:
         domain: bytes,
         tokens: tuple[int, ...],
         now: float,
-        seconds: float = KEPT_SECONDS,
+        seconds: float = RETENTION_S,
         shares: bool = False,
         prompt: int | None = None,
         leader: bytes = b"",
@@ -76,9 +76,9 @@ class PrefixCache:
         :param prompt: length of the session's prompt.
         :param leader: node id of the leader whose share of the cache it takes.
         """
-        if len(tokens) < LEAST and not (shares and len(tokens) >= FEW > self.nearest(domain, tokens)[0]):
+        if len(tokens) < MIN_PREFIX and not (shares and len(tokens) >= FEW > self.nearest(domain, tokens)[0]):
             return False
-        fresh_until = now + min(seconds, KEPT_SECONDS)
+        fresh_until = now + min(seconds, RETENTION_S)
         entry = Left(key, domain, tokens, now + seconds, prompt, leader=leader, fresh_until=fresh_until)
         insort(self.kept, entry, key=lambda left: left.fresh_until)
         return True
@@ -93,7 +93,7 @@ class PrefixCache:
         """The earliest time at which a prefix expires or becomes stale."""
         return min([left.until if left.stale else left.fresh_until for left in self.kept])
 
-    def take(self, domain: bytes, tokens: tuple[int, ...], least: int = LEAST) -> tuple[Key, int] | None:
+    def take(self, domain: bytes, tokens: tuple[int, ...], least: int = MIN_PREFIX) -> tuple[Key, int] | None:
         """Remove the domain's best match for ``tokens``, and return its key and the match length. Return None if the
         match is shorter than ``least``.
         """
@@ -120,7 +120,7 @@ class PrefixCache:
         Near the end of the prompt, that is the next turn with the reasoning removed, or another very short question.
         The two look the same, so the prefix stays until its memory is needed.
         """
-        if left.prompt is not None and length >= max(LEAST, left.prompt - TEMPLATE_TAIL):
+        if left.prompt is not None and length >= max(MIN_PREFIX, left.prompt - TEMPLATE_TAIL):
             self.kept[self.kept.index(left)] = replace(left, superseded=True)
 
     def evict(self, too_many: bool = False) -> Key:
@@ -143,8 +143,8 @@ class PrefixCache:
         if self.kept and self.next <= now:
             gone = [left.key for left in self.kept if left.until <= now]
             self.kept = [replace(left, stale=left.fresh_until <= now) for left in self.kept if now < left.until]
-        while len(self.kept) > MOST or (self.kept and positions is not None and self.positions > positions):
-            gone.append(self.evict(len(self.kept) > MOST))
+        while len(self.kept) > MAX_PREFIXES or (self.kept and positions is not None and self.positions > positions):
+            gone.append(self.evict(len(self.kept) > MAX_PREFIXES))
         return gone
 
 

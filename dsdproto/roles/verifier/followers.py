@@ -29,7 +29,7 @@ SHARE = 16
 """While other sessions are active, followers get 1/SHARE of the verifier's time."""
 QUIET = 0.25
 """Seconds without a VERIFY after which the verifier counts as idle."""
-MOST_OWED = 2
+MAX_OWED = 2
 """Maximum FOLLOWED responses that may be outstanding for one session."""
 CHECK_EVERY = 4
 """One in this many FOLLOW messages is verified like a draft instead of only prefilled (clause V-21)."""

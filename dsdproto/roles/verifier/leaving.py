@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dsdproto.effects import Key, Refuse
 from dsdproto.errors import PeerError
-from dsdproto.roles.verifier.cache import KEPT_SECONDS, RETURN_SECONDS
+from dsdproto.roles.verifier.cache import RETENTION_S, RETURN_SECONDS
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.verifier.state import VerifierState
 
@@ -26,7 +26,7 @@ def released(verifier: VerifierState, key: Key, now: float) -> None:
     if session.grown and key not in verifier.followers.all and key != verifier.probe.key:
         verifier.queue.ended(session, now)
     if verifier.config.keeps and session.domain is not None:
-        seconds = min(session.retention_s or KEPT_SECONDS, verifier.config.max_retention_s)
+        seconds = min(session.retention_s or RETENTION_S, verifier.config.max_retention_s)
         verifier.memory.keep(session, session.domain, now, seconds, verifier.config.shares)
 
 

@@ -23,7 +23,7 @@ from dsdproto.roles.verifier.checks import (
     check_verify,
     prefix_of,
 )
-from dsdproto.roles.verifier.followers import CHECK_EVERY, MOST_OWED
+from dsdproto.roles.verifier.followers import CHECK_EVERY, MAX_OWED
 from dsdproto.roles.verifier.grammars import opened, opening
 from dsdproto.roles.verifier.leaving import drop, give_up_room, refuse
 from dsdproto.roles.verifier.session import Session
@@ -204,7 +204,7 @@ def take_follow(verifier: VerifierState, key: Key, follow: Follow, now: float) -
             verifier.probe = Probe()
         session.away = False
     follower = verifier.followers.heard(key)
-    if len(follower.owed) >= MOST_OWED:
+    if len(follower.owed) >= MAX_OWED:
         text = f"FOLLOW refused: {len(follower.owed)} earlier FOLLOW messages of this session are still unanswered"
         raise PeerError(ErrorCode.OVERLOADED, "V-15", text)
     # Spot-check the other verifier: score some FOLLOW messages like drafts instead of only prefilling them.

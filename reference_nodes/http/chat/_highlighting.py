@@ -20,7 +20,7 @@ KINDS = {
     Name.Builtin: "name", Name.Attribute: "name", Generic.Inserted: "string", Generic.Deleted: "comment",
 }  # fmt: skip
 """CSS class suffix by Pygments token type. Other types inherit that of their parent type."""
-MOST = 1 << 16
+MAX_CHARACTERS = 1 << 16
 """Maximum characters in a highlighted block. A longer block is probably data."""
 LONGEST_LINE = 2000
 """Maximum characters in a highlighted line, because some lexers backtrack heavily in long lines."""
@@ -33,7 +33,7 @@ SPARE_SECONDS = 1.0
 def coloured(code: str, language: str) -> Iterator[Any]:
     """Yield the highlighted trees (see :mod:`~reference_nodes.http.chat.trees`) of a code block."""
     lexer = _lexer(language.lower()) if seconds_left() > SPARE_SECONDS else None
-    if lexer is None or len(code) > MOST or max(map(len, code.split("\n"))) > LONGEST_LINE:
+    if lexer is None or len(code) > MAX_CHARACTERS or max(map(len, code.split("\n"))) > LONGEST_LINE:
         yield code
         return
     pieces = map(lexer.get_tokens_unprocessed, PIECE.findall(code))

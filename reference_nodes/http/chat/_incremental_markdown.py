@@ -45,11 +45,11 @@ SLOW = 3000
 """Characters beyond which parsing is too slow to run on the event loop."""
 SLOW_SECONDS = 0.1
 """After a parse this slow, even a short text must grow by 1/SHARE first, because other responses have to wait."""
-MOST = 1 << 18
+MAX_CHARACTERS = 1 << 18
 """Maximum characters parsed at once."""
-MOST_BYTES = 2 << 20
+MAX_BYTES = 2 << 20
 """Maximum size of the trees from one parse, as estimated by :func:`weight`."""
-LEAST_BYTES, CHARACTER_BYTES = 1 << 15, 64
+MIN_BYTES, CHARACTER_BYTES = 1 << 15, 64
 """Tree size budget of a text: a base amount, plus an amount per character."""
 AHEAD = 12
 """Characters that must have arrived after a split point."""
@@ -147,7 +147,7 @@ class IncrementalMarkdown:
     def finish(self) -> int | None:
         """Reparse the complete text, unless it is too long. The return value is as for :meth:`push`."""
         text, before = "".join(self._parts), list(self.units)
-        if len(text) <= MOST:
+        if len(text) <= MAX_CHARACTERS:
             self._take(_Tail(text), whole=True)
         return _first_change(before, self.units, 0)
 
@@ -187,7 +187,7 @@ def _read(tail: _Tail, whole: bool) -> tuple[list[Unit], _Tail]:
 
 def _split_point(text: str, kind: str) -> int | None:
     """Return where to split a long unit, or None. A split near the end suffices however much text arrived at once."""
-    if not LONG < len(text) <= MOST:
+    if not LONG < len(text) <= MAX_CHARACTERS:
         return None
     for cut in CUTS.get(kind, ()):
         ends = (match.end() for match in cut.finditer(text, len(text) - LONG // 2))
@@ -200,7 +200,7 @@ def _find(tail: _Tail, whole: bool) -> list[_ParsedUnit]:
     """Return the units of a tail. Each covers the text up to the next one, so there are no gaps."""
     text, lead = tail.lead + tail.text, len(tail.lead)
     found: list[_ParsedUnit] = []
-    if len(text) <= MOST:
+    if len(text) <= MAX_CHARACTERS:
         source = Source(text, tail.at - _length(tail.lead))
         with suppress(Exception):  # an exceeded limit, or any error from the parser or a lexer
             found = list(_parsed(source, tail, whole))
@@ -208,7 +208,7 @@ def _find(tail: _Tail, whole: bool) -> list[_ParsedUnit]:
         return (
             [_ParsedUnit(lead, (tail.first, None, _plain("", tail.at, tail.text)), "", "")] if tail.text.strip() else []
         )
-    room: float = min(LEAST_BYTES + CHARACTER_BYTES * len(text), MOST_BYTES)
+    room: float = min(MIN_BYTES + CHARACTER_BYTES * len(text), MAX_BYTES)
     edges = [lead, *(max(each.begin, lead) for each in found[1:]), len(text)]
     for number, (each, begin, end) in enumerate(zip(found, edges, edges[1:])):
         of, holder, node = each.unit

@@ -10,7 +10,7 @@ from markdown_it.rules_block import StateBlock
 from markdown_it.rules_core import StateCore
 from markdown_it.rules_inline import StateInline, emphasis
 
-from reference_nodes.http.chat.formulas import MOST, with_formulas
+from reference_nodes.http.chat.formulas import MAX_CHARACTERS, with_formulas
 
 MAX_NESTING = 32
 """Maximum nesting depth of blocks; one list level counts as two."""
@@ -20,7 +20,7 @@ RULE = re.compile(r"[ \t>]*+[-:| \t]++")
 """The delimiter row below a table header."""
 BAR = re.compile(r"(?<!\\)\|")
 SPAN = re.compile(
-    rf"(?<!`)(`++)[^`]++\1|\\\(.{{1,{MOST}}}?\\\)|(?<!\d)\$(?:[^$\s][^$]*+(?<!\s)| [^$]++(?<= ))\$(?!\d)"
+    rf"(?<!`)(`++)[^`]++\1|\\\(.{{1,{MAX_CHARACTERS}}}?\\\)|(?<!\d)\$(?:[^$\s][^$]*+(?<!\s)| [^$]++(?<= ))\$(?!\d)"
 )
 """Inline code or an inline formula."""
 HIDDEN = "\0"

@@ -23,7 +23,7 @@ log = logging.getLogger("dsdp.http")
 
 UNREAD_SECONDS = 600.0
 """Seconds without a reader after which a response is stopped and discarded."""
-MOST = 64
+MAX_RESPONSES = 64
 """Maximum stored responses. Beyond this, the least recently read one is evicted."""
 
 
@@ -61,7 +61,7 @@ class ResponseStore:
         if self._single:
             self.stop_all()
         unread = sorted((kept.read, name) for name, (kept, _) in self._kept.items() if not kept.reading)
-        for _, name in unread[: max(len(self._kept) + 1 - MOST, 0)]:
+        for _, name in unread[: max(len(self._kept) + 1 - MAX_RESPONSES, 0)]:
             self.stop(name)
         scope = trio.CancelScope()
         self._kept[heard.name] = heard, scope

@@ -46,9 +46,9 @@ from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Request
 
-MOST_TEXTS = 256
+MAX_TEXTS = 256
 """Maximum texts in one Markdown request."""
-MOST_CHARACTERS, MOST_BYTES = 1 << 20, 8 << 20
+MAX_CHARACTERS, MAX_BYTES = 1 << 20, 8 << 20
 """Maximum input characters and output bytes of one Markdown request. Further texts are returned as plain text."""
 AT_ONCE = 12
 """Maximum concurrent Markdown requests."""
@@ -140,7 +140,7 @@ async def markdown(http: Http) -> Response:
         characters, size, given_up = 0, 0, False
         for text in texts:
             characters += len(text)
-            given_up = given_up or characters > MOST_CHARACTERS or size > MOST_BYTES
+            given_up = given_up or characters > MAX_CHARACTERS or size > MAX_BYTES
             units = None if given_up else await worker.in_turn(worker.call, len(text), as_json, text)
             given_up = units is None
             found.append(units or as_json(text, plain=True))
@@ -154,8 +154,8 @@ def _texts(body: bytes) -> list[str]:
     fields = Fields(read_json(body))
     texts = fields.need("texts", list)
     fields.end()
-    if len(texts) > MOST_TEXTS:
-        raise invalid("texts", f"has {len(texts)} entries; ask for at most {MOST_TEXTS} at a time.")
+    if len(texts) > MAX_TEXTS:
+        raise invalid("texts", f"has {len(texts)} entries; ask for at most {MAX_TEXTS} at a time.")
     return [checked(text, str, f"texts[{number}]") for number, text in enumerate(texts)]
 
 

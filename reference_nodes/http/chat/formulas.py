@@ -25,7 +25,7 @@ UNFINISHED = "unfinished"
 CLOSERS = {"\\(": "\\)", "\\[": "\\]", "$$": "$$", "$": "$"}
 LARGE = ("\\[", "$$")
 """Opening delimiters of display formulas."""
-MOST = 1000
+MAX_CHARACTERS = 1000
 """Maximum characters in a formula. Conversion time grows with length, and a macro may expand without bound."""
 MACROS = re.compile(r"\\(?:re)?newcommand|\\\w*def\b|\\let\b|\\DeclareMathOperator")
 MARKUP = re.compile(r"\\begin\s*\{\w*array\}\s*\{[^{}]*\}|\\(?:begin|end)\s*\{[^{}]*\}|\\(?:[a-zA-Z]+|.)")
@@ -65,9 +65,9 @@ def _inline(state: StateInline, silent: bool) -> bool:
     if opener is None:
         return False
     closer, begin = CLOSERS[opener], begin + len(opener)
-    end = text.find(closer, begin, begin + MOST)
+    end = text.find(closer, begin, begin + MAX_CHARACTERS)
     while end > 0 and opener[0] == "$" and text[end - 1] == "\\":
-        end = text.find(closer, end + 1, begin + MOST)
+        end = text.find(closer, end + 1, begin + MAX_CHARACTERS)
     if end < 0 or not text[begin:end].strip() or (opener == "$" and not _no_price(text, begin, end)):
         return False
     if opener == "\\[" and (text.startswith("(", end + 2) or CITATION.fullmatch(text, begin, end)):
@@ -97,15 +97,15 @@ def _block(state: StateBlock, first: int, last: int, silent: bool) -> bool:
         return False
     at = begin + 2
     # An unfinished formula stays one block. Otherwise its closing delimiter would be parsed as opening another.
-    unfinished = state.env.get(UNFINISHED) and len(state.src) - begin <= MOST
-    if not unfinished and state.src.find(CLOSERS[opener], at, begin + MOST) < 0:
+    unfinished = state.env.get(UNFINISHED) and len(state.src) - begin <= MAX_CHARACTERS
+    if not unfinished and state.src.find(CLOSERS[opener], at, begin + MAX_CHARACTERS) < 0:
         return False
     alone = not state.src[at : state.eMarks[first]].strip()  # then it is like a fence, and may hold empty lines
     for line in range(first, last):
         if line > first and (not alone if state.isEmpty(line) else state.sCount[line] < state.blkIndent):
             return False
         stop = state.eMarks[line]
-        if stop - begin > MOST:
+        if stop - begin > MAX_CHARACTERS:
             return False
         end = state.src.find(CLOSERS[opener], at, stop)
         if end >= 0:

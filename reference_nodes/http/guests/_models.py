@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import trio
 
 from dsdpmodels.base import BackendError, ModelError
-from dsdpmodels.browser import MOST_BYTES, Image, image_of
+from dsdpmodels.browser import MAX_BYTES, Image, image_of
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdproto.registry import Role
@@ -111,7 +111,7 @@ def _best(target: Target, config: NodeConfig) -> Offer:
         except (ModelError, BackendError, OSError) as error:
             log.info("guests cannot draft with %s: %s", name, error)
     # A tab holds the KV cache beside the weights.
-    small = [each.name for each in known if not each.fetched and each.size and each.size.read < MOST_BYTES / 2]
+    small = [each.name for each in known if not each.fetched and each.size and each.size.read < MAX_BYTES / 2]
     if small:
         return Offer(why=f"The machine has no draft model for a browser. Its owner can run: dsdp pull {small[0]}")
     return Offer(why="No draft model for this model is small enough for a browser.")

@@ -15,7 +15,7 @@ from reference_nodes.http.fields import Fields, checked
 from reference_nodes.http.tools import NAME
 from reference_nodes.http.translation import Translation, parts_of
 
-KEPT_ELSEWHERE = ("previous_response_id", "conversation")
+STATEFUL_FIELDS = ("previous_response_id", "conversation")
 """Fields that refer to a conversation stored on the server, which are rejected."""
 CALLS = {"function_call": "arguments", "custom_tool_call": "input"}
 """Input item types that are tool calls, and the field that holds their arguments."""
@@ -33,7 +33,7 @@ def translate(body: Translation) -> dict[str, tuple[str, str]]:
     Returns the namespaced functions, as a map from the name that the model sees to the client's (namespace, name).
     """
     fields = body.fields
-    for name in KEPT_ELSEWHERE:
+    for name in STATEFUL_FIELDS:
         if fields.raw(name):
             raise invalid(name, "is not supported: nothing is stored here; send the conversation itself.")
     if fields.raw("background"):
