@@ -7,7 +7,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from backend_models import SMALL, config_of, random_weights, write_model
 
 from dsdpmodels.base import (
     BadRequest,
@@ -26,6 +25,7 @@ from dsdpmodels.ngram import NgramDraft
 from dsdpmodels.own.draft import LlamaDraft
 from dsdpmodels.own.llama import Llama
 from dsdproto.testmodel import TestModel, context_of
+from tests.backend_models import SMALL, config_of, random_weights, write_model
 
 SHORTLIST = [3, 1, 400, 77, 5, 511, 260]
 

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from backend_models import ODD, SMALL, write_model
 
 from dsdpmodels.base import CacheFull, TargetBackend, TreeRequest
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
 from dsdpmodels.loading import load_target
 from dsdpmodels.own.target import LlamaTarget
+from tests.backend_models import ODD, SMALL, write_model
 
 
 class Alone:

@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from backend_models import ODD, SMALL, write_model
 from llvmlite import ir
 
 from dsdpmodels.base import BadRequest, CacheFull, ContextFull, TreeRequest, UnsupportedModel
@@ -25,6 +24,7 @@ from dsdproto.roles.work import ScoreItem, VerifyWork, Walked
 from dsdproto.wire.messages import Sampling
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.runtime.executors import VerifyExecutor
+from tests.backend_models import ODD, SMALL, write_model
 
 LLAMA3 = {
     "rope_type": "llama3",

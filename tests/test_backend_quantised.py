@@ -6,7 +6,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from backend_models import ODD, SMALL, random_weights, write_model
 
 from dsdpmodels.base import ExpandRequest, TreeRequest, UnsupportedModel
 from dsdpmodels.files.gguf_files import write_safetensors
@@ -16,6 +15,7 @@ from dsdpmodels.loading import load_draft, load_target
 from dsdpmodels.own.kernels import Shape, compile_forward, padded
 from dsdpmodels.own.matrix16 import scratch_bytes
 from dsdpmodels.own.quantised import BLOCK, pack_q4
+from tests.backend_models import ODD, SMALL, random_weights, write_model
 
 SHAPE = Shape(1, 64, 2, 1, 32, 96, 1e-5)
 

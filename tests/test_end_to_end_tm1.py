@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 import trio
-from live import PROMPT, Brake, Guest, Stranger, Town, alone, contract, drafter, in_trio
 
 from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.roles.client import Committed
@@ -23,6 +22,7 @@ from reference_nodes.client import NoLeader, Session, SessionFailed, open_sessio
 from reference_nodes.door.verbs import Door
 from reference_nodes.node import ConfigError, Node, NodeConfig, open_node
 from reference_nodes.runtime.host import HostFailed
+from tests.live import PROMPT, Brake, Guest, Stranger, Town, alone, contract, drafter, in_trio
 
 AT_ONCE = (Role.LEADER, Role.VERIFIER)
 

@@ -246,12 +246,12 @@ def test_two_cannot_use_one_file(path):
     with pytest.raises(JournalBusy, match="another process"):
         open_journal(path)
     program = (
-        "import sys; from pathlib import Path; from test_journal import *\n"
+        "import sys; from pathlib import Path; from tests.test_journal import *\n"
         "try: open_journal(Path(sys.argv[1]))\n"
         "except JournalBusy: print('busy')"
     )
     command = [sys.executable, "-c", program, str(path)]
-    asked = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, check=True)
+    asked = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=True)
     assert asked.stdout == "busy\n"
     journal.load()
     append(journal, noted(0))
@@ -303,7 +303,7 @@ def test_is_told_from_other_files(path):
 WRITER = """
 import sys
 from pathlib import Path
-from test_journal import append, noted, open_journal
+from tests.test_journal import append, noted, open_journal
 
 journal = open_journal(Path(sys.argv[1]))
 number = len(journal.load())
@@ -318,7 +318,7 @@ def test_what_was_acknowledged_survives_kill_9(path):
     acknowledged = 0
     for acknowledgements in (1, 40, 150):
         command = [sys.executable, "-c", WRITER, str(path)]
-        writer = subprocess.Popen(command, cwd=Path(__file__).parent, stdout=subprocess.PIPE, text=True)
+        writer = subprocess.Popen(command, cwd=Path(__file__).parents[1], stdout=subprocess.PIPE, text=True)
         assert writer.stdout is not None
         for _ in range(acknowledgements):
             acknowledged = int(writer.stdout.readline())

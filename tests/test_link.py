@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 import trio
-from live import contract
 from trio.testing import MockClock, memory_stream_pair
 
 from dsdproto import _testing
@@ -34,6 +33,7 @@ from dsdproto.wire.messages import (
 from reference_nodes.network.link import Link, LinkOptions
 from reference_nodes.network.meter import FrameMeter
 from reference_nodes.network.transport import Opened, WireCount
+from tests.live import contract
 
 HEARTBEAT = 1.0
 

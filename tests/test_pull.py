@@ -11,7 +11,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from backend_models import SMALL, random_weights, write_model
 from huggingface_hub import constants
 
 from dsdpmodels.base import TreeRequest, UnsupportedModel
@@ -22,6 +21,7 @@ from dsdpmodels.files.hf_files import from_bf16, read_safetensors
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate, progress_style, pull
 from dsdpmodels.files.tokens import Text, vocabulary, vocabulary_of
 from dsdpmodels.loading import load_target
+from tests.backend_models import SMALL, random_weights, write_model
 from tests.support.hub_server import Hub, allow_only, serving
 
 TEMPLATE = (

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from live import Brake, Guest, Town, alone, contract, in_trio
 
 from dsdproto.effects import Effect, Event, Received
 from dsdproto.registry import CommitProfile, ErrorCode, Finish, Role
@@ -25,6 +24,7 @@ from reference_nodes.node import ConfigError, Node, NodeConfig, open_node
 from reference_nodes.status import status_document
 from reference_nodes.votes import FILE
 from reference_nodes.votes.journal_file import JournalBusy
+from tests.live import Brake, Guest, Town, alone, contract, in_trio
 
 ROLES = (Role.LEADER, Role.VERIFIER, Role.VOTER)
 CALM = 5000

@@ -14,7 +14,6 @@ from functools import cache
 
 import numpy as np
 import pytest
-from spec_text import CLAUSE, ROOT, between, clauses, prose, rows, section, spec
 
 from conformance import example_identity
 from conformance import example_session as example
@@ -36,6 +35,7 @@ from dsdproto.wire.parameters import BIAS_ZERO, Parameters
 from dsdproto.wire.schema import MESSAGES, SPECS, Array, Field, Sub, wire_classes
 from reference_nodes.joining import join_wire
 from reference_nodes.network import txt
+from tests.spec_text import CLAUSE, ROOT, between, clauses, prose, rows, section, spec
 
 CODE = ("dsdproto", "reference_nodes", "conformance")
 LEVELS = ("MAY", "SHOULD", "MUST")

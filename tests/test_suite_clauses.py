@@ -7,14 +7,14 @@ import json
 import re
 
 import pytest
-from spec_text import clauses as clauses_of_tests
-from spec_text import spec
 
 from conformance import coverage, update_spec
 from conformance.case import Case, Rung, load
 from conformance.clauses import ADVICE, CORE, DOCUMENTS, document, known, read
 from conformance.spec_files import files
 from dsdproto.errors import LocalError
+from tests.spec_text import clauses as clauses_of_tests
+from tests.spec_text import spec
 
 
 def reworded(text: str, clause: str) -> str:

@@ -13,12 +13,12 @@ from typing import Any
 from xml.etree import ElementTree
 
 import pytest
-from suite_samples import VERDICTS, FakeDoor, registry, sample
 
 from conformance import cli, commands
 from conformance.clauses import known
 from conformance.report.model import Report
 from dsdpsystem._install import install_command
+from tests.suite_samples import VERDICTS, FakeDoor, registry, sample
 
 
 @pytest.fixture
@@ -237,7 +237,7 @@ def test_list_as_json(faked: FakeDoor, capsys: pytest.CaptureFixture[str]) -> No
     assert cli.main(["list", "--json", "--case", "verify"]) == 0
     (entry,) = json.loads(capsys.readouterr().out)
     assert (entry["id"], entry["rung"], entry["role"], entry["level"]) == ("verify/truncated", 3, "verifier", "MUST")
-    assert entry["source"].startswith("suite_samples.py:")
+    assert entry["source"].startswith("tests/suite_samples.py:")
 
 
 def test_list_clauses(faked: FakeDoor, capsys: pytest.CaptureFixture[str]) -> None:

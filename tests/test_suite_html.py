@@ -8,13 +8,13 @@ from html.parser import HTMLParser
 from pathlib import Path
 
 import pytest
-from suite_samples import EVIL, VERDICTS, sample
 
 from conformance.clauses import known
 from conformance.report.html import ROWS_AT_END, ROWS_AT_START, headline, page
 from conformance.report.model import Report
 from conformance.report.prose import html as prose
 from dsdplab.bench import chromium
+from tests.suite_samples import EVIL, VERDICTS, sample
 
 VOID = {"meta", "input", "br", "link", "img", "hr"}
 

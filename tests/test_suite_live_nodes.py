@@ -9,7 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from live_testees import cases_of, faults, judged, judged_exec, running, some_cases
 
 from conformance.case import load
 from conformance.door.exec import ExecDoor
@@ -22,6 +21,7 @@ from dsdproto.registry import Role
 from dsdproto.wire.codec import decode_message
 from dsdproto.wire.frames import FrameDecoder
 from dsdproto.wire.schema import SPECS, wire_classes
+from tests.live_testees import cases_of, faults, judged, judged_exec, running, some_cases
 
 LINK = (
     "acceptor-speaks-first",

@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
-from live_testees import cases_of
 
 from conformance.case import Case, Rung
 from conformance.door.dial import AddressError, Dial, DialDoor, Refused, Unreachable, parse_address
@@ -35,6 +34,7 @@ from dsdproto.wire.messages import Block, Error, Goodbye, Open, Ping, Pong, Read
 from dsdproto.wire.messages import Verdict as VerdictMessage
 from reference_nodes.trust import TrustError
 from reference_nodes.trust.certificates import certificate_node_id, check_node_certificate
+from tests.live_testees import cases_of
 
 HANG = 30.0
 

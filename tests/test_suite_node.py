@@ -9,8 +9,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from live_testees import all_cases, some_cases
 
+from tests.live_testees import all_cases, some_cases
 from tests.support.foreign_testees import ROOT, all_but, run_suite
 
 EXAMPLE = ROOT / "conformance" / "examples" / "node"

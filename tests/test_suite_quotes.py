@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from spec_text import ROOT, spec
 
 from conformance.case import Registry, Rung, case, load
 from conformance.clauses import Clause, read
+from tests.spec_text import ROOT, spec
 
 PLACES = ("dsdproto", "reference_nodes", "conformance")
 QUOTE = re.compile(r'"([^"]{12,}?)" \(([A-Z][A-Z0-9]*(?:-[A-Z][A-Z0-9]*)?-\d+)\)')

@@ -12,7 +12,6 @@ from xml.etree import ElementTree
 
 import jsonschema
 import pytest
-from suite_samples import EVIL, VERDICTS, Clock, FakeDoor, registry, sample
 
 from conformance.case import Rung
 from conformance.clauses import known
@@ -29,6 +28,7 @@ from conformance.verdict import Verdict
 from dsdproto.registry import Role
 from dsdproto.wire.frames import encode_frame
 from dsdproto.wire.schema import SPECS
+from tests.suite_samples import EVIL, VERDICTS, Clock, FakeDoor, registry, sample
 
 SCHEMA = json.loads(resources.files("conformance.report").joinpath("report.schema.json").read_text("utf-8"))
 

@@ -14,7 +14,6 @@ from typing import Any, cast
 import pytest
 import trio
 import trio.testing
-from suite_samples import EXPECTED, VERDICTS, FakeDoor, registry
 
 from conformance import expectations
 from conformance.case import Case, Registry, Rung, case, load
@@ -27,6 +26,7 @@ from conformance.trial import Trial
 from conformance.verdict import Failed, Finding, Gone, Inconclusive, Info, Skipped, Unsupported, Verdict
 from dsdproto.errors import LocalError
 from dsdproto.registry import Role
+from tests.suite_samples import EXPECTED, VERDICTS, FakeDoor, registry
 
 
 def one_case(check: Any, *, clauses: tuple[str, ...] = ("V-6",), **how: Any) -> Case:

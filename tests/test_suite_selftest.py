@@ -180,7 +180,7 @@ def test_json_and_page(tmp_path: Path) -> None:
 
 
 def test_the_matrix_is_part_of_a_report() -> None:
-    from suite_samples import sample as report_sample
+    from tests.suite_samples import sample as report_sample
 
     content = report_sample().to_json()
     without = Report.from_json({key: value for key, value in content.items() if key != "selftests"})

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 import trio
-from suite_samples import FakeDoor
 
 from conformance import reference
 from conformance.case import ALONE, Case, Registry, Rung, case
@@ -17,6 +16,7 @@ from conformance.stalls import NOTABLE, TOLERATED, StallClock
 from conformance.trial import Trial
 from conformance.verdict import Failed, Inconclusive, Verdict
 from dsdproto.registry import Role
+from tests.suite_samples import FakeDoor
 
 
 class Now:

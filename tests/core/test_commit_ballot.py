@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from commit_cases import GROUP, PROMPT, TERMS, digest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -15,6 +14,7 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Enlisted, Vote
+from tests.commit_cases import GROUP, PROMPT, TERMS, digest
 
 OWN, SECOND, THIRD = GROUP
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from commit_cases import GROUP, HELLOS, PROMPT, SESSION, TERMS, digest
 
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Effect, LinkDown, LinkUp, Received, Refuse, Send
 from dsdproto.errors import PeerError
@@ -31,6 +30,7 @@ from dsdproto.wire.messages import (
     Vote,
 )
 from tests.cluster import contract, hello, offer
+from tests.commit_cases import GROUP, HELLOS, PROMPT, SESSION, TERMS, digest
 
 OWN = hello("ada", [Role.LEADER, Role.VOTER, Role.VERIFIER], [offer(Role.VERIFIER, "m")])
 BOB, CID, DAN, CLIENT = 2, 3, 4, 9

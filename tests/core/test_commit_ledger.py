@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
-from commit_cases import GROUP, PROMPT, SESSION, TERMS, commit, digest, enlist, ledger, prepare
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -18,6 +17,7 @@ from dsdproto.prefix import PrefixError
 from dsdproto.registry import ErrorCode, Finish, Scope
 from dsdproto.wire.groups import join_group
 from dsdproto.wire.messages import Commit, Prepare
+from tests.commit_cases import GROUP, PROMPT, SESSION, TERMS, commit, digest, enlist, ledger, prepare
 
 Clause = str
 

@@ -6,22 +6,6 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from commit_cases import (
-    ADA,
-    CID,
-    EVE,
-    GROUP,
-    HELLOS,
-    PROMPT,
-    SESSION,
-    TERMS,
-    Bench,
-    commit,
-    digest,
-    enlist,
-    prepare,
-    refusal,
-)
 
 from dsdproto.commit.records import Accepted, Committed, Forgotten, Founded, Promised
 from dsdproto.effects import LOCAL_FAR, CancelTimer, LinkDown, LinkUp, Persist, Refuse, Send, SetTimer, Tell, TimerFired
@@ -40,6 +24,22 @@ from dsdproto.wire.messages import (
     Opened,
     Resume,
     Vote,
+)
+from tests.commit_cases import (
+    ADA,
+    CID,
+    EVE,
+    GROUP,
+    HELLOS,
+    PROMPT,
+    SESSION,
+    TERMS,
+    Bench,
+    commit,
+    digest,
+    enlist,
+    prepare,
+    refusal,
 )
 
 RESIGNED = Dismiss(reason=int(DismissReason.RESIGNED))

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from wire_samples import HELLO, hello, sample
 
 from dsdproto.channels import BEFORE_ANSWER, BY_OPENER, OPENING, PLANES, Plane
 from dsdproto.connection import (
@@ -35,6 +34,7 @@ from dsdproto.wire import messages as m
 from dsdproto.wire.codec import decode_message, encode_message, encode_payload, type_of
 from dsdproto.wire.frames import FrameDecoder, encode_frame
 from dsdproto.wire.schema import MESSAGES, SPECS
+from tests.wire_samples import HELLO, hello, sample
 
 ALL = tuple(int(role) for role in Role)
 

@@ -9,7 +9,6 @@ import pytest
 from cddl_verifier import Validator
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from wire_samples import HELLO, instances, sample
 
 from dsdproto.errors import LocalError, PeerError
 from dsdproto.registry import ErrorCode, MessageType, Role
@@ -32,6 +31,7 @@ from dsdproto.wire.schema import (
     validate,
     wire_classes,
 )
+from tests.wire_samples import HELLO, instances, sample
 
 CLASSES = tuple(wire_classes())
 NAMES = [cls.__name__ for cls in CLASSES]

@@ -6,13 +6,13 @@ import ast
 import re
 
 import pytest
-from spec_text import spec
 
 from dsdproto.errors import PeerError
 from dsdproto.registry import MessageType
 from dsdproto.wire import cbor
 from dsdproto.wire.codec import decode_message, encode_message, payload_item
 from dsdproto.wire.frames import Frame, FrameDecoder
+from tests.spec_text import spec
 
 
 def blocks(name: str) -> list[str]:

@@ -19,7 +19,6 @@ from typing import Any
 
 import pytest
 import trio
-from live import Brake, Stranger, Town, alone, contract, drafter, in_trio
 
 from dsdproto.prefix import short_digest
 from dsdproto.registry import Role
@@ -29,6 +28,7 @@ from reference_nodes.client import Session, open_session
 from reference_nodes.network.transport import TlsTransport
 from reference_nodes.node import Node, open_node
 from reference_nodes.runtime.offers import load_drafter
+from tests.live import Brake, Stranger, Town, alone, contract, drafter, in_trio
 
 TOKENS = 110
 QUICK = {"heartbeat_ms": 250}

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 import trio
-from live import PROMPT, TARGET, alone, in_trio, vocabulary
 
 from dsdplab.bench.failover import Run, one_run, recover
 from dsdplab.bench.voters import VoterCluster, open_voters
@@ -20,6 +19,7 @@ from dsdproto.sampling import SamplingParameters
 from dsdproto.wire.messages import Contract
 from reference_nodes.cli.asking import ask_status
 from reference_nodes.client import make_contract
+from tests.live import PROMPT, TARGET, alone, in_trio, vocabulary
 
 TOKENS = 400
 STRIKE = 60

@@ -16,15 +16,11 @@ import importlib.util
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-
 FUZZING = __name__ == "__main__" and importlib.util.find_spec("atheris") is not None
 if FUZZING:
     import atheris
 
 with atheris.instrument_imports(include=["dsdproto"]) if FUZZING else contextlib.nullcontext():
-    from wire_samples import HELLO, hello, sample
-
     from dsdproto.connection import Connection, Side
     from dsdproto.effects import LinkDown, LinkUp, Received
     from dsdproto.errors import PeerError
@@ -32,6 +28,7 @@ with atheris.instrument_imports(include=["dsdproto"]) if FUZZING else contextlib
     from dsdproto.wire.codec import decode_message, encode_message, encode_payload
     from dsdproto.wire.frames import FrameDecoder, encode_frame
     from dsdproto.wire.schema import MESSAGES, SPECS
+    from tests.wire_samples import HELLO, hello, sample
 
 CORPUS = Path(__file__).parent / "corpus"
 

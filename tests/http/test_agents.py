@@ -61,7 +61,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     with open_namespaces(("a",), None) as lan, contextlib.ExitStack() as stack:
         run("ip", "-n", lan.namespace("a"), "link", "delete", "eth0")
         machines = Machines(lan, folder, stack)
-        machines.environment["a"]["PYTHONPATH"] = os.pathsep.join(map(str, (folder, ROOT, ROOT / "tests")))
+        machines.environment["a"]["PYTHONPATH"] = os.pathsep.join(map(str, (folder, ROOT)))
         up = machines.type("a", f"dsdp up --model {folder / MODEL} --engine script")
         up.shows(r"context +32,768 tokens")
         up.shows(r"127\.0\.0\.1:7180/v1")

@@ -5,8 +5,6 @@ import math
 
 import pytest
 import trio
-from backend_models import SMALL as SMALL_MODEL
-from backend_models import write_model
 
 from dsdplab.profile.document import Prefill, Profile, ProfileError, Step, load_profile, profile_of
 from dsdplab.profile.grid import DRAFTER, VERIFIER, Grid, GridError
@@ -19,6 +17,8 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_draft, load_target
 from reference_nodes.cli.main import main
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
+from tests.backend_models import SMALL as SMALL_MODEL
+from tests.backend_models import write_model
 
 pytestmark = pytest.mark.slow
 
